@@ -131,3 +131,16 @@ def steps_with_old_gradients(manager, group, calls_submodules):
 def test_gradients_do_not_count_if_the_state_has_arrived_after_their_forward_pass(calls_submodules):
     results = run_groups(3, steps_with_old_gradients, calls_submodules, join="wait", min_replicas=3)
     assert results[2] == [False]
+
+
+def test_the_first_step_after_the_scripts_own_checkpoint_commits_with_only_submodules():
+    def script(manager, group):
+        manager.shutdown()
+        manager.load_state_dict({"step": 100, "batches_committed": 200})
+        manager.start()
+        net = torch.nn.Sequential(torch.nn.Linear(4, 1))
+        _, optimizer = wrap(manager, net)
+        net[0](torch.ones(2, 4)).sum().backward()
+        return optimizer.step().step
+
+    assert run_groups(2, script) == [101, 101]

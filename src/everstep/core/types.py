@@ -246,6 +246,11 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True):
         digest = hashlib.blake2b(self.digest + _encoder.encode(entry), digest_size=16).digest()
         return Lineage(self.history, entry.step, digest)
 
+    @property
+    def is_before_first_step(self) -> bool:
+        """Whether no step has committed since the history began, at step 0 or at a checkpoint."""
+        return self == genesis(self.history, self.step)
+
     def __str__(self) -> str:
         return f"{self.history}:{self.step}:{self.digest.hex()[:8]}"
 

@@ -517,9 +517,14 @@ class Engine:
         """Add a wrapped module's gradients to the step, and vote no if they are outdated."""
         self._stale_gradients.backward_runs()
         self.reduce(reduction)
-        # The gradients of a group that runs along do not count anyway. And before the job's first
-        # step the state holds only initial weights, which the groups usually share.
-        if self._stale_gradients.are_stale and not self.runs_along_now and self.known_step() > 0:
+        # The gradients of a group that runs along do not count anyway.
+        if not self._stale_gradients.are_stale or self.runs_along_now:
+            return
+        with self.presence.changed:
+            lineage = self.presence.replica.lineage
+        # Before a history's first step, `init_sync` copies weights that the groups usually share.
+        is_first_step = lineage is not None and lineage.is_before_first_step
+        if self.live_state.is_from_checkpoint or not is_first_step:
             self.report_error(RuntimeError(_STALE_GRADIENTS))
 
     def complete_reductions(self) -> None:

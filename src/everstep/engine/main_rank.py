@@ -8,7 +8,7 @@ main group is the first contributor that is still a member.
 from collections.abc import Sequence
 
 from everstep.core.member.attempts import Beginning
-from everstep.core.types import Lineage, MemberId, genesis
+from everstep.core.types import MemberId
 from everstep.engine.presence import Presence
 from everstep.settings.config import ManagerSettings
 
@@ -66,7 +66,7 @@ class MainRank:
         if first is None:
             with presence.changed:
                 lineage = presence.replica.lineage
-            if lineage is not None and _is_before_first_step(lineage):
+            if lineage is not None and lineage.is_before_first_step:
                 return next(iter(members), None)
         return first
 
@@ -92,7 +92,7 @@ class MainRank:
             replica = presence.replica
             if replica.quorum is None or replica.lineage is None:
                 return None
-            if _is_before_first_step(replica.lineage):
+            if replica.lineage.is_before_first_step:
                 # A group is settled once it has entered its quorum and holds the training state.
                 return replica.rank if replica.is_settled else None
             contributors = [
@@ -106,8 +106,3 @@ def _may_be_main(presence: Presence) -> bool:
     # the job. This group is now *relieved* (core/lighthouse/ending.py). It must not become the main
     # group, because saving the final model is the task of one of the older members.
     return presence.group_rank == 0 and not presence.replica.is_relieved
-
-
-def _is_before_first_step(lineage: Lineage) -> bool:
-    """Return whether no step has committed since the job began, at step 0 or at a checkpoint."""
-    return lineage == genesis(lineage.history, lineage.step)

@@ -3,6 +3,9 @@
 A group normally takes over the job's state at the top of its loop. But the step may begin later:
 the script makes an unexpected extra step, or calls only submodules, which the Engine does not see.
 The state then arrives between the forward pass and the reduction, and the Engine votes no.
+
+Only the step's latest forward pass is judged. If the Engine has seen none, the start of the
+gradients' reduction stands in for it, so a state that arrives earlier goes unnoticed.
 """
 
 from everstep.engine.live_state import LiveState
@@ -15,14 +18,12 @@ class StaleGradients:
         self._live_state = live_state
         # This is None until the first forward or backward pass of a step.
         self._loads_at_pass: int | None = None
-        self._has_backward_run = False
 
     def forward_begins(self) -> None:
         self._loads_at_pass = self._live_state.loads
 
     def backward_runs(self) -> None:
         """Call this before the backward pass may begin a step, in case no forward pass was seen."""
-        self._has_backward_run = True
         if self._loads_at_pass is None:
             self._loads_at_pass = self._live_state.loads
 
@@ -31,7 +32,4 @@ class StaleGradients:
         return self._loads_at_pass not in (None, self._live_state.loads)
 
     def step_decided(self) -> None:
-        """Forget the forward pass, unless its backward pass may still come in the next step."""
-        if self._has_backward_run:
-            self._loads_at_pass = None
-        self._has_backward_run = False
+        self._loads_at_pass = None
