@@ -57,3 +57,9 @@ def test_an_order_that_could_not_be_sent_goes_to_the_next_address() -> None:
         with pytest.raises(LighthouseUnreachable):
             ask(target(f"http://127.0.0.1:{port}", url), "kill")
     assert len(paths) == 1
+
+
+def test_an_address_where_nobody_listens_may_be_that_of_an_ended_job() -> None:
+    with reserved_port() as port, pytest.raises(LighthouseUnreachable) as raised:
+        ask(target(f"http://127.0.0.1:{port}"), "stop")
+    assert "connection refused. The job may have ended" in str(raised.value)

@@ -90,6 +90,8 @@ def request_in_turn(
     """
     # This says for each address that was tried why it has failed.
     reasons = []
+    # This many addresses have had nobody listening.
+    closed_ports = 0
     full_timeout_s = target.connect_timeout_s
     for url in target.urls:
         may_have_arrived = False
@@ -114,6 +116,8 @@ def request_in_turn(
                     "repeat it, and leave that address out if it stays silent"
                 ) from error
             reasons.append(describe_error(error))
+            if isinstance(error, ConnectionRefusedError):
+                closed_ports += 1
             continue
         if response.getheader(NOBODY_LEADS) is None:
             _check_status(response.status, text, url, path)
@@ -121,9 +125,10 @@ def request_in_turn(
         # The header is set: an agent has answered that it knows no lighthouse. Perhaps that agent
         # is just cut off from the job's other nodes, so try the next address.
         reasons.append(text)
-    raise LighthouseUnreachable(
-        f"no lighthouse at {target.url}: {'; '.join(dict.fromkeys(reasons))}"
-    )
+    message = f"no lighthouse at {target.url}: {'; '.join(dict.fromkeys(reasons))}"
+    if closed_ports == len(target.urls):
+        message += ". The job may have ended: a lighthouse that `everstep run` starts ends with it"
+    raise LighthouseUnreachable(message)
 
 
 def _check_status(status: int, text: str, url: str, path: str) -> None:
