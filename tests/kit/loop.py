@@ -24,5 +24,6 @@ def make_step(model, optimizer, x):
 
 def assert_same_weights(states):
     """Fail unless these tensors, or lists or dicts of them, are equal bit for bit."""
+    assert len(states) > 1, "nothing to compare: has the job ended before a crashed group was back?"
     for state in states[1:]:
         torch.testing.assert_close(state, states[0], rtol=0.0, atol=0.0)

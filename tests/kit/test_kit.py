@@ -27,6 +27,11 @@ def test_a_group_that_crashes_returns_with_the_weights_of_the_other(tmp_path, on
     assert_same_weights(states)
 
 
+def test_the_weights_of_one_group_alone_prove_nothing():
+    with pytest.raises(AssertionError, match="nothing to compare"):
+        assert_same_weights([torch.ones(1)])
+
+
 def fails(manager, group):
     raise AssertionError("the script's own claim")
 

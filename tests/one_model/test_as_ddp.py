@@ -108,7 +108,9 @@ def sizes():
 @pytest.mark.parametrize(("groups", "ranks", "recipe"), list(sizes()))
 def test_all_ranks_end_with_the_weights_of_torchs_ddp(tmp_path, groups, ranks, recipe):
     states = run_groups(groups, readme_loop, recipe, tmp_path, on=Processes(ranks=ranks))
-    assert_same_weights([weights_of(state) for state in states])
+    assert len(states) == max(1, groups) * ranks
+    if len(states) > 1:
+        assert_same_weights([weights_of(state) for state in states])
     steps, mains = committed(tmp_path)
     assert mains == [["0-0"]] * recipe.steps
     samples = [sample for step in steps for own in step for ids in own for sample in ids]
