@@ -58,6 +58,10 @@ class Manager(FormerMethods):
 
     The group joins the job at its first step, and leaves it where the `with` block ends.
     A process has one Manager. Without a lighthouse the script trains alone, with no network.
+    Most scripts pass no arguments, and give the Manager to `es.DistributedDataParallel`,
+    `es.Optimizer`, `es.DistributedSampler` and `es.Checkpointer`. Of its own members they need
+    `steps`, `is_main`, and `register` for further state such as an EMA.
+
     An argument overrides the environment variable that is named beside it.
 
     - `lighthouse` (EVERSTEP_LIGHTHOUSE), `job_id` (EVERSTEP_JOB_ID), `token_file`
