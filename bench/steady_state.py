@@ -145,7 +145,7 @@ def timed(step: Step, steps: int) -> float:
 
 def run_block(step: Step, steps: int) -> Block:
     # Otherwise this block would pay for a process that is late from the last one.
-    dist.barrier()
+    dist.barrier(dist.group.WORLD)
     used_s = time.process_time()
     seconds = timed(step, steps)
     return Block(seconds, (time.process_time() - used_s) / steps)
@@ -156,7 +156,7 @@ def take_turns(contenders: dict[str, Step], blocks: int, device: str) -> dict[st
     for step in contenders.values():
         timed(step, WARM_UP_STEPS)
     count = torch.tensor(max(1, round(BLOCK_S / timed(contenders["ddp"], 1))), device=device)
-    dist.broadcast(count, 0)
+    dist.broadcast(count, 0, dist.group.WORLD)
 
     found: dict[str, list[Block]] = {name: [] for name in contenders}
     for order in itertools.islice(itertools.cycle(itertools.permutations(contenders)), blocks):
@@ -197,7 +197,7 @@ def measure(size: str, place: Place, options: argparse.Namespace) -> dict[str, A
             contenders["torchft"] = torchft_step(size, device, stack.enter_context(rivals))
         blocks = take_turns(contenders, options.blocks, device)
         vote_s = time_of_a_vote(manager)
-        dist.barrier()
+        dist.barrier(dist.group.WORLD)
     return {
         "parameters": f"{size} M",
         "vote_ms": round(vote_s * 1e3, 3),

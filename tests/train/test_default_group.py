@@ -1,5 +1,6 @@
 """A collective on torch's default group stays within its replica group, and the log says so once."""
 
+import functools
 import io
 import logging
 
@@ -49,7 +50,7 @@ def test_the_warning_names_the_call_and_both_of_its_remedies_reach_all_groups():
         assert advised == unchanged_code == [0, 1]
         assert as_ever == [[group]] * 2
     (line,) = "".join(heard for *_, heard in found).splitlines()
-    assert f"{__file__}:16: dist.all_gather() on torch's default group" in line
+    assert f"{__file__}:17: dist.all_gather() on torch's default group" in line
     assert "dist.all_gather(..., group=manager.process_group)" in line
     assert "manager.process_group.make_default()" in line
 
@@ -76,6 +77,24 @@ def test_a_group_of_several_ranks_may_name_the_default_group_on_purpose():
     assert [sums for *sums, _ in found] == [[2, 4]] * 4
     (line,) = "".join(heard for *_, heard in found).splitlines()
     assert "reaches only the 2 ranks of this replica group" in line
+
+
+def gathers_on_a_default_group_of_all(store_path, manager, group):
+    heard = listen()
+    dist.init_process_group("gloo", f"file://{store_path}", rank=group, world_size=2)
+    manager.start_step()
+    library_gathers(group, group=dist.group.WORLD)
+    assert heard.getvalue() == ""
+    assert library_gathers(group) == [0, 1]
+    assert manager.should_commit()
+    return heard.getvalue()
+
+
+@pytest.mark.soak
+def test_a_default_group_that_spans_the_groups_is_said_to_fail_with_one_of_them(tmp_path):
+    script = functools.partial(gathers_on_a_default_group_of_all, tmp_path / "store")
+    (line,) = "".join(run_groups(2, script, on=Processes())).splitlines()
+    assert "spans several replica groups, so it fails or hangs once one of them is lost" in line
 
 
 def test_a_job_of_one_group_is_not_warned(caplog):

@@ -7,6 +7,8 @@ torch's own wrappers, such as FSDP, are meant to stay within the replica group, 
 from collections.abc import Callable
 from types import FrameType
 
+import torch.distributed
+
 from everstep.collectives.torch_private.collective_hook import watch_default_group
 
 # Collectives that these packages issue are meant for the ranks of one replica group.
@@ -27,6 +29,12 @@ _WARNING_FOR_SEVERAL_RANKS = (
     "replica group. To reach the other groups too, follow it with dist.{call}(..., "
     "group=manager.process_group). If it is meant for this group alone, pass "
     "group=dist.group.WORLD to silence this warning (`everstep help sharded`)"
+)
+# For a script that has made the default group by hand, from the processes of several groups.
+_WARNING_FOR_SEVERAL_GROUPS = (
+    "{place}: dist.{call}() on torch's default group spans several replica groups, so it fails or "
+    "hangs once one of them is lost. Write dist.{call}(..., group=manager.process_group). If you "
+    "mean the default group, pass group=dist.group.WORLD to silence this warning"
 )
 
 
@@ -51,9 +59,10 @@ class DefaultGroupWatch:
 
         `is_named` is True if the caller has passed the default group explicitly.
         """
+        default_group_size = torch.distributed.get_world_size()
         # An explicit default group is taken as intended, unless it has only one rank. In that case
         # the caller is probably a library that passes the default group to mean all processes.
-        if is_named and self._group_size > 1:
+        if is_named and default_group_size > 1:
             return
         call = frame.f_code.co_name
         # Walk up the stack, out of torch's own functions, to the code that wants the collective.
@@ -70,8 +79,13 @@ class DefaultGroupWatch:
             return
         self.stop()
         place = f"{frame.f_code.co_filename}:{frame.f_lineno}"
-        text = _WARNING_FOR_ONE_RANK if self._group_size == 1 else _WARNING_FOR_SEVERAL_RANKS
-        self._warn(text.format(place=place, call=call, ranks=self._group_size))
+        if default_group_size > self._group_size:
+            text = _WARNING_FOR_SEVERAL_GROUPS
+        elif default_group_size > 1:
+            text = _WARNING_FOR_SEVERAL_RANKS
+        else:
+            text = _WARNING_FOR_ONE_RANK
+        self._warn(text.format(place=place, call=call, ranks=default_group_size))
 
 
 def _module_of(frame: FrameType) -> str:
