@@ -1,6 +1,7 @@
-"""Warns of a collective on torch's default group, which reaches only this replica group's ranks.
+"""Warns of a collective on torch's default group, which is seldom the group that the script means.
 
 Under torchrun the default group has all the job's processes, and scripts and libraries expect that.
+Under `everstep run` it has only this replica group's ranks.
 torch's own wrappers, such as FSDP, are meant to stay within the replica group, and get no warning.
 """
 
@@ -33,8 +34,9 @@ _WARNING_FOR_SEVERAL_RANKS = (
 # For a script that has made the default group by hand, from the processes of several groups.
 _WARNING_FOR_SEVERAL_GROUPS = (
     "{place}: dist.{call}() on torch's default group spans several replica groups, so it fails or "
-    "hangs once one of them is lost. Write dist.{call}(..., group=manager.process_group). If you "
-    "mean the default group, pass group=dist.group.WORLD to silence this warning"
+    "hangs once one of them is lost. group=manager.process_group survives that, and spans one rank "
+    "of each replica group (`everstep help sharded`). If you mean the default group, pass "
+    "group=dist.group.WORLD to silence this warning"
 )
 
 
@@ -62,7 +64,7 @@ class DefaultGroupWatch:
         default_group_size = torch.distributed.get_world_size()
         # An explicit default group is taken as intended, unless it has only one rank. In that case
         # the caller is probably a library that passes the default group to mean all processes.
-        if is_named and default_group_size > 1:
+        if is_named and max(default_group_size, self._group_size) > 1:
             return
         call = frame.f_code.co_name
         # Walk up the stack, out of torch's own functions, to the code that wants the collective.
@@ -81,11 +83,11 @@ class DefaultGroupWatch:
         place = f"{frame.f_code.co_filename}:{frame.f_lineno}"
         if default_group_size > self._group_size:
             text = _WARNING_FOR_SEVERAL_GROUPS
-        elif default_group_size > 1:
+        elif self._group_size > 1:
             text = _WARNING_FOR_SEVERAL_RANKS
         else:
             text = _WARNING_FOR_ONE_RANK
-        self._warn(text.format(place=place, call=call, ranks=default_group_size))
+        self._warn(text.format(place=place, call=call, ranks=self._group_size))
 
 
 def _module_of(frame: FrameType) -> str:
