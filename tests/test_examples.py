@@ -23,7 +23,7 @@ os.execvp("bash", ["bash", "-euc", sys.argv[1]])
 
 
 class Shells:
-    """Runs blocks of docs/run.md; the only changes are the lighthouse's address, its folder, and fewer steps."""
+    """Runs blocks of docs/run.md, with another address, folder and join timeout, and fewer steps."""
 
     def __init__(self, spawn: Spawner, folder: Path) -> None:
         self._spawn = spawn
@@ -46,7 +46,9 @@ class Shells:
 
     def start_lighthouse(self) -> Spawned:
         (block,) = self.find(r"^everstep lighthouse --state-dir \S+$")
-        lighthouse = self.open(block.strip() + " --port 0", until_teardown=True)
+        # On a busy machine, torchrun's group may come more than the default 10 s after the other.
+        options = f" --port 0 --join-timeout {DEADLINE_S}"
+        lighthouse = self.open(block.strip() + options, until_teardown=True)
         self.address = lighthouse.expect_line("listening on").rpartition(" ")[2]
         return lighthouse
 
