@@ -74,6 +74,7 @@ def test_recovery_splits_the_time_and_counts_what_was_lost(run: Run) -> None:
     assert times == sorted(times)
 
 
+@pytest.mark.soak
 def test_lighthouse_times_a_failure_among_its_members(run: Run) -> None:
     found = run("bench/lighthouse.py", "--members", "20", "--failures", "2", "--quiet-s", "0.5")
     assert found["members"] == 20
@@ -198,6 +199,7 @@ def test_comparison_times_digests_of_small_and_large_models(run: Run) -> None:
     assert [len(times) for times in found.values()] == [3, 3, 3]
 
 
+@pytest.mark.soak
 def test_monitor_measures_beats_kills_and_a_node(run: Run) -> None:
     found = run("bench/monitor.py", "--blocks", "3", "--kills", "1", "--seconds", "0.5")
     assert all(

@@ -18,10 +18,8 @@ print(gc.isenabled(), len(collected), "everstep.train.manager" in sys.modules)
 """
 
 
-@pytest.mark.parametrize(
-    ("before", "is_enabled"),
-    [("", True), pytest.param("gc.disable()", False, marks=pytest.mark.soak)],
-)
+@pytest.mark.soak
+@pytest.mark.parametrize(("before", "is_enabled"), [("", True), ("gc.disable()", False)])
 def test_loading_looks_for_no_garbage_and_leaves_the_collector_as_it_was(
     spawn: Spawner, before: str, is_enabled: bool
 ) -> None:

@@ -184,6 +184,7 @@ def test_a_temporary_file_is_a_leak_until_it_is_removed(watch: LeakWatch, tmp_pa
     assert not watch.leaks()
 
 
+@pytest.mark.soak
 def test_shared_memory_is_a_leak_once_nobody_uses_it(watch: LeakWatch) -> None:
     memory = shared_memory.SharedMemory(create=True, size=64)
     path = f"/dev/shm/{memory.name}"

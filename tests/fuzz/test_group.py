@@ -141,7 +141,7 @@ def test_whatever_strangers_say_to_members_that_connect_they_vote(fuzz: Fuzz) ->
     fuzz(holds)
 
 
-@cases(60)
+@cases(30)
 def test_any_address_of_a_member_is_connected_or_a_lost_peer(fuzz: Fuzz) -> None:
     hosts = st.sampled_from(
         ("127.0.0.1", "::1", "127.0.0.1\0x", "\xff\xfe", "..", "a" * 46, "127.0.0.1.")

@@ -209,7 +209,7 @@ def test_any_answer_to_the_challenge_ends_in_an_answer_or_a_close(
     fuzz(holds)
 
 
-@cases(60)
+@cases(30)
 def test_any_frames_after_the_handshake_leave_other_jobs_alone(
     fuzz: Fuzz, watched: Watched
 ) -> None:

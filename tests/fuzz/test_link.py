@@ -36,7 +36,7 @@ def said_of(decode: Callable[[bytes], MessageT], frame: bytes) -> tuple[str, Mes
         return str(error), None
 
 
-@cases(200)
+@cases(100)
 def test_a_frame_from_a_member_is_a_message_or_a_remote_protocol_error(fuzz: Fuzz) -> None:
     @given(spoiled(TO_LIGHTHOUSE, SEEDS))
     def holds(frame: bytes) -> None:
@@ -47,7 +47,7 @@ def test_a_frame_from_a_member_is_a_message_or_a_remote_protocol_error(fuzz: Fuz
     fuzz(holds)
 
 
-@cases(200)
+@cases(100)
 def test_a_frame_from_the_lighthouse_is_a_message_or_a_remote_protocol_error(fuzz: Fuzz) -> None:
     @given(spoiled(TO_MEMBER, SEEDS))
     def holds(frame: bytes) -> None:

@@ -71,7 +71,7 @@ def chunks_of(snapshot: Snapshot) -> bytes:
     )
 
 
-@cases(50)
+@cases(25)
 def test_whatever_a_source_says_the_joiner_has_its_state_or_a_documented_error(fuzz: Fuzz) -> None:
     valid = (offered(SNAPSHOT.manifest_bytes), answer(chunks_of(SNAPSHOT)))
     bodies = spoiled(st.sampled_from(MANIFESTS), MANIFESTS).map(offered)

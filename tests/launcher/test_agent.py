@@ -140,6 +140,7 @@ def test_a_worker_that_asks_not_to_be_started_again_is_not(
     assert agent.stdout_path.read_text() == "x\n"
 
 
+@pytest.mark.soak
 def test_a_program_that_does_not_exist_is_a_failure_that_says_so(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -226,6 +227,7 @@ def test_a_second_signal_kills_workers_that_do_not_obey(spawn: Spawner, tmp_path
     assert agent.wait() == 128 + signal.SIGTERM
 
 
+@pytest.mark.soak
 def test_workers_that_do_not_obey_are_killed_after_the_shutdown_timeout(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -538,6 +540,7 @@ while not os.path.exists(sys.argv[1]):
 """
 
 
+@pytest.mark.soak
 def test_a_spare_node_takes_the_place_of_one_whose_groups_lie_within_it(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -600,6 +603,7 @@ def test_agent_and_workers_go_on_without_the_lighthouse(spawn: Spawner, tmp_path
             assert agent.wait() == 93
 
 
+@pytest.mark.soak
 def test_a_port_that_is_taken_is_said_at_once(spawn: Spawner, tmp_path: Path) -> None:
     """The script's, and the lighthouse's."""
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:

@@ -45,6 +45,7 @@ def run(command: list[str], stdin: int | None = None, text: str | None = None) -
     return done.stdout
 
 
+@pytest.mark.soak
 def test_a_script_reads_the_launchers_standard_input(launcher: list[str], tmp_path: Path) -> None:
     source = script(tmp_path, "print(input(), input())")
     assert run([*launcher, source], text="first\nsecond\n") == "first second\n"
@@ -126,6 +127,7 @@ else:
 """
 
 
+@pytest.mark.soak
 def test_a_launcher_that_a_worker_starts_is_a_job_of_its_own(
     launcher: list[str], tmp_path: Path
 ) -> None:

@@ -218,6 +218,7 @@ signal.pause()
 """
 
 
+@pytest.mark.soak
 def test_an_import_error_in_one_group_ends_the_groups_of_other_nodes_too(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -333,6 +334,7 @@ sys.exit("the connection to rank 0 is lost")
 """
 
 
+@pytest.mark.soak
 def test_a_rank_that_has_raised_cleans_up_in_peace_and_is_the_root_cause_though_others_end_first(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -364,6 +366,7 @@ sys.exit(5)
 """
 
 
+@pytest.mark.soak
 def test_cleaning_up_takes_no_longer_than_the_shutdown_timeout(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -468,6 +471,7 @@ sys.exit(0 if is_done else 3)
 """
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("restarts", "code"), [("1", 0), ("0", 1)])
 def test_a_group_that_used_up_its_restarts_does_not_spoil_a_training_that_is_complete(
     spawn: Spawner, tmp_path: Path, restarts: str, code: int

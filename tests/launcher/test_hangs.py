@@ -74,6 +74,7 @@ def test_a_rank_that_hangs_shows_its_stacks_and_is_started_again(
     assert "in stuck_layer" in said
 
 
+@pytest.mark.soak
 def test_a_hang_in_an_import_is_found_with_its_stacks(spawn: Spawner, tmp_path: Path) -> None:
     script(tmp_path, "import threading\nthreading.Event().wait()\n", "stuck_module.py")
     path = script(tmp_path, "import stuck_module")
@@ -84,6 +85,7 @@ def test_a_hang_in_an_import_is_found_with_its_stacks(spawn: Spawner, tmp_path: 
     assert 'stuck_module.py", line 2 in <module>' in said
 
 
+@pytest.mark.soak
 def test_the_report_of_a_hang_is_in_the_ranks_own_log(spawn: Spawner, tmp_path: Path) -> None:
     arguments = (
         *PLAIN,
@@ -124,6 +126,7 @@ def test_a_script_may_ask_its_launcher(
     assert f"rank 0 asks for {action}: a broken GPU" in stderr_of(agent)
 
 
+@pytest.mark.soak
 def test_an_excluded_node_is_turned_away_until_the_operator_admits_it(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -199,7 +202,8 @@ print("done", restart, rank, flush=True)
 """
 
 
-@pytest.mark.parametrize("again", [pytest.param("hang", marks=pytest.mark.soak), "kill"])
+@pytest.mark.soak
+@pytest.mark.parametrize("again", ["hang", "kill"])
 def test_a_second_failure_during_the_restart_after_a_hang_is_one_more_restart(
     spawn: Spawner, tmp_path: Path, again: str
 ) -> None:

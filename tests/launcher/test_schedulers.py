@@ -121,6 +121,7 @@ main()
 """
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("command", ["run -m anything", "status"])
 def test_without_a_temporary_folder_a_command_says_what_to_mount(
     spawn: Spawner, command: str
@@ -145,6 +146,7 @@ def test_cordoning_that_cannot_work_is_refused_at_the_start(
         run_launcher(settings("--cordon-nodes 1 -m anything", environ | TOKEN))
 
 
+@pytest.mark.soak
 def test_a_node_that_the_user_may_not_drain_is_left_with_the_command_for_an_operator(
     spawn: Spawner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -75,6 +75,7 @@ def started(spawn: Spawner, limit: int, port: int, loop: str = "uvloop") -> tupl
 # ---- descriptors
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("loop", LOOPS)
 def test_without_descriptors_members_are_served_newcomers_turned_away_and_the_log_says_it_once(
     spawn: Spawner, loop: str
@@ -97,7 +98,8 @@ def test_without_descriptors_members_are_served_newcomers_turned_away_and_the_lo
 # ---- everybody at once
 
 
-@pytest.mark.parametrize("size", [200, pytest.param(1000, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("size", [200, 1000])
 def test_when_a_lighthouse_comes_back_all_its_members_are_welcome_again_in_time(
     spawn: Spawner, size: int
 ) -> None:

@@ -218,6 +218,7 @@ def test_nothing_is_left_of_a_closed_client() -> None:
         )
 
 
+@pytest.mark.soak
 def test_a_client_that_has_learned_more_addresses_keeps_its_pauses_short() -> None:
     with listening() as (door, door_url), contextlib.ExitStack() as stack:
         with serving() as server:

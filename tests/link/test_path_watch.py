@@ -83,6 +83,7 @@ def test_only_a_host_that_does_not_answer_is_reported() -> None:
     assert "no answer from 127.0.0.1" in details[3]
 
 
+@pytest.mark.soak
 def test_peers_that_answer_are_called_again_only_after_twice_the_time() -> None:
     with listening() as own, socket.socket() as peer:
         peer.bind(("127.0.0.1", 0))

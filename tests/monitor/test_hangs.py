@@ -103,6 +103,7 @@ forever(0.9)
         assert not [e for e in agent.events if isinstance(e, RankHung)]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("place", ["import", "silence"])
 def test_a_hang_before_the_first_beat_is_counted_from_the_spawn(spawn: Spawner, place: str) -> None:
     """In an import of a worker whose starter has made it show stacks before anything else, and in one that has not."""
@@ -372,6 +373,7 @@ def _read(fd: int) -> bytes:
         return b""
 
 
+@pytest.mark.soak
 def test_a_stopped_agent_costs_the_worker_nothing_and_accuses_nobody_when_it_goes_on(
     spawn: Spawner,
 ) -> None:

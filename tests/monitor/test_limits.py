@@ -53,6 +53,7 @@ def test_a_section_beyond_the_limit_is_opened_and_closed_like_any_other() -> Non
     assert not PageReader(beats.words).read().sections
 
 
+@pytest.mark.soak
 def test_a_new_name_for_every_step_takes_no_more_and_more_memory() -> None:
     beats = full()
     tracemalloc.start()

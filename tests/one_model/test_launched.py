@@ -174,6 +174,7 @@ def test_a_node_with_a_rank_is_the_group_of_that_number(spawn, tmp_path):
         assert [agent.wait() for agent in agents] == [ExitCode.DRAINED] * 3
 
 
+@pytest.mark.soak
 def test_an_exception_before_the_first_step_is_shown_once(spawn, tmp_path):
     program = script(tmp_path, "raise ValueError('no such' + ' data')")
     options = ("--replica-groups=auto", "--nproc-per-node=4", "--no-standby")

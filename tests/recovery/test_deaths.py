@@ -100,6 +100,7 @@ def test_with_all_donors_killed_nothing_is_handed_over() -> None:
     assert not torch.equal(own["model"]["w"], state_of(MIB)["model"]["w"])
 
 
+@pytest.mark.soak
 def test_a_donor_that_is_stopped_in_the_middle_is_robbed_of_its_work() -> None:
     with far_donors(2, MIB, TOKEN) as donors:
         strike = Striking(donors, {1: 0.3}, signal.SIGSTOP)

@@ -143,6 +143,7 @@ def test_what_no_sound_source_sends_is_called_so(name: str, token: bytes) -> Non
         fetched(url, token=token)
 
 
+@pytest.mark.soak
 def test_a_source_that_never_waits_is_not_asked_in_a_busy_loop() -> None:
     began_at, not_yet = time.monotonic(), answer(b"", status="404 Not Found")
     with saying(*[not_yet] * 50) as url, pytest.raises(RecoveryFailed):

@@ -296,6 +296,7 @@ def _slow_reader(url: str, snapshot: Snapshot) -> socket.socket:
 # ---- nothing is left
 
 
+@pytest.mark.soak
 def test_neither_threads_nor_descriptors_are_left_after_success_failure_and_abort() -> None:
     with serving(Snapshot.lend(state_of()), TOKEN) as (_, url):
         fetched(url, token=TOKEN)  # what is opened once and for all is open now

@@ -119,6 +119,7 @@ def test_the_lighthouse_killed_in_the_middle_loses_nobody(
         check_all_rounds(agents.said)
 
 
+@pytest.mark.soak
 def test_the_second_of_two_nodes_with_one_id_is_refused(agents: Agents) -> None:
     agents.start("a", "b", max_nodes=2)
     agents.round_of("a", "b")

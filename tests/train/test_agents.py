@@ -110,6 +110,7 @@ def test_a_stopped_process_is_left_out_in_time_and_ended_by_its_agent() -> None:
         assert [(group, cause) for group, cause, _ in failures(job)] == [("1", Cause.SILENT)]
 
 
+@pytest.mark.soak
 def test_a_process_that_was_left_out_while_its_agent_was_away_is_ended_when_the_agent_is_back() -> (
     None
 ):

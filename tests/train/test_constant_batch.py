@@ -103,6 +103,7 @@ def curve(
     raise AssertionError
 
 
+@pytest.mark.soak
 def test_the_loss_falls_as_without_deaths() -> None:
     torch.manual_seed(0)
     net = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Linear(16, 1))

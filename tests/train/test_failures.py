@@ -150,6 +150,7 @@ def test_an_open_section_or_a_first_step_may_take_its_time(plan: dict[str, objec
         assert_nothing_lost(everyone)
 
 
+@pytest.mark.soak
 def test_the_others_go_on_while_a_group_that_returns_compiles_its_first_forward_pass() -> None:
     with Job(2) as job:
         job.start_all()

@@ -168,6 +168,7 @@ def test_a_leader_that_has_left_begins_no_step_without_its_followers() -> None:
             list(threads.map(lambda presence: presence.__exit__(None, None, None), team))
 
 
+@pytest.mark.soak
 def test_ranks_that_make_their_checkpointer_after_a_sibling_was_drained_are_drained_too() -> None:
     with presences() as team, ThreadPoolExecutor(RANKS) as threads:
         list(threads.map(lambda presence: presence.__enter__(), team))

@@ -4,6 +4,7 @@ import threading
 from collections.abc import Callable
 
 import msgspec
+import pytest
 
 from everstep.core.recovery import RecoveryOutcome, RecoveryReport, merge_reports
 from everstep.core.types import QuorumId
@@ -28,6 +29,7 @@ def watched(
     return run
 
 
+@pytest.mark.soak
 def test_a_fetch_is_told_at_its_start_while_it_lasts_and_at_its_end() -> None:
     told: list[RecoveryReport] = []
     is_seen = threading.Event()

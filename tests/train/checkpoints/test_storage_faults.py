@@ -293,6 +293,7 @@ def hang_in(faulty):
     release()
 
 
+@pytest.mark.soak
 def test_a_save_that_hangs_is_said_to_be_late_and_given_up_and_later_ones_are_written(
     tmp_path, faulty, hang_in, caplog
 ):
