@@ -93,6 +93,7 @@ def test_the_package_the_lighthouse_and_the_command_need_no_torch_at_all(
     assert import_beside(spawn, tmp_path, *units) == [*[f"{unit} works" for unit in units], "end"]
 
 
+@pytest.mark.soak
 def test_the_real_torch_is_one_that_was_tested(spawn: Spawner, tmp_path: Path) -> None:
     assert import_beside(spawn, tmp_path, *LAYERS) == [
         *[f"{layer} works" for layer in LAYERS],

@@ -91,6 +91,7 @@ def test_ranks_find_each_other_in_a_store_that_still_has_the_last_calls_addresse
         assert [rank.result for rank in world.ranks] == [1, 1], world.describe()
 
 
+@pytest.mark.soak
 def test_a_rank_that_waits_in_a_store_from_outside_the_function_is_ended_and_can_use_it_again() -> (
     None
 ):
@@ -108,6 +109,7 @@ def test_a_function_is_ended_after_an_import_since_half_a_module_would_fail_each
         assert world.ranks[0].result == 1, world.describe()
 
 
+@pytest.mark.soak
 def test_a_function_that_is_told_to_end_may_clean_up() -> None:
     with World(one_world(2), functions.clean_up_late) as world:
         world.until_all_end()

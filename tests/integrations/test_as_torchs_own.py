@@ -98,6 +98,7 @@ def test_a_node_may_join_again_and_again(make: Make) -> None:
         assert (info.rank, info.world_size) == (0, 1)
 
 
+@pytest.mark.soak
 def test_too_few_nodes_are_waited_for_as_long_as_was_asked(make: Make) -> None:
     with pytest.raises(RendezvousTimeoutError):
         make(2, 2, join_timeout="1").next_rendezvous()

@@ -170,6 +170,7 @@ def wait_gone(pidfds: list[int], within_s: float) -> None:
         os.close(pidfd)
 
 
+@pytest.mark.soak
 def test_the_children_of_a_dead_worker_end_with_it(spawn: Spawner, tmp_path: Path) -> None:
     agent = start_agent(
         spawn, tmp_path, *PLAIN, "--max-restarts", "1", script(tmp_path, WITH_CHILD), "1"
@@ -480,6 +481,7 @@ def test_two_agents_meet_lose_one_and_end_together(spawn: Spawner, tmp_path: Pat
         assert third.wait() == 0
 
 
+@pytest.mark.soak
 def test_a_node_that_gives_up_ends_the_others_with_its_code(spawn: Spawner, tmp_path: Path) -> None:
     source, end, never = script(tmp_path, NODE), tmp_path / "end", tmp_path / "never"
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:

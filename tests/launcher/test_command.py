@@ -51,6 +51,7 @@ def test_help_all_names_every_option(spawn: Spawner) -> None:
     assert all(option.flag in text for option in OPTIONS)
 
 
+@pytest.mark.soak
 def test_options_without_effect_are_one_warning(spawn: Spawner) -> None:
     given = ["--monitor-interval", "1", "--logs-specs", "mine", "--event-log-handler", "console"]
     given += ["--ft-log-server-port=3", "--no-python", "true"]

@@ -122,11 +122,17 @@ def test_an_exception_in_a_dataloaders_worker_is_told_with_the_line_that_raised_
             (),
             "ModuleNotFoundError: No module named 'no_such_module', script.py:1",
         ),
-        ("print(no_such_name)", (), "NameError: name 'no_such_name' is not defined, script.py:1"),
-        (
+        pytest.param(
+            "print(no_such_name)",
+            (),
+            "NameError: name 'no_such_name' is not defined, script.py:1",
+            marks=pytest.mark.soak,
+        ),
+        pytest.param(
             "from os import no_such_name",
             (),
             "ImportError: cannot import name 'no_such_name' from 'os'",
+            marks=pytest.mark.soak,
         ),
         (
             "import argparse\nargparse.ArgumentParser().parse_args()",
@@ -147,6 +153,7 @@ def test_a_mistake_that_would_fail_again_ends_the_job_without_restarts(
     assert last_line(agent).endswith("; no restart: it would fail again")
 
 
+@pytest.mark.soak
 def test_a_group_whose_script_raises_the_same_before_its_first_step_is_given_up_and_a_report_of_it_can_be_had(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -195,7 +202,9 @@ def test_a_crash_in_c_shows_the_line_of_the_script(spawn: Spawner, tmp_path: Pat
     ("arguments", "code", "why"),
     [
         (("missing.py",), 90, "there is no script missing.py in "),
-        (("-m", "missing.module"), 93, "No module named 'missing'"),
+        pytest.param(
+            ("-m", "missing.module"), 93, "No module named 'missing'", marks=pytest.mark.soak
+        ),
         (("--no-python", "./missing"), 93, "./missing: [Errno 2] No such file or directory"),
     ],
     ids=["script", "module", "program"],

@@ -115,7 +115,12 @@ threading.Event().wait({wait})
 
 
 @pytest.mark.parametrize(
-    ("action", "code"), [("ShutdownWorkload", 93), ("ExcludeThisNode", 92), ("Continue", 0)]
+    ("action", "code"),
+    [
+        ("ShutdownWorkload", 93),
+        ("ExcludeThisNode", 92),
+        pytest.param("Continue", 0, marks=pytest.mark.soak),
+    ],
 )
 def test_a_script_may_ask_its_launcher(
     spawn: Spawner, tmp_path: Path, action: str, code: int

@@ -177,6 +177,7 @@ def test_a_connection_without_a_request_half_a_one_or_an_answer_not_taken_is_cut
     asyncio.run(test())
 
 
+@pytest.mark.soak
 def test_half_a_handshake_and_a_link_without_hello_are_cut_after_a_deadline() -> None:
     class Greeting(Party):
         def on_open(self) -> None:

@@ -206,6 +206,7 @@ with es.section("compute"): slow_layer()
             other.wait()
 
 
+@pytest.mark.soak
 def test_a_slow_rank_is_suspect_and_cleared_when_it_moves_on(spawn: Spawner) -> None:
     with Agent(spawn, limits(heartbeat=4.0)) as agent:
         rank = agent.start(0, f"{BEGIN}es.heartbeat()\ninput()\nes.heartbeat()\ninput()")

@@ -63,6 +63,7 @@ with es.section("step"): pass
         assert not [e for e in agent.events if isinstance(e, RankHung)]
 
 
+@pytest.mark.soak
 def test_an_exception_from_another_thread_closes_the_sections_that_it_leaves(
     spawn: Spawner,
 ) -> None:

@@ -186,6 +186,7 @@ def test_an_exception_before_the_first_step_is_shown_once(spawn, tmp_path):
     assert "ValueError: no such data" in report.splitlines()[-1]
 
 
+@pytest.mark.soak
 def test_a_number_of_restarts_that_was_given_holds_for_automatic_groups(spawn, tmp_path):
     options = ("--replica-groups=auto", "--max-restarts=0", "--no-standby")
     agent = start_agent(spawn, tmp_path, *options, script(tmp_path, "print('up'); exit(3)"))

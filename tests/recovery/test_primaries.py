@@ -70,6 +70,7 @@ def test_whoever_takes_over_from_a_slow_primary_decides_what_the_state_is(
     assert_same(there, second)
 
 
+@pytest.mark.soak
 def test_a_slow_donor_does_not_become_the_primary_while_a_quick_one_may_come(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

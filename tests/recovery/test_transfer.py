@@ -97,6 +97,7 @@ def test_who_asks_before_the_offer_gets_it_as_soon_as_it_is_made() -> None:
     assert running.ended_at - offered_at < AT_ONCE_S
 
 
+@pytest.mark.soak
 def test_a_key_that_is_never_offered_fails_at_the_deadline() -> None:
     with serving() as (server, url):
         server.lend(Snapshot.lend(state_of()), "another")

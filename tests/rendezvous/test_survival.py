@@ -90,7 +90,7 @@ def test_wall_clocks_20_seconds_apart_make_no_difference(agents: Agents) -> None
     assert {row["n"] for row in agents.round_of("a", "b", "c").values()} == {found["a"]["n"] + 1}
 
 
-@pytest.mark.parametrize("is_complete", [False, True])
+@pytest.mark.parametrize("is_complete", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_the_lighthouse_killed_in_the_middle_loses_nobody(
     spawn: Spawner, is_complete: bool
 ) -> None:

@@ -31,7 +31,7 @@ def test_a_seed_of_a_rendezvous_that_once_failed_ends_well(seed: int, what: str)
     assert outcome.is_ok, f"{outcome} ({what})"
 
 
-@pytest.mark.parametrize("first", range(0, 300, 150))
+@pytest.mark.parametrize("first", [0, pytest.param(150, marks=pytest.mark.soak)])
 def test_mixed_faults_end_in_one_round(first: int) -> None:
     for seed in range(first, first + 150):
         outcome = RendezvousWorld(seed, nodes=2 + seed % 6).run()

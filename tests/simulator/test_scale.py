@@ -43,6 +43,7 @@ def test_twice_as_many_groups_are_twice_the_work(groups: int) -> None:
     assert {name: work for name, work in twice.items() if work > 2.05 * once[name]} == {}
 
 
+@pytest.mark.soak
 def test_the_command_line_tells_what_a_large_job_costs(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--groups", "1000"]) == 0
     assert "1000 groups, failure: " in capsys.readouterr().out
@@ -61,6 +62,7 @@ def test_proposals_that_are_put_off_are_made_in_the_end() -> None:
         assert outcome.is_ok, str(outcome)
 
 
+@pytest.mark.soak
 def test_what_one_group_causes_costs_each_other_group_a_few_hundred_bytes() -> None:
     """Lists of members travel as differences, but for who comes."""
     of_one = ("failure", "join", "lighthouse restarted", "end")

@@ -20,6 +20,7 @@ def _recoveries(member: Running) -> list[str]:
     return [line for line in member.logs if line.startswith("recovered step=")]
 
 
+@pytest.mark.soak
 def test_two_joiners_take_the_state_from_all_donors_at_once() -> None:
     with Job(2) as job:
         job.start_all({group: {"width": WIDTH} for group in range(2)})

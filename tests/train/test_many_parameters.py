@@ -55,6 +55,7 @@ def first_step_and_load(count: int) -> tuple[int, int]:
         return calls_of(step), calls_of(lambda: model._load(net.state_dict()))
 
 
+@pytest.mark.soak
 def test_the_first_step_and_a_joiners_load_are_linear_in_the_number_of_tensors() -> None:
     first_step_and_load(1)  # for what is imported on the way
     few, many = first_step_and_load(FEW), first_step_and_load(4 * FEW)

@@ -182,6 +182,7 @@ def test_the_objection_of_one_rank_aborts_the_step_on_every_rank_of_every_group(
             assert [report["why"] for report in aborted] == objectors
 
 
+@pytest.mark.soak
 def test_a_notice_frees_followers_from_a_reduction_that_would_never_end() -> None:
     """The peer that they wait for is stopped, so no socket of it closes; only the leaders' links tell of it."""
     with RankedJob(3, heartbeat_timeout_s=20.0) as job:
