@@ -98,7 +98,9 @@ def write_stored(folder: Path) -> None:
         outcome["first_step"] = stored_jobs.STOPPED_AT
         (folder / f"{kind}.json").write_text(json.dumps(outcome) + "\n")
     for file in folder.rglob(".metadata"):
-        forget_where_it_was_written(file)
+        # A Checkpointer notes no path since 0.3.0, and its index must keep its digest.
+        if not any(file.parent.glob("everstep-*.json")):
+            forget_where_it_was_written(file)
 
 
 def run_job(kind: str, folder: Path, steps: int) -> dict[str, object]:
