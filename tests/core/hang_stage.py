@@ -4,7 +4,7 @@
 > learning [floor=S] [mixed=S]       limits are learned, too
 > spawn N … | gone N …               a new process of rank N; its end
 > beat N … | open N SECTION[/THREAD] … | close N SECTION[/THREAD] …
-> sections wait|mixed|cold NAME …     what they are
+> sections wait|mixed|cold|imposed NAME …     what they are
 > state N R|S|D|T | cpu N            as /proc says; it used CPU time
 > steps N COUNT SECONDS SECTION      it opens and closes the section COUNT times, SECONDS long
 > over N                             it wants to be watched no more
@@ -53,6 +53,7 @@ class HangStage:
         self._waits: set[str] = set()
         self._mixed: set[str] = set()
         self._cold: set[str] = set()
+        self._imposed: set[str] = set()
         self._lines: list[str] = []
 
     @property
@@ -115,7 +116,8 @@ class HangStage:
             page.closed[_place(section)] = self.now
 
     def _sections(self, what: str, *sections: str) -> None:
-        {"wait": self._waits, "mixed": self._mixed, "cold": self._cold}[what].update(sections)
+        kinds = {"wait": self._waits, "mixed": self._mixed, "cold": self._cold}
+        (kinds | {"imposed": self._imposed})[what].update(sections)
 
     def _state(self, rank: str, state: str) -> None:
         self._pages[int(rank)].state = state
@@ -161,7 +163,13 @@ class HangStage:
         page = self._pages[rank]
         sections = tuple(
             Section(
-                name, since, thread, name in self._waits, name in self._mixed, name in self._cold
+                name,
+                since,
+                thread,
+                waits=name in self._waits,
+                is_mixed=name in self._mixed,
+                is_cold=name in self._cold,
+                has_own_timeout=name in self._imposed,
             )
             for (name, thread), since in page.open.items()
         )

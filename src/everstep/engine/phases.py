@@ -34,14 +34,12 @@ class Phases:
 
     def __init__(self) -> None:
         self._open_section = NO_SECTION
-        # The monitor usually learns a section's timeout from its past durations. `has_own_timeout`
-        # turns that off: if a reduction or a vote takes too long, the lighthouse finds the culprit.
-        for name in (REDUCTION, VOTE):
+        # With `has_own_timeout`, the monitor times neither the section nor the script around it.
+        # The lighthouse finds a group that keeps the others waiting, and a fetch gives up a donor
+        # that sends nothing.
+        for name in (WAITING, REDUCTION, VOTE):
             here.describe(name, waits=True, has_own_timeout=True)
-        # A *mixed* section may contain any kind of work, so the monitor allows it more time.
-        # WAITING is mixed because it also covers the wait for groups that restart.
-        here.describe(WAITING, waits=True, is_mixed=True)
-        here.describe(RECOVERY, is_mixed=True)
+        here.describe(RECOVERY, has_own_timeout=True)
 
     def mark(self, activity: Activity) -> None:
         """Enter the section that stands for this activity, if there is one."""

@@ -164,7 +164,7 @@ class Beats:
 
         - `waits`: the thread waits for other ranks in it.
         - `is_mixed`: any kind of work may happen in it, so its learned limit has a higher minimum.
-        - `has_own_timeout`: another component enforces its timeout, so no learned limit applies.
+        - `has_own_timeout`: it is one of Everstep's own waits, which is never a hang.
         """
         flags = {
             page.FLAG_WAITS: waits,

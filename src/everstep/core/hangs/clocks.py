@@ -16,6 +16,9 @@ R3  Every open section of every thread counts, nested or not. "Outside" means th
     thread is in no section.
 R4  A stopped process (state T) has a limit of its own. So has an uninterruptible one (state D)
     that uses no CPU time.
+R8  A wait that Everstep imposes is never a hang: the repair of other nodes may take hours. While a
+    rank is *held up* in such a wait, its script's clocks do not run, and afterwards they begin
+    again. R4 still applies, and so does a limit that the user has given for that very section.
 """
 
 import dataclasses
@@ -99,13 +102,18 @@ def running_clocks(
         add(Mechanism.UNINTERRUPTIBLE, state_since, policy.uninterruptible_s)
     if view.is_monitoring_off:
         return clocks
+    if view.is_held_up:
+        for section in view.sections:
+            if section.is_imposed and not limits.is_left_to_learning(section.name):
+                add(Mechanism.SECTION, section.since, limits.limit(section.name), section.name)
+        return clocks
     if not view.has_shown_life:
         add(Mechanism.INITIAL, spawned_at, policy.initial_s)
     if (heartbeat_since := _heartbeat_since(view, limits)) is not None:
         add(Mechanism.HEARTBEAT, heartbeat_since, limits.limit(HEARTBEAT))
     for section in view.sections:
-        # A section with a timeout of its own, such as a Manager's reduction, gets no learned limit.
-        if section.has_own_timeout and limits.is_left_to_learning(section.name):
+        # This is the row that stands for all sections that have found no room in the page.
+        if section.has_own_timeout:
             continue
         # A *mixed* section may contain any kind of work. A *cold* section is still warming up: the
         # process has opened it only a few times. Both get a higher minimum for a learned limit.

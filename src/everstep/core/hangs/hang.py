@@ -9,7 +9,7 @@ It has two deadlines. The *soft* one comes after a fraction of the limit, and ma
 suspect. The *hard* one is the limit itself. A rank *waits* while it is in a section that is marked
 as waiting for other ranks, such as a reduction.
 
-The rules R1 to R4, in clocks.py, say which clocks run. This file adds three:
+The rules R1 to R4 and R8, in clocks.py, say which clocks run. This file adds three:
 
 R5  Suppose rank 0 waits, and rank 1 of the node has not arrived at that wait. Then rank 1 *blocks*
     rank 0, and rank 0 does not count as hung. Rank 1 is judged by its own limits or, if it has
@@ -55,7 +55,7 @@ class _Rank(msgspec.Struct):
     state_since: float = 0.0
     # When the next poll is due.
     poll_at: float = 0.0
-    # When the rank's clocks were last restarted, because it had waited for a rank that hung.
+    # When the rank's clocks were last restarted: it had waited for a rank that hung, or was held up.
     timeouts_restarted_at: float = -math.inf
     is_suspect: bool = False
     is_hung: bool = False
@@ -149,6 +149,8 @@ class HangJudge:
         works_in_kernel = view.state == STATE_UNINTERRUPTIBLE and view.cpu_s != rank.view.cpu_s
         if view.state != rank.view.state or works_in_kernel:
             rank.state_since = now
+        if rank.view.is_held_up and not view.is_held_up:
+            rank.timeouts_restarted_at = now
         rank.view = view
         self.limits.note(rank.number, view.observed)
 
@@ -275,9 +277,10 @@ class HangJudge:
         """Return whether the rank is to be judged by its own limits (R5).
 
         That is so if one of its clocks is running. It is also so in a section whose limit was set
-        to None on purpose: the rank may take any time there, even while others wait for it.
+        to None on purpose, and while the rank is held up (R8): the rank may take any time there,
+        even while others wait for it.
         """
-        if self._clocks(rank):
+        if self._clocks(rank) or rank.view.is_held_up:
             return True
         names = (section.name for section in rank.view.sections)
         return any(self.limits.is_unlimited_on_purpose(name) for name in names)

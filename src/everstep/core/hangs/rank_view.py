@@ -12,7 +12,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from everstep.core.hangs.limits import Observed
+from everstep.core.hangs.limits import Observed, is_section
 
 # These are values of `View.state`.
 STATE_STOPPED = "T"
@@ -37,6 +37,12 @@ class Section(msgspec.Struct, frozen=True):
     # reductions. So no learned limit applies to it.
     has_own_timeout: bool = False
 
+    @property
+    def is_imposed(self) -> bool:
+        """Whether this is one of Everstep's own waits or transfers, and no code of the script."""
+        # The row that stands for unwatched sections has no learned limit either.
+        return self.has_own_timeout and is_section(self.name)
+
 
 class View(msgspec.Struct, frozen=True, kw_only=True):
     """What a poll of a rank has shown."""
@@ -60,6 +66,11 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     def waits_since(self) -> float | None:
         """When the rank began to wait for others, or None if it does not wait."""
         return min((section.since for section in self.sections if section.waits), default=None)
+
+    @property
+    def is_held_up(self) -> bool:
+        """Whether Everstep keeps the rank's script waiting."""
+        return any(section.is_imposed for section in self.sections)
 
     @property
     def has_shown_life(self) -> bool:
