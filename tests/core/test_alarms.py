@@ -17,6 +17,7 @@ WELL = {
     "is_busy": False,
     "ending": None,
     "resumed": None,
+    "save_failure": "",
     "groups": [],
 }
 
@@ -41,7 +42,9 @@ class Night:
 
     def ask(self, state=None, **ask):
         summary = WELL | self._job | {"at": self.at} | (state or {})
-        return self.alarms.answer(Ask(**{"receiver": "chat"} | ask), summary)
+        return self.alarms.answer(
+            Ask(**{"receiver": "chat", "knows_checkpoints": True} | ask), summary
+        )
 
     def passes(self, seconds, *, goodput=1.0, speed=1.0, **state):
         """Return the alarms of that time. Two agents ask."""
@@ -63,6 +66,14 @@ def test_a_failure_that_the_job_gets_over_wakes_nobody():
     night = Night()
     restarting = failed("1", night.at, is_given_up=False)
     assert night.passes(30, goodput=0.5, groups=[restarting]) == []
+    assert night.passes(2 * HOUR_S) == []
+
+
+def test_checkpoints_that_fail_are_told_every_hour_but_not_to_an_agent_that_cannot_read_that():
+    night = Night()
+    failing = {"save_failure": "the disk is full"}
+    assert night.ask(failing, knows_checkpoints=False).alarms == ()
+    assert causes(night.passes(1.5 * HOUR_S, **failing)) == [AlarmCause.CHECKPOINTS_FAIL] * 2
     assert night.passes(2 * HOUR_S) == []
 
 

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import pytest
+
 from everstep.core.lighthouse.pace import POINTS_MAX, Pace
 from everstep.core.messages import Heartbeat
 from everstep.core.status.full_pace import FullPace
@@ -82,6 +84,48 @@ def test_a_failed_save_is_shown_until_any_member_has_written_a_later_checkpoint(
     pace.heard(Heartbeat(step=2, saved_s_ago=1.0), 20.0)
     pace.heard(Heartbeat(step=2, failed_save=(12.0, "the disk is full")), 20.0)
     assert pace.status(20.0)["save_failure"] == ""
+
+
+def minutes_overdue(saves, *, every_s=600, drift_s=0, stands_still=range(0)):
+    """Return the minutes of three hours in which the status misses a checkpoint.
+
+    `saves` has when each checkpoint is begun, and when it is complete. Only its writer knows of it.
+    Another member's schedule is `drift_s` behind the writer's.
+    """
+    pace = Pace()
+    overdue = []
+    for now in range(60, 3 * 3600, 60):
+        begun = [begun_at for begun_at, complete_at in saves if complete_at <= now]
+        pace.heard(Heartbeat(step=1, saved_s_ago=now - max(begun, default=now)), now)
+        last_step_at = stands_still.start if now in stands_still else now
+        due_at = (last_step_at - drift_s) // every_s * every_s + drift_s
+        pace.heard(Heartbeat(step=1, save_expected_s_ago=now - (due_at - every_s)), now)
+        if pace.status(now)["save_failure"]:
+            assert "checkpoints are overdue" in pace.status(now)["save_failure"]
+            overdue.append(now // 60)
+    return overdue
+
+
+def punctual(took_s=60, until=3 * 3600):
+    return [(at, at + took_s) for at in range(600, until, 600)]
+
+
+@pytest.mark.parametrize("drift_s", [-240, 0, 240])
+def test_checkpoints_that_come_when_due_are_never_overdue(drift_s) -> None:
+    assert minutes_overdue(punctual(took_s=300), drift_s=drift_s) == []
+
+
+def test_checkpoints_are_overdue_from_the_second_that_is_missed_until_one_is_written() -> None:
+    saves = [save for save in punctual() if not 1800 < save[0] < 7200]
+    assert minutes_overdue(saves) == list(range(53, 121))
+
+
+def test_a_job_that_never_completes_a_checkpoint_is_overdue_too() -> None:
+    assert minutes_overdue([])[0] == 21
+
+
+def test_a_job_that_stands_still_misses_no_checkpoint() -> None:
+    assert minutes_overdue(punctual(until=1801), stands_still=range(1900, 3 * 3600)) == []
 
 
 def test_a_new_lighthouse_learns_the_usual_speed_from_the_members_until_it_has_seen_all() -> None:

@@ -110,6 +110,53 @@ def test_when_a_lost_majority_is_started_again_no_operator_is_needed(spawn, tmp_
         nodes.finish()
 
 
+def lose_the_majority(nodes):
+    """Let two of three nodes lose power. Return the step at which node2 then stands still."""
+    nodes.start_all()
+    nodes.until_any_may_fail()
+    wait_until(lambda: len(nodes.commits("node2")) > 50, DEADLINE_S)
+    nodes.lose_power("node0", "node1")
+    nodes.until_logged("node2", "waiting: ")
+    return max(commit.step for commit in nodes.commits("node2"))
+
+
+def wait_for_repair(nodes, seconds):
+    until = nodes.lost_power_at + seconds
+    wait_until(lambda: time.monotonic() > until, 2 * seconds, every_s=1.0)
+
+
+def test_a_survivor_waits_ten_minutes_for_a_repair_and_the_job_goes_on_from_its_memory(
+    spawn, tmp_path
+):
+    with Nodes(spawn, tmp_path, 3) as nodes:
+        lose_the_majority(nodes)
+        workers = nodes.workers("node2")
+        wait_for_repair(nodes, 610)
+        for name in ("node0", "node1"):
+            nodes.power_on(name, has_disk=False)
+            nodes.start(name)
+        nodes.until_all_train()
+        assert nodes.workers("node2") == workers
+        nodes.finish()
+
+
+def test_a_survivor_that_dies_after_a_minute_of_waiting_has_left_its_step_on_the_disk(
+    spawn, tmp_path
+):
+    with Nodes(spawn, tmp_path, 3, CHECKPOINTS="1") as nodes:
+        step = lose_the_majority(nodes)
+        wait_for_repair(nodes, 60)
+        nodes.lose_power("node2")
+        for name in nodes.names:
+            nodes.power_on(name, has_disk=False)
+        # A node that has died may have logged one more step, which no living group has.
+        for file in tmp_path.glob("steps-node[01]-*"):
+            file.unlink()
+        nodes.start_all()
+        assert any(f"the job goes on at step {step}," in nodes.log(name) for name in nodes.names)
+        nodes.finish()
+
+
 @pytest.mark.parametrize(
     ("more", "environment"),
     [("--rdzv-endpoint node0,node1:29400", {}), ("", {"SLURM_JOB_NODELIST": "node[0-3]"})],

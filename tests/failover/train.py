@@ -40,6 +40,8 @@ def main(folder, node):
         manager.register_state_dict_fn("place", lambda _: reach("joining"), dict)
         data = make_data()
         sampler = es.DistributedSampler(manager, data, batch_size=BATCH_SIZE)
+        if os.environ.get("CHECKPOINTS"):
+            es.Checkpointer(manager, folder / "checkpoints")
         ranks = int(os.environ["WORLD_SIZE"])
         # A world has no group's name until it is started again as replica groups.
         place = int(os.environ.get("REPLICA_GROUP_ID", "0")) * ranks + int(os.environ["RANK"])

@@ -296,15 +296,22 @@ class StoreClient:
         """Return the connection's descriptor, or -1 once it is closed."""
         return self._sock.fileno()
 
+    def missing(self, key: str, timeout_s: float) -> list[int]:
+        """Return the ranks that a gathering still waits for, or [] if nobody waits in it.
+
+        Raise TimeoutError after `timeout_s`, and PeerLost if the store is gone.
+        """
+        deadline = time.monotonic() + timeout_s
+        self._send(AskMissing(key), deadline)
+        reply = self._receive(deadline)
+        return reply.ranks if isinstance(reply, Missing) else []
+
     def _ask_missing(self, key: str) -> list[int]:
         """Return the ranks that have sent no value, or [] if the store does not answer."""
-        deadline = time.monotonic() + ASK_MISSING_TIMEOUT_S
         try:
-            self._send(AskMissing(key), deadline)
-            reply = self._receive(deadline)
+            return self.missing(key, ASK_MISSING_TIMEOUT_S)
         except (TimeoutError, PeerLost):
             return []
-        return reply.ranks if isinstance(reply, Missing) else []
 
     def _send(self, request: Request, deadline: float) -> None:
         self._sock.settimeout(max(_SOCKET_TIMEOUT_MIN_S, deadline - time.monotonic()))

@@ -272,6 +272,8 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     failed_save: tuple[Seconds, str] | None = None
     # The job's speed at full size. Only steps with the highest number of groups so far count.
     full_pace: FullPace = FullPace()
+    # By its schedule, the job should have a checkpoint that is at most this old. 0 says nothing.
+    save_expected_s_ago: Seconds = 0.0
 
 
 class Drain(msgspec.Struct, frozen=True, tag="drain"):

@@ -100,6 +100,10 @@ class Comparison:
         """Return the watched modules, by their names."""
         return self._parameters.modules()
 
+    def parameters_in(self, step: int) -> list[Tensor]:
+        """Return what `parameters` does, but cheaply enough for every step."""
+        return [each.parameter for each in self._parameters.layout(step).watched]
+
     def optimizers(self) -> list[torch.optim.Optimizer]:
         return list(self._parameters.optimizers().values())
 

@@ -4,9 +4,11 @@ import contextlib
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable
 from types import FrameType
 
+from everstep.monitor import saves
 from everstep.settings.worker_environment import agent_folder
 
 _SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
@@ -17,6 +19,10 @@ class DrainOnSigterm:
     """Calls `request_leave` on each of the two signals, unless the script handles it itself.
 
     A second SIGTERM ends the process as usual. SIGUSR1 is an early warning, and may come again.
+
+    One shutdown may bring several SIGTERMs: systemd and Slurm signal every process of a job, and a
+    launcher passes its own signal on. So the agent's SIGTERM is never the second one, and neither
+    is one that follows another within a second.
     """
 
     def __init__(self, request_leave: Callable[[], None]) -> None:
@@ -24,6 +30,8 @@ class DrainOnSigterm:
         # The signals that this object handles now, and the process that installed the handlers.
         self._installed: list[int] = []
         self._pid = 0
+        # When each SIGTERM came, without those that belong to the same shutdown as an earlier one.
+        self._sigterms_at: list[float] = []
 
     def install(self) -> None:
         """Install the handlers. Only the main thread may do so, and on others this does nothing."""
@@ -32,6 +40,7 @@ class DrainOnSigterm:
                 signum for signum in _SIGNALS if signal.getsignal(signum) is signal.SIG_DFL
             ]
             self._pid = os.getpid()
+            self._sigterms_at = []
             for signum in self._installed:
                 signal.signal(signum, self._on_signal)
 
@@ -50,23 +59,36 @@ class DrainOnSigterm:
             # nothing to do. Or a library such as Lightning has saved this handler earlier, and has
             # installed it again. Then the signal must have its default action, and end the process.
             if signal.getsignal(signum) == self._on_signal:
-                signal.signal(signum, signal.SIG_DFL)
-                signal.raise_signal(signum)
+                _die_of(signum)
             return
-        if signum == signal.SIGTERM:
-            # Restore the default action, so that a second SIGTERM ends the process.
-            self._installed.remove(signum)
-            signal.signal(signum, signal.SIG_DFL)
         if os.getpid() != self._pid:
             # A forked child inherits the handler, but it is no member. SIGTERM ends it as usual.
             if signum == signal.SIGTERM:
-                os.kill(os.getpid(), signum)
+                _die_of(signum)
             return
+        if signum == signal.SIGTERM:
+            is_first = not self._sigterms_at
+            if self._count_sigterm() > 1:
+                _die_of(signum)
+            if not is_first:
+                return
         self._request_leave()
         line = f"everstep: {signal.Signals(signum).name}: {_consequence()}\n"
         # The write fails if nobody reads stderr any more.
         with contextlib.suppress(OSError):
             os.write(_STDERR, line.encode())
+
+    def _count_sigterm(self) -> int:
+        """Note a SIGTERM, and return how many separate ones have come that are not the agent's."""
+        now = time.monotonic()
+        if not self._sigterms_at or now >= self._sigterms_at[-1] + saves.ONE_SHUTDOWN_S:
+            self._sigterms_at.append(now)
+        return len(self._sigterms_at) - saves.has_agent_signalled()
+
+
+def _die_of(signum: int) -> None:
+    signal.signal(signum, signal.SIG_DFL)
+    signal.raise_signal(signum)
 
 
 def _consequence() -> str:

@@ -55,6 +55,7 @@ from everstep.engine.own_count import OwnCount
 from everstep.engine.presence import Presence
 from everstep.engine.recovering import Recovery
 from everstep.engine.regrouping import start_again_as_groups
+from everstep.engine.rescuing import Rescuing
 from everstep.engine.sample_sources import SampleSources
 from everstep.engine.script_reductions import AllReduce, checked_reduce_op
 from everstep.engine.stale_gradients import StaleGradients
@@ -137,6 +138,7 @@ class Engine:
         self.modules = WrappedModules()
         self.holdings = Holdings(comparison)
         self.samples = SampleSources()
+        self.rescuing = Rescuing(self.live_state, comparison)
         # These run before this group joins. There is one for each registered optimizer.
         self._preparations: list[Callable[[], object]] = []
 
@@ -224,6 +226,12 @@ class Engine:
         to stop *returned* groups, which have rejoined after a failure. Their scripts may count
         steps from 0 again, and would train past the job's end (core/lighthouse/ending.py).
         """
+        try:
+            self.rescuing.script_ends(error)
+        finally:
+            self._leave(error, has_finished=has_finished)
+
+    def _leave(self, error: BaseException | None, *, has_finished: bool) -> None:
         self._last_step = self.known_step()
         if self._optimizer_hook is not None:
             self._optimizer_hook.remove()
@@ -231,6 +239,7 @@ class Engine:
         presence = self._presence
         self._presence = None
         self.holdings.end()
+        committed = self.rescuing.state
         try:
             if presence is None:
                 return
@@ -238,6 +247,8 @@ class Engine:
             if recovery is not None:
                 recovery.catch_up.close()
             presence.has_finished = has_finished
+            # A group that must leave may be anywhere in its next step.
+            is_amid_step = presence.replica.is_departing and committed.step is not None
             checkpoint = LastCheckpoint(
                 self._last_step, presence, self.live_state, self._main_rank, recovery
             )
@@ -252,8 +263,10 @@ class Engine:
             is_clean_exit = isinstance(error, SystemExit) and not error.code
             if error is None or is_clean_exit:
                 self._warn_if_without_step(presence)
-                checkpoint.write_after_leaving()
+                checkpoint.write_after_leaving(committed.read if is_amid_step else None)
         finally:
+            committed.forget()
+            self.rescuing.close()
             if self._sigterm is not None:
                 self._sigterm.remove()
 
@@ -348,6 +361,7 @@ class Engine:
             self.holdings.ask_for_groups()
         self.live_state.checkpoints.open(*self.group_place())
         self._last_step = self.live_state.checkpoints.newest() or self._last_step
+        self.rescuing.start(self.presence, self._main_rank, self.modules)
 
     def resume_at(self, step: int, batches_committed: int) -> None:
         """Note that the script has loaded a checkpoint of its own. Call it before the start."""
@@ -365,6 +379,7 @@ class Engine:
             self._gate.entrances.note_entrance()
         self.save_after_epoch()
         self.be_in_step()
+        self.rescuing.give_way()
 
     def current_step_as_entrance(self) -> int:
         """Return `current_step()` to the script, and note whether the call is an entrance.
@@ -437,9 +452,14 @@ class Engine:
                 prepare()
         elif self._finds_itself_left_out:
             self._gate.left_out_between_votes()
+        elif self.is_between_steps and self.rescuing.has_left_with_changed_weights:
+            # Let the script finish its iteration, which restores the weights for the last save.
+            self._gate.left_out_between_votes()
         if self._gate.sits_out:
             return
         self._gate.step_begins()
+        # `begin` may wait for long, and may replace the state. So this comes before and after it.
+        self._note_state_between_steps()
         if self.stepper.begin():
             self._main_rank.step_begun(self.presence, self.stepper.current_beginning())
             # A joiner's script starts at the top of its loop. If the members have let this group
@@ -448,6 +468,11 @@ class Engine:
             if self._gate.entrances.declines_entry() and self.runs_along_now:
                 self.stepper.along.step_aside(_LET_IN_MID_ITERATION, Setback.LATE)
         self.live_state.load_late()
+        self._note_state_between_steps()
+
+    def _note_state_between_steps(self) -> None:
+        if not self.stepper.postpones_checkpoint:
+            self.rescuing.between_steps()
 
     def zero_gradients(self, place: tuple[CodeType, int]) -> None:
         """Begin a step if `place`, the line that calls `zero_grad()`, is at the top of the loop."""
@@ -496,6 +521,7 @@ class Engine:
         if not is_over or not self._did_last_step_commit:
             return False
         self.stepper.postpones_checkpoint = True
+        self.rescuing.state.forget()
         return True
 
     def save_after_epoch(self) -> None:
@@ -622,6 +648,9 @@ class Engine:
         # The script itself may skip an update, as a GradScaler does. The samplers then do not go
         # back, and the modules keep their buffers as if the step had committed.
         is_skipped = bool(objection) and not decision.is_left_out
+        # The script goes on to update its weights, or to its own code at the end of an iteration.
+        if decision.committed or (not is_skipped and self._gate.ends_iteration()):
+            self.rescuing.state.forget()
         self.uneven_passes.step_decided(is_committed=decision.committed)
         self.modules.step_decided(keeps_buffers=decision.committed or is_skipped)
         self.samples.step_decided(decision, is_skipped=is_skipped)
@@ -695,6 +724,7 @@ class Engine:
         )
         presence.replica.saved_at = checkpoints.saved_at
         presence.replica.failed_save = checkpoints.failed_save
+        presence.replica.expects_save_since = checkpoints.expects_save_since
         presence.log_if_back(decision.step, decision.contributions)
 
     def script_differs(self, text: str) -> None:
@@ -792,9 +822,16 @@ class Engine:
         with self.presence.timekeeper.script_section(name):
             yield
 
-    def loading(self) -> contextlib.AbstractContextManager[None]:
+    @contextlib.contextmanager
+    def loading(self) -> Iterator[None]:
         """Mark a block in which the script waits for a batch."""
-        return self.presence.timekeeper.loading()
+        self._note_state_between_steps()
+        try:
+            with self.presence.timekeeper.loading():
+                yield
+        except Exception as error:
+            self.rescuing.error_of_draw = error
+            raise
 
     def note_forward(self) -> None:
         """Note that a forward pass in training mode begins, for the timing of the step."""

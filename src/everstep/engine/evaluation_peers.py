@@ -121,7 +121,8 @@ class EvaluationPeers:
                 value=value,
             )
             # The wait needs no deadline, since a rank that dies ends its whole group.
-            return finish(self.own_number, math.inf)
+            with self._presence.timekeeper.waiting():
+                return finish(self.own_number, math.inf)
 
     def _start_all_gather(
         self, stack: contextlib.ExitStack, host: int, name: str, place: int, size: int, value: bytes

@@ -13,6 +13,7 @@ lighthouse sees the group fail. If a script has not ended after EXIT_GRACE_S, it
 import collections
 import dataclasses
 import logging
+import math
 import os
 import secrets
 import threading
@@ -34,7 +35,7 @@ from everstep.core.member.group_messages import (
 from everstep.core.member.leader import Leader
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import AskToLeave, Leave
-from everstep.core.messages import Goodbye
+from everstep.core.messages import Activity, Goodbye
 from everstep.core.types import QuorumId, joined
 from everstep.engine.leader_address import STARTUP_MARGIN_S, LeaderAddress
 from everstep.engine.own_address import address_towards
@@ -45,8 +46,8 @@ from everstep.link.group_channel import GroupClient, GroupServer
 from everstep.link.local_lighthouses import token_for
 from everstep.settings.config import ManagerSettings
 
-# A rank that leaves the job waits this long for the other ranks to leave too.
-LEAVE_TIMEOUT_S = 60.0
+# Once the script has ended on some rank, another rank waits this long for a step to go on.
+ABANDONED_S = 60.0
 # The size of the queue of requests to leave. When it is full, the oldest request is dropped.
 REQUESTS_TO_LEAVE_MAX = 64
 # After its group has failed, the script has this long to end by itself.
@@ -106,6 +107,7 @@ class RankPresence(Presence):
             key=key,
             host=self._own_host(),
             timeout_s=self._settings.collective_timeout_s,
+            is_watched=self._settings.lighthouse is not None or bool(self._worker_name),
             environ=self._settings.nccl_environment,
         )
 
@@ -131,12 +133,23 @@ class RankPresence(Presence):
         return isinstance(self._replica, Leader | Follower) and self._replica.have_all_scripts_ended
 
     def _leave(self, reason: str) -> None:
-        """Wait until every rank has left. Then the leader sends Goodbye for the group."""
+        """Wait until every rank has left. Then the leader sends Goodbye for the group.
+
+        The wait has no limit, since another rank may be saving or exporting the model. One that
+        waits for this rank instead fails the group (`check_not_abandoned`).
+        """
         self.feed(Leave(reason, self.has_finished))
-        if not self._wait_until(lambda: self._has_everyone_left, LEAVE_TIMEOUT_S):
+        with self.timekeeper.waiting():
+            self._wait_until(lambda: self._has_everyone_left, math.inf)
+
+    def check_not_abandoned(self) -> None:
+        if not self.replica.has_some_script_ended:
+            return
+        activity, seconds = self.replica.stopwatch.activity_at(time.monotonic())
+        if activity is Activity.WAITING and seconds >= ABANDONED_S:
             raise GroupFailed(
-                "the other ranks of this replica group were not done "
-                f"within {LEAVE_TIMEOUT_S:g} s of this one"
+                "the script has ended on another rank of this replica group, and this rank has "
+                f"waited {ABANDONED_S:g} s for it: let all ranks make the same steps"
             )
 
     def ask_to_leave(self, grace_s: float) -> None:

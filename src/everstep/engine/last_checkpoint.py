@@ -15,7 +15,7 @@ A group never writes the last checkpoint in these three cases:
   training state.
 """
 
-from everstep.engine.live_state import LiveState
+from everstep.engine.live_state import LiveState, Save
 from everstep.engine.main_rank import MainRank
 from everstep.engine.presence import Presence
 from everstep.engine.recovering import Recovery
@@ -54,13 +54,16 @@ class LastCheckpoint:
         if self._presence.group_size == 1:
             self._choose_writer_again()
         with self._presence.timekeeper.section("checkpoint"):
-            self._write()
+            self._write(self._live_state.save)
 
-    def write_after_leaving(self) -> None:
-        """Write the checkpoint once this group has left the job."""
+    def write_after_leaving(self, state: Save | None = None) -> None:
+        """Write the checkpoint once this group has left the job.
+
+        `state` returns what is saved. By default that is the script's state as it is now.
+        """
         # The group's view of the quorum no longer changes, so all its ranks choose the same writer.
         self._choose_writer_again()
-        self._write()
+        self._write(state or self._live_state.save)
 
     def _choose_writer_again(self) -> None:
         """Work out whether this group is the writer now, and tell the Checkpointer."""
@@ -72,14 +75,14 @@ class LastCheckpoint:
         # second time. `is_due=False` keeps this call from asking for a periodic save.
         self._live_state.checkpoints.step_committed(self._step, is_due=False, is_first=is_writer)
 
-    def _write(self) -> None:
+    def _write(self, state: Save) -> None:
         """Write the job's last checkpoint, unless it exists or is another group's to write."""
         # `others_stay` is set if this group has left on request while the others train on, or was
         # told to end because they have finished. The normal end of a script does not set it.
         is_left_to_others = self._is_torn or self._presence.replica.others_stay
         # `end` takes a function that returns the training state, and writes only in the writer.
         # Given None, `end` writes nothing, and only waits for a save that is under way.
-        self._live_state.checkpoints.end(None if is_left_to_others else self._live_state.save)
+        self._live_state.checkpoints.end(None if is_left_to_others else state)
 
     @property
     def _is_torn(self) -> bool:

@@ -5,6 +5,7 @@ job's state on disk. recovering.py lends the live state to joiners, and taking_o
 state of other groups into it.
 """
 
+import enum
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Protocol
@@ -35,6 +36,35 @@ Save = Callable[[], Mapping[str, object]]
 Load = Callable[[dict[str, object]], object]
 
 
+class Election(enum.Enum):
+    """Which of several groups rescues a step (rescue.py)."""
+
+    WON = enum.auto()
+    # Another group is saving that step, or the storage does not answer.
+    BUSY = enum.auto()
+    # The step has a complete checkpoint already.
+    SAVED = enum.auto()
+
+
+class Rescuer(Protocol):
+    """Writes a checkpoint in an emergency. The rescue thread calls it (rescue.py).
+
+    Other groups may be training elsewhere, so a rescue deletes nothing and takes no folder over.
+    """
+
+    def elect(self, step: int, position: int) -> Election:
+        """Find out whether this group saves `step`. The group with the lowest `position` wins."""
+
+    def begin_rescue(self, step: int, state: Callable[[], Mapping[str, object]]) -> None:
+        """Copy the state and begin to write it. Any error becomes a failure of the save."""
+
+    def wait_for_save(self) -> bool:
+        """Wait until this rank's latest save has ended. Return whether it has succeeded."""
+
+    def end_rescue(self, step: int, *, is_saved: bool) -> None:
+        """Take note of whether `step` has a checkpoint now, whichever group has written it."""
+
+
 class Checkpoints:
     """The job's state on disk, as the engine sees it. Only the training thread calls it.
 
@@ -50,6 +80,11 @@ class Checkpoints:
     """The monotonic time of the newest checkpoint that this process has written or resumed from."""
     failed_save: tuple[float, str] | None = None
     """If this process's newest save has failed: its monotonic time, and the reason."""
+    expects_save_since: float | None = None
+    """By the schedule, the job should have a checkpoint of this monotonic time or a later one."""
+
+    rescuer: Rescuer | None = None
+    """What saves the state in an emergency, or None if only a trainer's own code can save it."""
 
     saves_to = ""
     """The folder of the checkpoints, or "" if it is not known."""

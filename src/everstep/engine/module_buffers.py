@@ -113,6 +113,15 @@ class ModuleBuffers:
             staging.merge(snapshot, unless_changed_since)
         copy_each(list(tensors.values()), [staging.views[index] for index in tensors])
 
+    def values_in(self, snapshot: torch.Tensor) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        """Return each tensor that the snapshot contains, with a copy of its value there."""
+        # The usual staging area belongs to the training thread, and another thread calls this.
+        staging = _Staging(self._layout, self._device)
+        staging.flat.copy_(snapshot)
+        flags = staging.flags_of(snapshot).tolist()
+        tensors = self._current_tensors()
+        return [(tensors[index], staging.views[index]) for index in tensors if flags[index] == 1]
+
     def _current_tensors(self) -> dict[int, torch.Tensor]:
         """Return the tensors that still have their original shape and dtype, by index in `places`.
 

@@ -62,6 +62,7 @@ from everstep.core.types import MemberId, QuorumId, RefusalCode, host_and_port
 from everstep.engine.fetch_watch import first_line
 from everstep.engine.news_log import NewsLog
 from everstep.engine.own_address import address_towards
+from everstep.engine.parking import Parking
 from everstep.engine.siblings import Siblings
 from everstep.engine.stuck_exit import end_stuck_script
 from everstep.engine.timekeeper import Timekeeper
@@ -103,8 +104,9 @@ class Presence:
     Without a lighthouse the process trains alone, and opens no socket.
     """
 
-    # `__enter__` sets this, together with `replica`.
+    # `__enter__` sets these, together with `replica`.
     timekeeper: Timekeeper
+    parking: Parking
 
     def __init__(self, settings: ManagerSettings, config: ReplicaConfig, host: str | None) -> None:
         """Other members reach this one at `host`. If that is None, `__enter__` finds an address."""
@@ -253,6 +255,7 @@ class Presence:
         self._replica = self._make_machine(config)
         self.timekeeper = Timekeeper(self._replica)
         self.timekeeper.begin()
+        self.parking = Parking(self.timekeeper)
         self.steps_file.open()
         self._driver = Driver(
             self._replica, self._perform, lock=self.changed, on_crash=self.on_failed
@@ -363,7 +366,7 @@ class Presence:
             max(step, 0),
         )
 
-    # ---- what the ranks of a group agree on; group_presence.py overrides these three
+    # ---- what the ranks of a group agree on; group_presence.py overrides these four
 
     def begin_attempt(self) -> Beginning:
         """Return the attempt at a step that the script begins. All ranks of the group agree."""
@@ -373,6 +376,9 @@ class Presence:
     def agree_on_outcome(self, outcome: Outcome) -> Outcome:
         """Return how the attempt has ended. That is the same on every rank of the group."""
         return outcome
+
+    def check_not_abandoned(self) -> None:
+        """Raise GroupFailed if the training thread waits for a rank whose script has ended."""
 
     def _send_to_ranks(self, message: object) -> None:
         """Send a message to the group's other ranks. A group of one rank has none."""

@@ -5,8 +5,7 @@ import time
 from everstep.engine.presence import Presence
 from everstep.errors import GroupDrained, GroupFailed, StepInterrupted
 
-# One rank may read its part of a large checkpoint for much longer than another.
-WAIT_MAX_S = 3600.0
+# The wait has no limit: one rank may read its part of a checkpoint for much longer than another.
 WARN_AFTER_S = 30.0
 
 
@@ -25,8 +24,8 @@ class RankExchange:
     def exchange(self, name: str, value: bytes) -> list[bytes]:
         """Return the `value` of every rank. All pass the same `name`, and a new one in each call.
 
-        Raises GroupFailed if a rank is lost or does not answer within WAIT_MAX_S. Raises
-        StepInterrupted if the group is evicted meanwhile, and GroupDrained if it has left the job.
+        Raises GroupFailed if a rank is lost. Raises StepInterrupted if the group is evicted
+        meanwhile, and GroupDrained if it has left the job.
         """
         presence = self._presence
         # The siblings are the group's other ranks. A group of one rank has none.
@@ -45,12 +44,7 @@ class RankExchange:
                     raise GroupDrained
                 if presence.replica.evictions != evictions_before:
                     raise _Interrupted
-            waited_s = time.monotonic() - began_at
-            if waited_s > WAIT_MAX_S:
-                raise GroupFailed(
-                    f"the other ranks of this replica group did not answer within {WAIT_MAX_S:g} s"
-                )
-            if waited_s > WARN_AFTER_S and not has_warned:
+            if time.monotonic() - began_at > WARN_AFTER_S and not has_warned:
                 has_warned = True
                 presence.log.warning(
                     "waiting: the other ranks of this group have yet to make their Checkpointer, "

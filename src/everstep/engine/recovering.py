@@ -144,7 +144,8 @@ class Recovery:
             saved_job=self.checkpoints.saved_job,
             warms_up=True,
         )
-        claims = tuple(map(unpack_claim, group.configure(membership, pack_claim(own))))
+        with presence.parking:
+            claims = tuple(map(unpack_claim, group.configure(membership, pack_claim(own))))
         check_same_setup(claims, quorum_rank)
         self._tell_checkpoints(quorum, claims)
         self.transfers.enter(quorum, quorum_rank, claims)
@@ -186,10 +187,11 @@ class Recovery:
         Return None if a failure or another quorum has come in between.
         """
         presence = self._presence
-        with presence.changed:
+        with presence.parking, presence.changed:
             replica = presence.replica
             while replica.awaits_plan and replica.quorum == quorum:
                 presence.check()
+                presence.check_not_abandoned()
                 presence.changed.wait(WAIT_SLICE_S)
             is_current = replica.quorum is not None and replica.quorum.id == quorum.id
             return replica.plan if is_current and not replica.is_frozen else None
@@ -235,7 +237,8 @@ class Recovery:
                 presence.log.debug("offering %s snapshot_ms=%.1f", summary, ms_since(started_at))
                 started_at = time.monotonic()
             self._book_wait_for_joiners()
-            self.transfers.wait_in_barrier()
+            with presence.parking:
+                self.transfers.wait_in_barrier()
         if summary:
             presence.log.debug("sent %s send_ms=%.1f", summary, ms_since(started_at))
 

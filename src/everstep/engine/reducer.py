@@ -69,6 +69,7 @@ class Reducer:
         self._is_sharded = any(map(is_sharded, self._parameters))
         self._fsdp2_module_count = count_fsdp2_modules(module)
         self.buffers = SharedBuffers(engine, module)
+        engine.rescuing.state.rollbacks[name] = self.buffers.before_this_step
         self._stand_ins = StandIns(module)
         # In the first steps, this warns if all groups seem to train on the same batches.
         self._same_batches = SameBatches(engine.advice.same_batches)
@@ -194,14 +195,16 @@ class Reducer:
 
         torch.func may have replaced the parameters with temporary tensors, the *stand-ins*.
         Beginning a step may send, load or save the weights, so the stand-ins are set aside for that
-        time. But they stay in place if the step has begun already, or if torch.compile is tracing
-        this call.
+        time, and so they are for a rescue. But they stay in place if the step has begun already, or
+        if torch.compile is tracing this call.
         """
-        if self._engine.is_between_steps and not torch.compiler.is_compiling():
-            with self._stand_ins.set_aside():
-                self._engine.begin_step_for_forward()
-        else:
-            self._engine.begin_step_for_forward()
+        engine = self._engine
+        if torch.compiler.is_compiling() or not (engine.is_between_steps or engine.rescuing.waits):
+            engine.begin_step_for_forward()
+            return
+        with self._stand_ins.set_aside():
+            engine.begin_step_for_forward()
+            engine.rescuing.give_way()
 
     def _fill_in_and_report_differences(self) -> None:
         """Fill in late entries that the script has created. Report keys that some groups lack."""
@@ -303,6 +306,10 @@ class Reducer:
             self._engine.advice.overruled(f"{changed} parameters are frozen in only one of them")
 
     # ---- what the engine calls
+
+    @property
+    def is_within_sharded_pass(self) -> bool:
+        return self._is_sharded and self._pass is not None
 
     def has_parameter(self, parameter: torch.Tensor) -> bool:
         return id(parameter) in self._parameter_ids

@@ -121,6 +121,11 @@ class SharedBuffers:
         self._kept = None
         self._follows_rollout = False
 
+    def before_this_step(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        """Return each buffer that this step may have changed, with its value before the step."""
+        rollback = self._step.rollback
+        return [] if rollback is None else self.all.values_in(rollback)
+
     # ---- forward passes
 
     def before_wrapped_pass(self, copies: Copies | None, *, is_syncing: bool) -> None:

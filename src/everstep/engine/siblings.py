@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from everstep.collectives.process_group import Membership, Work, nothing
-from everstep.collectives.store import connect_store
+from everstep.collectives.store import StoreClient, connect_store
 from everstep.collectives.within_group import WithinGroup
 from everstep.core.messages import Activity
 from everstep.core.types import QuorumId, host_and_port
@@ -34,9 +34,11 @@ from everstep.errors import (
 if TYPE_CHECKING:
     from everstep.engine.presence import Presence
 
-# The minimum timeout of a collective among the ranks. It matters only in a job without lighthouse
-# and agent, since those detect a hung rank themselves.
+# The minimum timeout of a collective among the ranks, in a job without lighthouse and agent.
 TIMEOUT_MIN_S = 1800.0
+# Those two detect a hung rank themselves, and know when one is slow on purpose. Gloo still wants a
+# timeout, so it gets one that is never reached.
+TIMEOUT_WHEN_WATCHED_S = 7 * 86400.0
 _STORE_TIMEOUT_S = 10.0
 # While `gather` waits, it checks for a failure and calls `meanwhile` at this interval.
 _POLL_INTERVAL_MS = 50
@@ -62,12 +64,14 @@ class Siblings:
         key: bytes,
         host: str,
         timeout_s: float,
+        is_watched: bool,
         environ: Mapping[str, str],
     ) -> None:
         """`store` is the address of the leader's store, which admits only clients with `key`.
 
         `presence` keeps this process in the job (presence.py). Its `check()` raises the error that
-        has ended this group's part in the job, if there is one.
+        has ended this group's part in the job, if there is one. `is_watched` says that the job has
+        a lighthouse or an agent.
         """
         self.rank = presence.group_rank
         self.size = presence.group_size
@@ -78,7 +82,7 @@ class Siblings:
             rank=self.rank,
             size=self.size,
             store=store,
-            timeout_s=max(TIMEOUT_MIN_S, 2 * timeout_s),
+            timeout_s=max(TIMEOUT_WHEN_WATCHED_S if is_watched else TIMEOUT_MIN_S, 2 * timeout_s),
             token=key,
         )
         self._group = WithinGroup(self._membership, host, environ)
@@ -96,15 +100,8 @@ class Siblings:
         as after an eviction. The other ranks must then end their wait by raising in `meanwhile`.
         """
         key = f"{_KEY_PREFIX}{name or next(self._gather_numbers)}"
-        membership = self._membership
         with self._translating_errors(), self._marked_as_waiting():
-            # The lambda says that the attempt to connect is never cancelled.
-            client = connect_store(
-                host_and_port(membership.store),
-                lambda: False,
-                token=membership.token,
-                key_prefix=_KEY_PREFIX,
-            )
+            client = self.connect(_KEY_PREFIX)
             with contextlib.closing(client):
                 # Send this rank's value. The store replies when it has the values of all ranks.
                 client.bring(key, self.rank, self.size, value, _STORE_TIMEOUT_S)
@@ -112,8 +109,20 @@ class Siblings:
                 poll.register(client.fileno(), select.POLLIN)
                 while not poll.poll(_POLL_INTERVAL_MS):
                     self._presence.check()
+                    self._presence.check_not_abandoned()
                     meanwhile()
                 return client.take(key, self.size, _STORE_TIMEOUT_S)
+
+    def connect(self, key_prefix: str) -> StoreClient:
+        """Open a connection to the leader's store. Any thread may call this."""
+        membership = self._membership
+        # The lambda says that the attempt to connect is never cancelled.
+        return connect_store(
+            host_and_port(membership.store),
+            lambda: False,
+            token=membership.token,
+            key_prefix=key_prefix,
+        )
 
     @contextlib.contextmanager
     def collectives(self) -> Iterator[WithinGroup]:
@@ -145,6 +154,7 @@ class Siblings:
     def _raise_if_waiting_in_vain(self) -> None:
         """Raise if the group has failed, or if it has left the job and a sibling has ended."""
         self._presence.check()
+        self._presence.check_not_abandoned()
         # Having left the job is not enough. The scripts may still evaluate after their last step,
         # and a rank that gave up here would leave the others waiting in their next collective.
         replica = self._presence.replica

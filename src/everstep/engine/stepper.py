@@ -271,7 +271,8 @@ class Stepper:
             return
         # Issuing blocks until the other members have reached the same reduction.
         self._timekeeper.mark(Activity.WAITING)
-        self._run_collectives(move.quorum, self._issue)
+        with self._presence.parking:
+            self._run_collectives(move.quorum, self._issue)
 
     def reduce_optional(self, reduction: Reduction) -> None:
         """Make a reduction that the step can do without, and block until it has ended.
@@ -360,9 +361,12 @@ class Stepper:
                     has_marked_waiting = True
                     self._timekeeper.mark(Activity.WAITING)
                 if isinstance(move, Wait):
+                    presence.parking.park()
                     waiting_since = self._wait(move, waiting_since)
-                    continue
-            if isinstance(move, _HandOver):
+            if isinstance(move, Wait):
+                # The thread may be held here for a while, so this comes after the lock's release.
+                presence.parking.unpark()
+            elif isinstance(move, _HandOver):
                 self._journal.hand_over(move.units)
             else:
                 waiting_since = None
@@ -417,11 +421,13 @@ class Stepper:
                 self._presence.feed(Returned())
             case Reduce(quorum):
                 self._timekeeper.wait_for_reduction()
-                self._run_collectives(quorum, self._reduce)
+                with self._presence.parking:
+                    self._run_collectives(quorum, self._reduce)
             case Compare(quorum):
                 self._run_collectives(quorum, self._compare)
             case Vote(quorum, must_be_no):
-                self._run_collectives(quorum, lambda _: self._vote(quorum, must_be_no))
+                with self._presence.parking:
+                    self._run_collectives(quorum, lambda _: self._vote(quorum, must_be_no))
 
     def _run_collectives(self, quorum: Quorum, run: Callable[[Quorum], None]) -> None:
         """Call `run`, and report a failure of its collectives to the machine instead of raising.
@@ -478,6 +484,7 @@ class Stepper:
 
         Call this under the lock, which it releases while it waits. `since` is None the first time.
         """
+        self._presence.check_not_abandoned()
         now = time.monotonic()
         if since is None:
             since = now

@@ -17,6 +17,7 @@ from everstep.core.member.replica_state import ReplicaState
 from everstep.core.messages import Activity
 from everstep.core.status.ledger import Spent
 from everstep.engine.phases import REDUCTION, VOTE, Phases
+from everstep.monitor import saves
 
 
 class Timekeeper:
@@ -64,12 +65,31 @@ class Timekeeper:
         """Note that the thread, already marked as WAITING, now waits in the vote."""
         self._phases.enter(VOTE)
 
+    @contextlib.contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Mark the thread as WAITING during the block, and afterwards as it was before."""
+        before, _ = self._stopwatch.doing
+        if before is Activity.WAITING:
+            yield
+            return
+        self.mark(Activity.WAITING)
+        try:
+            yield
+        finally:
+            self.mark(before)
+
     def step_ended(self) -> None:
         self._phases.step_ended()
         self._stopwatch.step_ended()
 
     @contextlib.contextmanager
     def section(self, name: str) -> Iterator[None]:
+        """Keep the lighthouse and the rank monitor from timing the block, which moves the state."""
+        with saves.not_a_hang(), self._not_stuck(name):
+            yield
+
+    @contextlib.contextmanager
+    def _not_stuck(self, name: str) -> Iterator[None]:
         """Keep the lighthouse from treating this member as stuck while the block runs."""
         self._stopwatch.open_section(name, time.monotonic())
         try:
@@ -81,8 +101,8 @@ class Timekeeper:
 
     @contextlib.contextmanager
     def script_section(self, name: str) -> Iterator[None]:
-        """Do what `section` does, and tell the rank monitor too. `Manager.section` uses this."""
-        with self._phases.section(name), self.section(name):
+        """Let only the rank monitor time the block, by its name. `Manager.section` uses this."""
+        with self._phases.section(name), self._not_stuck(name):
             yield
 
     @contextlib.contextmanager

@@ -20,6 +20,10 @@ class Reducer(Passes, Protocol):
     # Whether the module has made a forward pass for training since the last vote.
     is_used: bool
 
+    @property
+    def is_within_sharded_pass(self) -> bool:
+        """Whether the module is sharded, and a backward pass through it has not ended."""
+
     def has_parameter(self, parameter: torch.Tensor) -> bool:
         """Return whether this is one of the module's parameters."""
 
@@ -62,6 +66,11 @@ class WrappedModules:
     def are_used(self) -> bool:
         """Whether any module has made a forward pass for training since the last vote."""
         return any(reducer.is_used for reducer in self._reducers.values())
+
+    @property
+    def is_within_sharded_pass(self) -> bool:
+        """Whether `state_dict()` would make FSDP free weights that a backward pass still needs."""
+        return any(reducer.is_within_sharded_pass for reducer in self._reducers.values())
 
     @property
     def is_only_one(self) -> bool:

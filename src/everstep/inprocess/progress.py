@@ -2,6 +2,7 @@
 
 A function that sends heartbeats (`es.heartbeat()`) counts as hung when they stop for the hang
 timeout. Any other function counts as hung when the main thread runs no Python code for that long.
+A wait that a Manager imposes, as for absent groups, counts as progress.
 """
 
 import time
@@ -26,6 +27,7 @@ class Progress:
     def __init__(self) -> None:
         self._call_began_at = 0.0
         self._last_ran_python_at = 0.0
+        self._last_held_up_at = 0.0
 
     def note_new_call(self) -> None:
         self._call_began_at = self._last_ran_python_at = time.monotonic()
@@ -35,11 +37,14 @@ class Progress:
         self._last_ran_python_at = time.monotonic()
 
     def last_at(self) -> float:
-        """Return when the function last made progress."""
+        """Return when the function last made progress. Call this at each check."""
+        if here.is_held_up:
+            self._last_held_up_at = time.monotonic()
         # Each heartbeat writes its time, in nanoseconds, to this word (monitor/page.py).
         heartbeat_at = here.words[W_BEAT] / 1e9
         sends_heartbeats = heartbeat_at > self._call_began_at
-        return heartbeat_at if sends_heartbeats else self._last_ran_python_at
+        own_progress_at = heartbeat_at if sends_heartbeats else self._last_ran_python_at
+        return max(own_progress_at, self._last_held_up_at)
 
 
 def check_interval_s(hang_timeout_s: float | None) -> float:

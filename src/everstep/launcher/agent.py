@@ -47,6 +47,7 @@ from everstep.core.restarts.restart_events import (
     ReviveGroup,
     RoundOver,
     StartWorkers,
+    StillSaving,
     Stop,
     StopWorkers,
     WorkerGone,
@@ -196,6 +197,7 @@ class Agent:
             policy=settings.restart_policy,
             budget=self._budget,
             shutdown_timeout_s=settings.shutdown_timeout_s,
+            is_shutdown_timeout_given=settings.is_shutdown_timeout_given,
             drain_timeout_s=settings.options.term_timeout,
         )
         self._machine = RestartMachine(config)
@@ -238,10 +240,15 @@ class Agent:
     def _poll_groups(self) -> None:
         """Poll for the things that send no event.
 
+        - Workers that have a Checkpointer, or are writing a checkpoint.
         - In a plain world: a script's request for replica groups.
         - Under `--replica-groups auto`: the end of the job, and a change of this node's *seat*,
           which is the group number that the lighthouse has given the node.
         """
+        self.signals.may_workers_save = any(it.offers_to_save() for it in self._workers.values())
+        for name, workers in list(self._workers.items()):
+            if workers.is_saving():
+                self._perform(self._machine.receive(StillSaving(name), time.monotonic()))
         if WORLD in self._rendezvous and agent_notes.wants_groups(self.scratch):
             self._rendezvous[WORLD].regroup()
         if self._seats is None:

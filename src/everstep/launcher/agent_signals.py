@@ -9,17 +9,21 @@ restarted. The workers are killed once two signals other than notices have arriv
     SIGTERM             lets the drain go on
     a second SIGTERM    kills the workers
 
-The exception is SIGHUP, which counts only if it is the very first signal.
+There are two exceptions, since one event may bring several signals. SIGHUP counts only if it is the
+very first signal. And a SIGTERM that follows another signal within a second does not count, if it
+could cost a checkpoint.
 """
 
 import contextlib
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterator
 from types import FrameType
 
 from everstep.core.restarts.restart_events import DrainRequested
 from everstep.launcher.settings import JobSettings
+from everstep.monitor.saves import ONE_SHUTDOWN_S
 
 # If a signal ends a program, a shell reports this base plus the signal's number as the exit code.
 SIGNAL_CODE_BASE = 128
@@ -37,6 +41,10 @@ class AgentSignals:
         self.was_signalled = False
         # The signals that have arrived, without the notices.
         self._non_notice_signals: list[int] = []
+        # When the most recent of those arrived.
+        self._signalled_at = 0.0
+        # A worker has a Checkpointer. The agent's loop keeps this up to date.
+        self.may_workers_save = False
 
     @property
     def first_stop_signal(self) -> int | None:
@@ -73,14 +81,20 @@ class AgentSignals:
                 signal.signal(number, handler)
 
     def _on_signal(self, number: int, _: FrameType | None) -> None:
+        now = time.monotonic()
         is_first = not self.was_signalled
         self.was_signalled = True
         if number == signal.SIGHUP and not is_first:
             # When a terminal closes, the kernel sends one SIGHUP and the shell another. The second
             # must not kill workers that are still saving.
             return
+        is_echo = bool(self._non_notice_signals) and now < self._signalled_at + ONE_SHUTDOWN_S
+        if number == signal.SIGTERM and is_echo and self.may_workers_save:
+            # A shutdown signals every process, and a wrapper around the agent passes its own on.
+            return
         if number not in self._notice_signals:
             self._non_notice_signals.append(number)
+            self._signalled_at = now
         # The same event serves to drain and to kill. Its receiver (core/restarts/restart_policy.py)
         # asks the workers to leave at the first DrainRequested, and kills them at the second.
         if is_first or self.is_kill_requested:

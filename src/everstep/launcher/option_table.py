@@ -303,7 +303,7 @@ class TorchrunOptions:
     shutdown_timeout: float | None = option(
         SECONDS,
         "Seconds from the first signal to SIGKILL. Default: TORCH_ELASTIC_SHUTDOWN_TIMEOUT, "
-        "else 30.",
+        "else 30, and longer while a checkpoint is written.",
     )
     log_dir: str | None = option(PATH, "The folder for the workers' logs.")
     redirects: Mapping[int, int] = option(

@@ -49,7 +49,7 @@ from everstep.settings.rendezvous_conf import (
 )
 from everstep.settings.worker_environment import without_job
 
-SHUTDOWN_TIMEOUT_S = 30  # torchrun's default
+SHUTDOWN_TIMEOUT_S = 30.0  # torchrun's default
 # With --restart-on-hang, this is the default of --max-restarts.
 RESTARTS_ON_HANG = 3
 
@@ -115,6 +115,8 @@ class JobSettings:
 
     # The grace period between the first signal and SIGKILL. With 0 a worker is killed at once.
     shutdown_timeout_s: float
+    # An option or a variable has set that period.
+    is_shutdown_timeout_given: bool
     # How hanging ranks are detected and ended.
     monitor: MonitorSettings
     # The URL or shell command that gets the job's alarms (--notify).
@@ -173,6 +175,7 @@ def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
         node, max_restarts=_max_restarts(options), min_healthy=min_healthy
     )
     can_use_standbys = run_as is not RunAs.COMMAND and python == machine.python
+    shutdown_timeout_s = _given_shutdown_timeout(options, machine.environ)
     return JobSettings(
         options=options,
         run_as=run_as,
@@ -195,7 +198,8 @@ def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
             options.log_line_prefix_template
             or machine.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE")
         ),
-        shutdown_timeout_s=_shutdown_timeout(options, machine.environ),
+        shutdown_timeout_s=SHUTDOWN_TIMEOUT_S if shutdown_timeout_s is None else shutdown_timeout_s,
+        is_shutdown_timeout_given=shutdown_timeout_s is not None,
         monitor=monitor_settings(options),
         notify=receiver.receiver(options.notify or "", options.named("notify")),
     )
@@ -347,13 +351,13 @@ def _job_id(
     return secrets.token_hex(8) if is_private else "default"
 
 
-def _shutdown_timeout(options: ParsedOptions, environ: Mapping[str, str]) -> float:
+def _given_shutdown_timeout(options: ParsedOptions, environ: Mapping[str, str]) -> float | None:
     for given in (options.shutdown_timeout, options.workers_stop_timeout):
         if given is not None:
             return float(given)
     variable = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
     text = spelling.variable(environ, variable)
-    return spelling.SECONDS.parse(text, variable) if text else float(SHUTDOWN_TIMEOUT_S)
+    return spelling.SECONDS.parse(text, variable) if text else None
 
 
 def monitor_settings(options: ParsedOptions) -> MonitorSettings:

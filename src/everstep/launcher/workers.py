@@ -36,6 +36,7 @@ from everstep.launcher.step_watch import StepWatch, with_plugin
 from everstep.launcher.worker_logs import WorkerLogs
 from everstep.launcher.worker_variables import local_rank_on_node, rank_environment
 from everstep.link.node import NodeClient
+from everstep.monitor.page_reader import PageReader
 from everstep.monitor.steps_file import read_progress
 
 if TYPE_CHECKING:
@@ -104,6 +105,8 @@ class GroupWorkers:
         """Ask the running workers to end with the signal `signal_number`, or kill them."""
         # Workers that are being stopped make no steps, which must not be reported as a stall.
         self.steps.mark_stopping()
+        for reader in self._page_readers():
+            reader.note_signalled()
         for worker in self._running():
             if how is Stop.KILL:
                 worker.process.signal_group(signal.SIGKILL)
@@ -124,6 +127,18 @@ class GroupWorkers:
             victim = running[0].process
             victim.why_ended = why
             victim.signal_group(signal.SIGKILL)
+
+    def is_saving(self) -> bool:
+        """Return whether a worker writes a checkpoint, and asks not to be killed yet."""
+        return any(reader.is_saving(time.monotonic()) for reader in self._page_readers())
+
+    def offers_to_save(self) -> bool:
+        """Return whether a worker has a Checkpointer."""
+        return any(reader.offers_to_save for reader in self._page_readers())
+
+    def _page_readers(self) -> list[PageReader]:
+        readers = (self._agent.monitor.reader_of(worker.monitor_id) for worker in self._running())
+        return [reader for reader in readers if reader is not None]
 
     def _running(self) -> list[StartedWorker]:
         # The list is a copy, since another thread may be adding workers.

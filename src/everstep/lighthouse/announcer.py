@@ -56,6 +56,7 @@ def _announce_job(
     # URL or command without revealing it. `is_beside_lighthouse` says that this sender would die
     # with the lighthouse, so reporting that death is left to the agents.
     ask = Ask(
+        knows_checkpoints=True,
         receiver=settings.notify.digest,
         goodput_min=settings.notify_goodput,
         is_beside_lighthouse=True,

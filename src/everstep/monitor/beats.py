@@ -195,6 +195,14 @@ class Beats:
             sections += list(shared_row.thread.unwatched)
         return [section for section in sections if section.is_open]
 
+    @property
+    def is_held_up(self) -> bool:
+        """Whether some thread is in one of Everstep's own waits. Any thread may ask."""
+        flags = (
+            self._flags_by_name.get(row.name, 0) for row in self.open_rows() if is_section(row.name)
+        )
+        return any(flag & page.FLAG_OWN_TIMEOUT for flag in flags)
+
     # ---- the page
 
     def rebind(self, words: Words) -> None:

@@ -2,6 +2,9 @@
 
 A rank that runs an `es.restartable` function (inprocess/) is first asked to abort the current call
 of that function. The rank is killed only if it fails to do so in time.
+
+Before either, a rank with a Checkpointer is asked to save the job's state (saves.py). It does so
+only if its group may be the last that has the state.
 """
 
 import contextlib
@@ -25,10 +28,13 @@ OTHER_RANKS_MAX = 16
 OTHER_DUMPS_TIMEOUT_S = 0.02
 # The extra time that a rank gets to notice the request to abort its restartable function.
 ABORT_GRACE_S = 2.0
+# A rank has this long to notice the request to save. Its answer is looked for at this interval.
+SAVE_GRACE_S = 3.0
+SAVE_POLL_S = 0.1
 
 
 class _Kill(NamedTuple):
-    """A SIGKILL that is sent unless the rank exits or aborts its restartable function first."""
+    """A rank that is to be ended, and until when it may do what it was asked to."""
 
     deadline: float
     watched: WatchedRank
@@ -57,6 +63,9 @@ class RankTerminator:
     def __init__(self, termination_signal: int, kill_after_s: float) -> None:
         self._termination_signal = termination_signal
         self._kill_after_s = kill_after_s
+        # These ranks were asked to save, and have got no signal yet.
+        self._pending_saves: dict[int, _Kill] = {}
+        # These get SIGKILL, unless they exit or abort their restartable function first.
         self._pending_kills: dict[int, _Kill] = {}
         self._unwritten_reports: list[_Report] = []
 
@@ -79,6 +88,14 @@ class RankTerminator:
         if watched.log_fd is not None:
             with contextlib.suppress(OSError):
                 self._unwritten_reports.append(_Report(os.dup(watched.log_fd), event.report()))
+        if watched.reader.request_save():
+            _send_signal(watched, signal.SIGCONT)
+            self._pending_saves[hung.rank] = _Kill(time.monotonic() + SAVE_GRACE_S, watched)
+        else:
+            self._signal(hung.rank, watched)
+        return event
+
+    def _signal(self, rank: int, watched: WatchedRank) -> None:
         abort_timeout_s = watched.reader.request_abort()
         if abort_timeout_s is None:
             # The rank runs no restartable function.
@@ -88,17 +105,24 @@ class RankTerminator:
             wait_s = abort_timeout_s + ABORT_GRACE_S
         # A stopped process can react to the signal or the request only after it is continued.
         _send_signal(watched, signal.SIGCONT)
-        self._pending_kills[hung.rank] = _Kill(time.monotonic() + wait_s, watched)
-        return event
+        self._pending_kills[rank] = _Kill(time.monotonic() + wait_s, watched)
 
     def next_deadline(self) -> float | None:
-        return min((kill.deadline for kill in self._pending_kills.values()), default=None)
+        deadlines = [kill.deadline for kill in self._pending_kills.values()]
+        if self._pending_saves:
+            deadlines.append(time.monotonic() + SAVE_POLL_S)
+        return min(deadlines, default=None)
 
     def tick(self, now: float) -> list[int]:
         """Kill the ranks whose time is up, unless they have aborted their restartable function.
 
         Return the ranks that have aborted their function in time, and so were not killed.
         """
+        for rank, (deadline, watched) in list(self._pending_saves.items()):
+            has_time = now < deadline or watched.reader.is_saving(now)
+            if watched.reader.has_answered_save_request or not has_time:
+                del self._pending_saves[rank]
+                self._signal(rank, watched)
         spared = []
         for rank, kill in list(self._pending_kills.items()):
             if now < kill.deadline:
@@ -113,6 +137,7 @@ class RankTerminator:
 
     def forget(self, rank: int) -> None:
         """Forget a rank whose process has ended."""
+        self._pending_saves.pop(rank, None)
         kill = self._pending_kills.pop(rank, None)
         if kill is not None and kill.watched.reader.has_aborted_function:
             # The rank had aborted its restartable function as asked, so something else ended it.

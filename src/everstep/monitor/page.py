@@ -56,6 +56,12 @@ W_SAFETY_FACTOR = 13
 W_ABORT_TIMEOUT_MS = 14
 # The agent sets this word to ask the worker to abort that call. The worker clears it afterwards.
 W_ABORT_REQUESTED = 15
+# Whether the worker would save its state before it is killed: one of the SAVE_* values (saves.py).
+W_SAVE = 16
+# The worker is saving, and asks not to be killed before this time.
+W_SAVING_UNTIL = 17
+# The agent sets this word before it sends the signal that asks the worker to end.
+W_SIGNALLED = 18
 # The next six words belong to step_hook.py, which counts a script's optimizer steps. When the steps
 # stall, the agent wants the stacks of a worker that may still be healthy. The handler of
 # STACKS_SIGNAL runs without the GIL, and could crash that worker. So the agent asks a thread of the
@@ -78,6 +84,10 @@ HEADER_WORDS = 64
 FACTOR_UNIT = 1_000_000
 # The only bit of W_FLAGS.
 FLAG_MONITORING_OFF = 1
+# The values of W_SAVE. The agent writes SAVE_ASKED, and the worker the other two.
+SAVE_NOTHING = 0
+SAVE_OFFERED = 1
+SAVE_ASKED = 2
 
 # ---- the words of a row
 

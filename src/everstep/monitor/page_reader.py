@@ -59,6 +59,30 @@ class PageReader:
         # The rank clears the request once it has done so.
         return self._has_requested_abort and self._words[page.W_ABORT_REQUESTED] == 0
 
+    def note_signalled(self) -> None:
+        """Tell the rank that the next signal is its agent's."""
+        self._words[page.W_SIGNALLED] = 1
+
+    @property
+    def offers_to_save(self) -> bool:
+        """Whether the rank has a Checkpointer, which would save the job's state in an emergency."""
+        return self._words[page.W_SAVE] == page.SAVE_OFFERED
+
+    def request_save(self) -> bool:
+        """Ask the rank to save its state, if it offers that. Return whether it does."""
+        has_offered = self.offers_to_save
+        if has_offered:
+            self._words[page.W_SAVE] = page.SAVE_ASKED
+        return has_offered
+
+    @property
+    def has_answered_save_request(self) -> bool:
+        return self._words[page.W_SAVE] != page.SAVE_ASKED
+
+    def is_saving(self, now: float) -> bool:
+        """Return whether the rank writes a checkpoint, and asks not to be killed yet."""
+        return now < self._words[page.W_SAVING_UNTIL] / 1e9
+
     def read(self, state: str = "", cpu_s: float = 0.0) -> View:
         """Return the page's contents as a View, together with the `state` and `cpu_s` from /proc.
 

@@ -162,6 +162,11 @@ class Monitor:
         with self._lock:
             return rank in self._ranks and self._ranks[rank].reader.restarts_itself
 
+    def reader_of(self, rank: int) -> PageReader | None:
+        """Return the agent's side of the rank's page, or None if the rank is not watched."""
+        with self._lock:
+            return self._ranks[rank].reader if rank in self._ranks else None
+
     def remove_rank(self, rank: int) -> None:
         """Stop watching a rank that has ended, or is about to be ended.
 

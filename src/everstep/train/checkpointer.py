@@ -4,6 +4,7 @@ Its parts are in train/checkpoints/, which also has all code that writes, reads 
 The engine calls the methods here through their base class `Checkpoints` (engine/live_state.py),
 which documents them. When a checkpoint is due, `step_committed` sets `is_asked_for` in the one
 group that writes checkpoints. The engine then calls `save`, normally before the next step.
+In an emergency, the rescue thread of any group may save as well (engine/rescue.py).
 
 A *history* is one unbroken run of the job's steps, which begins at step 0 or at a checkpoint.
 """
@@ -21,14 +22,16 @@ from pathlib import Path
 import msgspec
 
 from everstep.core.types import Lineage
-from everstep.engine.live_state import Checkpoints
+from everstep.engine.committed_state import NotCommitted
+from everstep.engine.live_state import Checkpoints, Election
 from everstep.engine.recovering import WAIT_SLICE_S
 from everstep.errors import ConfigError
-from everstep.monitor.beats import here
+from everstep.monitor import saves
 from everstep.settings.checks import check_count
 from everstep.train.checkpoints import files, resuming
-from everstep.train.checkpoints.agent_reports import not_a_hang, report_last_save
+from everstep.train.checkpoints.agent_reports import report_last_save
 from everstep.train.checkpoints.background import BackgroundSave
+from everstep.train.checkpoints.election import Elections
 from everstep.train.checkpoints.ownership import Ownership, format_time
 from everstep.train.checkpoints.probe import delete_probe, find_probe, write_probe
 from everstep.train.checkpoints.pruning import Pruner
@@ -70,7 +73,8 @@ class Checkpointer(Checkpoints):
     Make it before the first step, on every rank. No other call is needed. A checkpoint holds all
     that is registered with the manager: model, optimizer, schedulers, sampler and the script's own
     objects. One replica group copies that state between two steps, and writes the copy while it
-    trains on. A last checkpoint is written when the job ends, or is stopped by SIGTERM.
+    trains on. A last checkpoint is written when the job ends, or is stopped by SIGTERM. A group
+    that cannot train for 30 s, or may be the last and is about to end, saves its last step too.
 
     `folder` is a path, or a URL that fsspec knows (`s3://...`). All groups need the same one.
     `every_steps` and `every_minutes` may both be given; the default is every 10 minutes. The
@@ -124,6 +128,9 @@ class Checkpointer(Checkpoints):
         self._latest_save: BackgroundSave | None = None
         self._timeouts_in_a_row = 0
         self._failure: str | None = None
+        self._elections: Elections | None = None
+        self._rescues_begun = 0
+        self.rescuer = self
         engine.set_checkpoints(self)
 
     @property
@@ -247,6 +254,7 @@ class Checkpointer(Checkpoints):
         if self._writer is None or self._writer.ownership.history != history_digest:
             ownership = Ownership(self._storage, history_digest, is_first_rank=self._rank == 0)
             self._last_save_begun_step = None
+            self._elections = Elections(self._storage, ownership)
             self._writer = Writer(
                 storage=self._storage,
                 ownership=ownership,
@@ -281,7 +289,9 @@ class Checkpointer(Checkpoints):
         self.is_asked_for = False
 
     def is_due(self, step: int) -> bool:
-        return self._schedule.is_due(step, self._latest_save)
+        is_due = self._schedule.is_due(step, self._latest_save)
+        self.expects_save_since = self._schedule.expects_save_since
+        return is_due
 
     def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:
         # `is_first` is True in the one group that writes the checkpoints.
@@ -300,30 +310,46 @@ class Checkpointer(Checkpoints):
             # storage that hangs. Nobody needs that part any more, so cancel the write.
             if self._latest_save is not None:
                 self._latest_save.cancel()
-            with not_a_hang():
-                self._begin_save(state, is_last=False)
+            with saves.not_a_hang():
+                self._begin_regular_save(state, is_last=False)
 
     def end(self, state: Callable[[], Mapping[str, object]] | None) -> None:
         self.is_asked_for = False
         if state is None:
             # This group writes no last checkpoint, but a periodic save may still be running.
-            with not_a_hang():
-                self._wait_for_save()
+            with saves.not_a_hang():
+                self.wait_for_save()
             return
-        with not_a_hang():
+        with saves.not_a_hang():
+            why_unsaved = self._write_last(state)
+        if self._step_to_save is not None and self._rank == 0:
+            self._failure = report_last_save(self._step_to_save, why_unsaved)
+
+    def _write_last(self, state: Callable[[], Mapping[str, object]]) -> str:
+        """Write the job's last checkpoint, unless it exists. Return why that has failed, or ""."""
+        try:
             if self._has_save_to_begin:
-                self._begin_save(state(), is_last=True)
-            self._wait_for_save()
+                self._begin_regular_save(state(), is_last=True)
+            self.wait_for_save()
             if self._should_save_again:
                 self._rename_writer()
-                self._begin_save(state(), is_last=True)
-                self._wait_for_save()
-        if self._step_to_save is not None and self._rank == 0:
-            self._failure = report_last_save(self._step_to_save, self._latest_save)
+                self._begin_regular_save(state(), is_last=True)
+        except NotCommitted as error:
+            self.wait_for_save()
+            return str(error)
+        self.wait_for_save()
+        return "" if self._latest_save is None else self._latest_save.failure
 
-    def _wait_for_save(self) -> None:
-        while self._latest_save is not None and not self._latest_save.wait(WAIT_SLICE_S):
-            here.heartbeat()
+    def wait_for_save(self) -> bool:
+        """Wait until this rank's latest save has ended. Return whether it has succeeded."""
+        save = self._latest_save
+        if save is None:
+            return False
+        # The save has a timeout of its own, so the agent need not end it.
+        while not save.is_over:
+            saves.ask_for_time()
+            save.wait(WAIT_SLICE_S)
+        return not save.failure
 
     @property
     def _should_save_again(self) -> bool:
@@ -351,9 +377,14 @@ class Checkpointer(Checkpoints):
         """Whether this group writes the checkpoints, and has begun no save of its newest step."""
         return self._step_to_save is not None and self._step_to_save != self._last_save_begun_step
 
-    def _begin_save(self, state: Mapping[str, object], *, is_last: bool) -> None:
+    def _begin_regular_save(self, state: Mapping[str, object], *, is_last: bool) -> None:
         assert self._step_to_save is not None
         assert self._writer is not None
+        self._begin_save(self._writer, self._step_to_save, state, is_last=is_last)
+
+    def _begin_save(
+        self, writer: Writer, step: int, state: Mapping[str, object], *, is_last: bool
+    ) -> None:
         # The previous save may still run, for example when the job ends. The new save then gets the
         # running save as `previous`, and waits for it.
         previous = self._latest_save
@@ -363,11 +394,11 @@ class Checkpointer(Checkpoints):
         copy = StateCopy(state, self._rank, is_last=is_last)
         default_s = TIMEOUT_BASE_S + copy.size / TIMEOUT_BYTES_PER_S
         default_s *= 2 ** min(self._timeouts_in_a_row, TIMEOUT_DOUBLINGS_MAX)
-        self._last_save_begun_step = self._step_to_save
+        self._last_save_begun_step = step
         self._latest_save = BackgroundSave(
-            self._writer,
+            writer,
             self.saved_job,
-            self._step_to_save,
+            step,
             copy,
             timeout_s=self._timeout_s or default_s,
             previous=previous,
@@ -383,6 +414,39 @@ class Checkpointer(Checkpoints):
 
     def _note_failed(self, started_at: float, why: str) -> None:
         self.failed_save = started_at, _LOGIN.sub("", why)[:FAILURE_CHARS_MAX]
+
+    # ---- what the rescue thread calls: the protocol `Rescuer` in engine/live_state.py
+
+    def elect(self, step: int, position: int) -> Election:
+        assert self._elections is not None
+        return self._elections.run(step, position)
+
+    def begin_rescue(self, step: int, state: Callable[[], Mapping[str, object]]) -> None:
+        assert self._writer is not None
+        # Rank 0 has waited for its previous save, so nobody needs another rank's part of that.
+        if self._latest_save is not None:
+            self._latest_save.cancel()
+            self._latest_save = None
+        # An earlier save of this step may have left files, so each rescue has a name of its own.
+        self._rescues_begun += 1
+        name = files.digest_of(f"{self._writer.name} {self._rescues_begun}".encode())
+        writer = dataclasses.replace(self._writer, name=name, pruner=None)
+        try:
+            self._begin_save(writer, step, state(), is_last=False)
+        except Exception as error:
+            # The script's own `state_dict` functions run here, and may raise anything.
+            log.exception("the checkpoint of step %d was not written", step)
+            self._note_failed(time.monotonic(), f"{type(error).__name__}: {error}")
+
+    def end_rescue(self, step: int, *, is_saved: bool) -> None:
+        if self._rank == 0:
+            assert self._elections is not None
+            self._elections.withdraw()
+        # A follower's part of a rescue that has failed on rank 0 is not needed any more.
+        if self._latest_save is not None:
+            self._latest_save.cancel()
+        self._latest_save = None
+        self._last_save_begun_step = step if is_saved else None
 
 
 def _check_duration(name: str, value: object, maximum: float) -> None:

@@ -90,8 +90,9 @@ class Manager(FormerMethods):
       them within this many steps. 0 turns the comparison off.
     - `on_difference`: what happens if the weights differ, and no majority of groups agrees. "stop"
       raises ReplicasDiffer in all groups. "level" logs it, and all take the first group's weights.
-    - `drain_on_sigterm`: SIGTERM calls `drain()`, and a second SIGTERM ends the process. It works
-      only if the Manager starts on the main thread, and the script has no handler of its own.
+    - `drain_on_sigterm`: SIGTERM calls `drain()`, and another one ends the process, unless it is
+      the agent's or comes within a second. It works only if the Manager starts on the main thread,
+      and the script has no handler of its own.
     - `drain_grace_s`: how long a group that is asked to leave waits for a step boundary, and for
       another group to take over state that only it holds.
 

@@ -19,6 +19,8 @@ R4  A stopped process (state T) has a limit of its own. So has an uninterruptibl
 R8  A wait that Everstep imposes is never a hang: the repair of other nodes may take hours. While a
     rank is *held up* in such a wait, its script's clocks do not run, and afterwards they begin
     again. R4 still applies, and so does a limit that the user has given for that very section.
+    While a rank saves or fetches its state, all ranks of the node count as held up. They may be
+    waiting for it in a collective of the script's own.
 """
 
 import dataclasses
@@ -83,12 +85,19 @@ class Clock(msgspec.Struct, frozen=True):
 
 
 def running_clocks(
-    view: View, policy: HangPolicy, limits: Limits, *, spawned_at: float, state_since: float
+    view: View,
+    policy: HangPolicy,
+    limits: Limits,
+    *,
+    spawned_at: float,
+    state_since: float,
+    is_excused: bool,
 ) -> list[Clock]:
     """Return all activities of a rank that have a limit now.
 
     The rank's process began at `spawned_at`, and has been in `view.state` since `state_since`.
     In state D, the caller resets `state_since` whenever the process has used CPU time (R4).
+    `is_excused` says that R8 applies to the rank.
     """
     clocks: list[Clock] = []
 
@@ -102,10 +111,11 @@ def running_clocks(
         add(Mechanism.UNINTERRUPTIBLE, state_since, policy.uninterruptible_s)
     if view.is_monitoring_off:
         return clocks
-    if view.is_held_up:
+    if is_excused:
         for section in view.sections:
-            if section.is_imposed and not limits.is_left_to_learning(section.name):
-                add(Mechanism.SECTION, section.since, limits.limit(section.name), section.name)
+            if section.is_imposed:
+                limit_s = policy.limits.given.get(section.name)
+                add(Mechanism.SECTION, section.since, limit_s, section.name)
         return clocks
     if not view.has_shown_life:
         add(Mechanism.INITIAL, spawned_at, policy.initial_s)

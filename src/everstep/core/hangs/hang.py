@@ -42,6 +42,8 @@ POLL_RETRY_S = 1.0
 # The shortest pause of the monitor that counts (R6), and how many such pauses are remembered.
 PAUSE_MIN_S = 0.05
 PAUSES_MAX = 16
+# These limits are on the state of the process, and not on what its script does.
+_OF_PROCESS = (Mechanism.STOPPED, Mechanism.UNINTERRUPTIBLE)
 
 
 class _Rank(msgspec.Struct):
@@ -57,6 +59,8 @@ class _Rank(msgspec.Struct):
     poll_at: float = 0.0
     # When the rank's clocks were last restarted: it had waited for a rank that hung, or was held up.
     timeouts_restarted_at: float = -math.inf
+    # R8 applies: the rank is held up, or another rank moves its state.
+    is_excused: bool = False
     is_suspect: bool = False
     is_hung: bool = False
 
@@ -128,6 +132,7 @@ class HangJudge:
         shortest_before = self.limits.shortest()
         for rank in polled:
             self._take_view(rank, views[rank.number], now)
+        self._update_excuses(now)
         findings: list[Finding] = []
         for rank in polled:
             findings += self._update_suspicion(rank, now)
@@ -149,10 +154,18 @@ class HangJudge:
         works_in_kernel = view.state == STATE_UNINTERRUPTIBLE and view.cpu_s != rank.view.cpu_s
         if view.state != rank.view.state or works_in_kernel:
             rank.state_since = now
-        if rank.view.is_held_up and not view.is_held_up:
-            rank.timeouts_restarted_at = now
         rank.view = view
         self.limits.note(rank.number, view.observed)
+
+    def _update_excuses(self, now: float) -> None:
+        """Work out which ranks are held up, and restart the clocks of those that were (R8)."""
+        ranks = self._ranks_not_hung()
+        does_any_move_state = any(rank.view.moves_state for rank in ranks)
+        for rank in ranks:
+            was_excused = rank.is_excused
+            rank.is_excused = does_any_move_state or rank.view.is_held_up
+            if was_excused and not rank.is_excused:
+                rank.timeouts_restarted_at = now
 
     # ---- deadlines
 
@@ -163,6 +176,7 @@ class HangJudge:
             self.limits,
             spawned_at=rank.spawned_at,
             state_since=rank.state_since,
+            is_excused=rank.is_excused,
         )
 
     def _hard_deadline(self, rank: _Rank, clock: Clock) -> float:
@@ -174,7 +188,9 @@ class HangJudge:
     def _deadline(self, rank: _Rank, clock: Clock, allowed_s: float) -> float:
         # The monitor's own pauses since the activity began are added to the allowed time (R6).
         paused_s = sum(pause.length_s for pause in self._pauses if pause.ended_at > clock.since)
-        return max(clock.since, rank.timeouts_restarted_at) + allowed_s + paused_s
+        # No wait excuses a process that is stopped or uninterruptible.
+        restarted_at = -math.inf if clock.mechanism in _OF_PROCESS else rank.timeouts_restarted_at
+        return max(clock.since, restarted_at) + allowed_s + paused_s
 
     def _expired_clock(self, rank: _Rank, now: float) -> Clock | None:
         """Return the activity whose hard deadline has passed first, if any has passed."""
@@ -265,7 +281,7 @@ class HangJudge:
 
         If it has expired because `waiter` is stopped or uninterruptible, no other rank is to blame.
         """
-        if clock.mechanism in (Mechanism.STOPPED, Mechanism.UNINTERRUPTIBLE):
+        if clock.mechanism in _OF_PROCESS:
             return []
         others = [rank for rank in self._ranks_not_hung() if rank is not waiter]
         active = [
@@ -280,7 +296,7 @@ class HangJudge:
         to None on purpose, and while the rank is held up (R8): the rank may take any time there,
         even while others wait for it.
         """
-        if self._clocks(rank) or rank.view.is_held_up:
+        if self._clocks(rank) or rank.is_excused:
             return True
         names = (section.name for section in rank.view.sections)
         return any(self.limits.is_unlimited_on_purpose(name) for name in names)

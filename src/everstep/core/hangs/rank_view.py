@@ -73,6 +73,11 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
         return any(section.is_imposed for section in self.sections)
 
     @property
+    def moves_state(self) -> bool:
+        """Whether Everstep saves, loads or copies the rank's state."""
+        return any(section.is_imposed and not section.waits for section in self.sections)
+
+    @property
     def has_shown_life(self) -> bool:
         """Whether the rank has sent a heartbeat or used a section."""
         return (

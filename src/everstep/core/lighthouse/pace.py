@@ -17,6 +17,7 @@ from everstep.core.messages import MODEL, Effect, Heartbeat
 from everstep.core.status.events import EventKind, of_member
 from everstep.core.status.full_pace import FullPace
 from everstep.core.status.ledger import JobTime
+from everstep.core.status.saves import Saves
 from everstep.core.types import MemberId, Quorum
 
 # The job's step is sampled this often.
@@ -56,11 +57,6 @@ class _Loss(NamedTuple):
     value: float
 
 
-class _FailedSave(NamedTuple):
-    began_at: float
-    why: str
-
-
 class _Point(NamedTuple):
     """A point of the graph."""
 
@@ -90,8 +86,7 @@ class Pace:
         # best of those reports: the one with the most groups, and among those the one that was
         # measured over the most steps.
         self._full_pace = FullPace()
-        self._saved_at: float | None = None
-        self._failed_save: _FailedSave | None = None
+        self._saves = Saves()
         self._loss: _Loss | None = None
         # These are the samples of the last RECENT_S.
         self._recent: collections.deque[_Sample] = collections.deque(
@@ -105,7 +100,7 @@ class Pace:
     def heard(self, beat: Heartbeat, now: float, groups: int = 1) -> None:
         """Note the heartbeat of a member of the quorum. `groups` is the quorum's size."""
         self._note_step(beat, now)
-        self._note_saves(beat, now)
+        self._saves.heard(beat, now)
         self._note_full_pace(beat.full_pace)
         if beat.loss is not None:
             self._note_loss(_Loss(*beat.loss))
@@ -154,26 +149,6 @@ class Pace:
                 del self._points[1::2]
                 self._point_interval_s *= 2
 
-    def _note_saves(self, beat: Heartbeat, now: float) -> None:
-        """Keep the newest checkpoint and the newest failed save, whichever members report them."""
-        # An age of 0 means that the member knows of no checkpoint.
-        if beat.saved_s_ago:
-            saved_at = now - beat.saved_s_ago
-            if self._saved_at is None or saved_at > self._saved_at:
-                self._saved_at = saved_at
-        if beat.failed_save is not None:
-            age_s, why = beat.failed_save
-            if self._failed_save is None or now - age_s > self._failed_save.began_at:
-                self._failed_save = _FailedSave(now - age_s, why)
-
-    @property
-    def _save_failure(self) -> str:
-        """Why the job's newest save has failed, or "" if it has not."""
-        if self._failed_save is None:
-            return ""
-        began_at, why = self._failed_save
-        return why if self._saved_at is None or began_at > self._saved_at else ""
-
     def status(self, now: float) -> dict[str, object]:
         """Return the pace as plain JSON values.
 
@@ -183,14 +158,15 @@ class Pace:
         """
         pairs = itertools.pairwise(self._points)
         graph = [(after, _rate(before, after)) for before, after in pairs]
+        saved_at = self._saves.saved_at
         return {
             "step": max(0, self._step),
             "step_s_ago": round(now - self._stepped_at, 1) if self._step > _NO_STEP else None,
             "steps_per_s": _rounded(self._current_rate(now)),
             "usual_steps_per_s": _rounded(self._usual_rate(graph)),
             "loss": _json_loss(self._loss.value) if self._loss is not None else None,
-            "saved_s_ago": round(now - self._saved_at, 1) if self._saved_at is not None else None,
-            "save_failure": self._save_failure,
+            "saved_s_ago": round(now - saved_at, 1) if saved_at is not None else None,
+            "save_failure": self._saves.failure(now),
             "time": msgspec.structs.asdict(self._job_time),
             "history": [
                 [round(now - point.at, 1), round(rate, 3), _json_loss(point.loss)]

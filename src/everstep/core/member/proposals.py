@@ -28,6 +28,10 @@ class Proposals:
     def __bool__(self) -> bool:
         return bool(self._by_id)
 
+    @property
+    def newest(self) -> Quorum | None:
+        return self._by_id[max(self._by_id)] if self._by_id else None
+
     def add(self, proposal: Quorum) -> None:
         self._by_id[proposal.id] = proposal
 

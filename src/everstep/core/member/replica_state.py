@@ -208,11 +208,13 @@ class ReplicaState:
         # Heartbeats carry that report until this time.
         self._recovery_until = 0.0
 
-        # -- The training thread sets the next three fields without the lock.
+        # -- The training thread sets the next four fields without the lock.
         # The time of the newest checkpoint.
         self.saved_at: float | None = None
         # If a save has failed since that checkpoint: when, and why.
         self.failed_save: tuple[float, str] | None = None
+        # By its schedule, the job should have a checkpoint of this time or a later one.
+        self.expects_save_since: float | None = None
         # The step and the value of the most recent loss that the script has reported.
         self.loss: tuple[int, float] | None = None
 
@@ -293,6 +295,30 @@ class ReplicaState:
         """
         is_undecided = self.plan is None and not self.is_settled and not self.is_in_doubt
         return is_undecided and self.quorum is not None and not self.is_frozen and not self.has_left
+
+    @property
+    def newest_proposal(self) -> Quorum | None:
+        """The quorum that the lighthouse suggests next, if it has suggested one."""
+        return self._proposals.newest
+
+    @property
+    def has_current_news(self) -> bool:
+        """Whether the lighthouse is in reach, and no failure awaits its decision."""
+        return self._link.is_up and not self.is_frozen and not self.is_in_doubt
+
+    @property
+    def cannot_train(self) -> bool:
+        """Whether steps must wait for the lighthouse, for absent groups, or for joiners."""
+        if self.quorum is None or self.is_frozen or self.is_in_doubt or not self.is_settled:
+            return True
+        return self._is_below_minimum(self.quorum) or self._awaits_joiners
+
+    @property
+    def _awaits_joiners(self) -> bool:
+        """Whether joiners fetch the state as this quorum begins, and no step has committed in it."""
+        # `source_of` has one entry for each such joiner.
+        plan = self.plan
+        return plan is not None and len(plan.source_of) > 0 and plan.lineage.step == self.step
 
     def _is_below_minimum(self, quorum: Quorum) -> bool:
         return len(quorum.members) - len(self.partial) < self.min_replicas
@@ -495,7 +521,8 @@ class ReplicaState:
             recovery=self._recovery if now < self._recovery_until else None,
             job_time=stopwatch.job_time,
             full_pace=stopwatch.full_pace,
-            saved_s_ago=max(0.0, now - self.saved_at) if self.saved_at is not None else 0.0,
+            saved_s_ago=_age(self.saved_at, now),
+            save_expected_s_ago=_age(self.expects_save_since, now),
             failed_save=failed_save,
             loss=self.loss,
             # A restarted script that counts its own steps begins to count again, and so may run
@@ -554,14 +581,7 @@ class ReplicaState:
             and self.quorum is not None
             and self._is_below_minimum(self.quorum)
         )
-        # If joiners fetch the state when this quorum begins, the time until the quorum's first
-        # commit counts as waiting for them.
-        awaits_joiners = (
-            self.plan is not None
-            and len(self.plan.source_of) > 0  # one entry for each such joiner
-            and self.plan.lineage.step == self.step  # still at the step where the quorum began
-        )
-        if is_below_minimum or awaits_joiners:
+        if is_below_minimum or self._awaits_joiners:
             return Account.WAITING
         # `is_disturbed` is True from a failure until the script computes again. Reducing and voting
         # in that time count as reconfiguring.
@@ -667,3 +687,8 @@ class ReplicaState:
     def _change_phase(self, transition: Transition) -> None:
         """Make a transition. Nothing else changes the phase."""
         self.phase = after(self.phase, transition)
+
+
+def _age(moment: float | None, now: float) -> float:
+    """Return how long ago this moment was, or 0 for none, as heartbeats say it."""
+    return 0.0 if moment is None else max(0.0, now - moment)

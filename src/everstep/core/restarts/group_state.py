@@ -12,7 +12,8 @@ to perform them. A *start* is one life of a group's workers. A group is in one o
     ENDED      The group has ended on this node, with an exit code. Only an operator revives it.
 
 Workers are stopped in up to three steps. They are asked to end, they are killed at `kill_at`, and
-from `abandon_at` on the group no longer waits for them.
+from `abandon_at` on the group no longer waits for them. Unless the user has set that time, a worker
+that is writing a checkpoint puts `kill_at` off.
 """
 
 import enum
@@ -24,11 +25,17 @@ from everstep.core.restarts.restart_events import (
     CODE_DRAINED,
     CODE_OK,
     GroupEnded,
+    Report,
     RestartAction,
     Stop,
     StopWorkers,
     WorkerGone,
 )
+
+# Each report that a worker is saving gives the workers this long. The agent reports once a second.
+# After the last report, the time serves for the workers to end.
+SAVING_S = 10.0
+_SAVING_TEXT = "the workers get more time, because they are writing a checkpoint"
 
 
 class GroupStage(enum.Enum):
@@ -90,6 +97,9 @@ class GroupState(msgspec.Struct):
     # the group ends without waiting for them.
     kill_at: float | None = None
     abandon_at: float | None = None
+    # The user has chosen `kill_at`, by an option or with an order.
+    is_kill_time_given: bool = False
+    has_put_off_kill: bool = False
     # The group may ask for the next rendezvous round from this instant on.
     pause_until: float = 0.0
     # When the connection to the lighthouse was lost. It is None while the connection is open.
@@ -136,6 +146,7 @@ class GroupState(msgspec.Struct):
         self.has_departed = False
         self.kill_at = None
         self.abandon_at = None
+        self.has_put_off_kill = False
 
     def note_progress(self, gone: WorkerGone, config: RestartConfig, now: float) -> None:
         """Take note of how far a worker that has ended had trained."""
@@ -163,8 +174,10 @@ class GroupState(msgspec.Struct):
 
     def ask_to_stop(self, config: RestartConfig, now: float) -> list[RestartAction]:
         timeout_s = config.shutdown_timeout_s
+        self.is_kill_time_given = config.is_shutdown_timeout_given
         if self.code == CODE_DRAINED and config.drain_timeout_s is not None:
             timeout_s = config.drain_timeout_s
+            self.is_kill_time_given = True
         self.stage = GroupStage.STOPPING
         self.kill_at = now + timeout_s
         if timeout_s <= 0:
@@ -190,8 +203,19 @@ class GroupState(msgspec.Struct):
             return
         if within_s is not None:
             self.kill_at = min(self.kill_at, now + within_s)
+            self.is_kill_time_given = True
         elif config.drain_timeout_s is not None:
             self.kill_at = now + config.drain_timeout_s
+            self.is_kill_time_given = True
+
+    def put_off_kill(self, now: float) -> list[RestartAction]:
+        """Give the workers more time, since one of them may be saving the job's only state."""
+        if self.kill_at is None or self.is_kill_time_given or self.kill_at >= now + SAVING_S:
+            return []
+        self.kill_at = now + SAVING_S
+        is_first_time = not self.has_put_off_kill
+        self.has_put_off_kill = True
+        return [Report(_SAVING_TEXT, {"group": self.name})] if is_first_time else []
 
     def end(self, outcome: Outcome) -> list[RestartAction]:
         self.stage = GroupStage.ENDED

@@ -125,6 +125,12 @@ class LinkChanged(msgspec.Struct, frozen=True):
     is_open: bool
 
 
+class StillSaving(msgspec.Struct, frozen=True):
+    """A worker of the group is writing a checkpoint, which makes progress."""
+
+    group: str
+
+
 class DrainRequested(msgspec.Struct, frozen=True):
     """This node is asked to end, by a signal for example. A second request kills the workers."""
 
@@ -163,7 +169,7 @@ class JobFinished(msgspec.Struct, frozen=True):
 
 
 _RendezvousEvent = Joined | RoundOver | NodesWait | Closed | JoinFailed | LinkChanged
-GroupEvent = _RendezvousEvent | WorkerGone | RestartRequested | EndRequested
+GroupEvent = _RendezvousEvent | WorkerGone | StillSaving | RestartRequested | EndRequested
 RestartEvent = GroupEvent | DrainRequested | JobGoesOn | JobFinished
 
 

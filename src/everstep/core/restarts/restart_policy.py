@@ -62,6 +62,7 @@ from everstep.core.restarts.restart_events import (
     ReviveGroup,
     RoundOver,
     StartWorkers,
+    StillSaving,
     WorkerGone,
     closing_reason,
 )
@@ -173,6 +174,8 @@ class RestartMachine:
                     return group.end(Outcome(code, why))
             case LinkChanged(_, is_open):
                 group.link_lost_at = None if is_open else now
+            case StillSaving():
+                return group.put_off_kill(now)
             case RestartRequested():
                 return self._on_restart_requested(group, event, now)
             case EndRequested():

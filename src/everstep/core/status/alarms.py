@@ -52,6 +52,7 @@ class AlarmCause(str, enum.Enum):
     GIVEN_UP = "group-given-up"
     STANDS_STILL = "stands-still"
     LOW_GOODPUT = "low-goodput"
+    CHECKPOINTS_FAIL = "checkpoints-fail"
     RESUMED = "resumed"
     ENDED = "ended"
     LIGHTHOUSE_GONE = "lighthouse-gone"
@@ -78,6 +79,8 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True):
     is_voter: bool = False
     # The asker ends now, and will not ask again.
     is_last: bool = False
+    # An agent of release 0.3.0 cannot read an answer with the cause CHECKPOINTS_FAIL.
+    knows_checkpoints: bool = False
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
@@ -214,6 +217,9 @@ class Alarms:
         if resumed := summary["resumed"]:
             alarm = Alarm(AlarmCause.RESUMED, _resumed_title(resumed["step"]))
             raised.append((alarm, [_Occurrence(AlarmCause.RESUMED, resumed["at"])]))
+        do_saves_fail = summary["save_failure"] and summary["state"] != OverallState.FINISHED
+        if do_saves_fail and ask.knows_checkpoints:
+            raised.append((Alarm(AlarmCause.CHECKPOINTS_FAIL, "checkpoints are not written"), []))
         if self._standstill_since is not None:
             standstill_s = summary["at"] - self._standstill_since
             if standstill_s >= (BUSY_STANDSTILL_S if summary["is_busy"] else STANDSTILL_S):

@@ -8,6 +8,7 @@
         everstep-WRITER.rank1.json  a Receipt: what rank 1 has written; exists only during the save
         everstep-WRITER.replaced-metadata
                                     the index of an earlier save of this step; no code reads it
+        everstep-HISTORY.rescue-3   a group applies to save this step in an emergency (election.py)
         damaged.txt                 left by a job that found this checkpoint damaged
 
 Three ids say who has written a checkpoint, from the longest-lived to the shortest:
@@ -42,10 +43,11 @@ EARLIER_RELEASE = "earlier-release"
 _STEP = re.compile(r"step-(0|[1-9][0-9]*)")
 _PROOF = re.compile(r"everstep-[0-9a-f]+\.json")
 _INTENT = re.compile(r"everstep-[0-9a-f]+\.begun\.json")
+_APPLICATION = re.compile(r"everstep-([0-9a-f]+)\.rescue-([0-9]{1,9})")
 _CHECKPOINT_FILE = re.compile(
     r"(__\d+_\d+(\.[0-9a-f]+)?\.distcp"
     r"|\.metadata"
-    r"|everstep-[0-9a-f]+(\.json|\.begun\.json|\.rank\d+\.json|\.replaced-metadata)"
+    r"|everstep-[0-9a-f]+(\.json|\.begun\.json|\.rank\d+\.json|\.replaced-metadata|\.rescue-\d+)"
     r")(\.tmp)?"
 )
 
@@ -178,6 +180,16 @@ def receipt_name(writer: str, rank: int) -> str:
 def replaced_metadata_name(writer: str) -> str:
     """Name the backup that a writer makes of an existing `.metadata` before it replaces it."""
     return f"everstep-{writer}.replaced-metadata"
+
+
+def application_name(history: str, position: int) -> str:
+    return f"everstep-{history}.rescue-{position}"
+
+
+def applications_among(names: Iterable[str], history: str) -> dict[str, int]:
+    """Return the position that each application of this history names, by the file's name."""
+    matches = filter(None, map(_APPLICATION.fullmatch, names))
+    return {match[0]: int(match[2]) for match in matches if match[1] == history}
 
 
 def proofs_among(names: Iterable[str]) -> list[str]:

@@ -92,11 +92,12 @@ class Ownership:
         for old in claims[:-CLAIMS_KEPT]:
             self._storage.delete(old.name)
 
-    def current_subfolder(self) -> str:
+    def current_subfolder(self, *, may_claim: bool = True) -> str:
         """Return where this history may write and delete: "" for the folder, or its subfolder.
 
         This reads the claims again, to notice a takeover. Rank 0 also claims the folder, if this
-        history has never claimed it, or if all claims have disappeared.
+        history has never claimed it, or if all claims have disappeared. Without `may_claim` it does
+        not, and a folder that another history owns is left to that one.
         """
         if self._is_displaced:
             return self.fallback_subfolder
@@ -106,13 +107,14 @@ class Ownership:
         # A claim counts for all processes of its history, whichever rank or group has written it.
         is_claim_listed = any(claim.history == self.history for claim in claims)
         has_ever_claimed = self._has_claimed or is_claim_listed
-        is_taken_over = has_ever_claimed and owner is not None and owner.history != self.history
+        has_other_owner = owner is not None and owner.history != self.history
+        is_taken_over = has_other_owner and (has_ever_claimed or not may_claim)
         # If the subfolder exists, another process of this history has already noticed a takeover.
         if is_taken_over or self.fallback_subfolder in names:
             self._is_displaced = True
             self._warn_displaced(owner)
             return self.fallback_subfolder
-        if self._is_first_rank and (owner is None or not has_ever_claimed):
+        if may_claim and self._is_first_rank and (owner is None or not has_ever_claimed):
             # This history's claim is missing, although a history claims its folder when it begins.
             # Perhaps somebody has emptied the folder, writing the claim has failed, or the group
             # that wrote the claim was given a different folder.

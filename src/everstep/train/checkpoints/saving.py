@@ -42,12 +42,13 @@ class NotWritten(EverstepError):
 class Writer:
     """What one rank needs to write checkpoints.
 
-    `name` goes into the file names (files.py). It is the same on all ranks of the group.
+    `name` goes into the file names (files.py). It is the same on all ranks of the group. A writer
+    without a `pruner` deletes no checkpoint, and does not claim the folder.
     """
 
     storage: Storage
     ownership: Ownership
-    pruner: Pruner
+    pruner: Pruner | None
     name: str
     rank: int
     ranks: int
@@ -87,7 +88,7 @@ class Saving:
         # The Intent carries checksums of rank 0's unsharded tensors, so that the other ranks can
         # skip the tensors that are equal to rank 0's.
         digests = dict(self._digests()) if writer.ranks > 1 else {}
-        self._subfolder = writer.ownership.current_subfolder()
+        self._subfolder = self._current_subfolder()
         try:
             self._written.append(files.intent_name(writer.name))
             self._put(files.intent_name(writer.name), Intent(files.VERSION, self._job, digests))
@@ -111,8 +112,12 @@ class Saving:
             self._progress.record()
             self._storage.delete(f"{self._folder}/{files.receipt_name(writer.name, rank)}")
         self._storage.delete(f"{self._folder}/{files.intent_name(writer.name)}")
-        writer.pruner.prune(self._subfolder, self._step, self._job, self._progress.record)
-        writer.pruner.warn_of_other_jobs(self._subfolder, self._step)
+        if writer.pruner is not None:
+            writer.pruner.prune(self._subfolder, self._step, self._job, self._progress.record)
+            writer.pruner.warn_of_other_jobs(self._subfolder, self._step)
+
+    def _current_subfolder(self) -> str:
+        return self._writer.ownership.current_subfolder(may_claim=self._writer.pruner is not None)
 
     def _await_receipts(self) -> list[Receipt]:
         """Wait for the other ranks' Receipts. Raises NotWritten if a rank reports an error."""
@@ -146,7 +151,7 @@ class Saving:
         They go into this job's own subfolder (ownership.py), where the save is then completed.
         """
         old_folder = self._folder
-        self._subfolder = self._writer.ownership.current_subfolder()
+        self._subfolder = self._current_subfolder()
         if self._folder != old_folder:
             for name in self._written:
                 self._progress.record()
@@ -293,7 +298,7 @@ class Saving:
 
     def _make_room(self) -> bool:
         """Delete an older checkpoint when the storage is full. Return whether one was deleted."""
-        return self._writer.pruner.make_room(
+        return self._writer.pruner is not None and self._writer.pruner.make_room(
             self._subfolder, self._step, self._job, self._progress.record
         )
 

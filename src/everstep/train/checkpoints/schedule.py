@@ -23,6 +23,9 @@ class Schedule:
         # Since when a checkpoint has been due, or None while no checkpoint is due. A checkpoint
         # stays due over several steps if the previous save still runs.
         self._overdue_since: float | None = None
+        # When the checkpoint before the one that came due most recently was to be taken. That one
+        # has had a whole interval, so it should exist by now, whichever group was to write it.
+        self.expects_save_since: float | None = None
 
     @property
     def since_due_s(self) -> float:
@@ -39,6 +42,7 @@ class Schedule:
         by_time = self._every_s is not None and self.since_due_s >= self._every_s
         if self._overdue_since is None and (by_steps or by_time):
             self._overdue_since = time.monotonic()
+            self.expects_save_since = self._interval_began_at
         if self._overdue_since is None:
             return False
         # A checkpoint is due. But while the previous save runs, it is put off to a later step.
