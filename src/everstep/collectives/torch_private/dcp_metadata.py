@@ -1,9 +1,17 @@
-"""Makes torch's private `_StorageInfo`, which says where a value lies in a checkpoint's files.
+"""Has the private names of torch that the index of a checkpoint, `.metadata`, is made with.
 
-train/checkpoints/dcp_format.py needs it to write the index of a checkpoint.
+train/checkpoints/dcp_format.py needs them to write and to read that index.
 """
 
 import importlib
+
+# The pickle of an index names these, as (module, name). They are therefore part of torch's format.
+PRIVATE_INDEX_NAMES = frozenset(
+    {
+        ("torch.distributed.checkpoint.filesystem", "_StorageInfo"),
+        ("torch.serialization", "_get_layout"),
+    }
+)
 
 
 def checkpoint_place(file: str, offset: int, length: int) -> object:

@@ -10,7 +10,9 @@ treat a failed look-up as a missing file. Only torch's load planner is used, for
 import io
 import math
 import pickle
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import PurePosixPath
 from typing import Any, BinaryIO
 
 import torch
@@ -27,7 +29,7 @@ from torch.distributed.checkpoint.metadata import (
 )
 from torch.distributed.checkpoint.planner import ReadItem
 
-from everstep.collectives.torch_private.dcp_metadata import checkpoint_place
+from everstep.collectives.torch_private.dcp_metadata import PRIVATE_INDEX_NAMES, checkpoint_place
 from everstep.errors import ConfigError
 from everstep.recovery.manifest import DTYPES, dtype_name
 from everstep.recovery.sharded import is_sharded
@@ -230,8 +232,36 @@ def _check_covered(name: str, tensor: TensorStorageMetadata) -> None:
 # ---- reading
 
 
+# torch defines the plain classes of an index in this module. A newer torch may add some.
+_INDEX_MODULE = sys.modules[Metadata.__module__]
+# These are all that the pickle of an index may name, as (module, name).
+_INDEX_NAMES = (
+    PRIVATE_INDEX_NAMES
+    | {("torch", name) for name in (*DTYPES, "Size")}
+    | {
+        (kind.__module__, kind.__name__)
+        for kind in vars(_INDEX_MODULE).values()
+        if isinstance(kind, type) and kind.__module__ == _INDEX_MODULE.__name__
+    }
+)
+# torch's own writer notes the checkpoint's folder in the index. Python 3.13 has the second name.
+_PATH_NAMES = frozenset({("pathlib", "PosixPath"), ("pathlib._local", "PosixPath")})
+
+
+class _IndexUnpickler(pickle.Unpickler):
+    """Admits only what an index is made of, so that whoever writes the file cannot run code."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) in _PATH_NAMES:
+            # This kind of path has no methods that touch a file.
+            return PurePosixPath
+        if (module, name) not in _INDEX_NAMES:
+            raise pickle.UnpicklingError(f"{module}.{name} does not belong into torch's index")
+        return super().find_class(module, name)
+
+
 def parse_metadata(data: bytes) -> Metadata:
-    metadata = pickle.loads(data)
+    metadata = _IndexUnpickler(io.BytesIO(data)).load()
     if not isinstance(metadata, Metadata) or not isinstance(metadata.storage_data, dict):
         raise TypeError(f"it holds a {type(metadata).__name__}")
     return metadata
