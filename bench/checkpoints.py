@@ -1,12 +1,16 @@
-"""What digests cost: es.Checkpointer's save and start, as multiples of torch's own save and load.
+"""What a checkpoint costs: es.Checkpointer's save and start, as multiples of torch's own.
 
-    python bench/checkpoints.py [--megabytes 400] [--tensors 200] [--repeats 5] [--json]
+    python bench/checkpoints.py [--megabytes 400] [--tensors 200] [--dicts 10000] [--repeats 5]
 
 Both write the same state to a temporary folder. Times are CPU times of the whole process, so the
 speed of the disk and other work on the machine count little.
+
+A second state is a list of small dicts, and is compared with one `torch.save`. Its *stall* is the
+part of a save that the training waits for.
 """
 
 import argparse
+import io
 import json
 import logging
 import statistics
@@ -47,10 +51,35 @@ def compare(net: torch.nn.Module) -> tuple[float, float]:
     return save / torchs_save, load / torchs_load
 
 
+def compare_small_values(count: int) -> tuple[float, float, float]:
+    """Return the stall, the whole save and the load, as multiples of one `torch.save`."""
+    state = {"history": [{"step": n, "loss": n / 3, "name": f"run-{n}"} for n in range(count)]}
+    stalls = []
+
+    def start_with_state(folder: str) -> None:
+        with es.Manager() as manager:
+            manager.register_state_dict_fn("own", len, lambda: state)
+            es.Checkpointer(manager, folder, every_steps=1)
+            manager.start_step()
+            if manager.current_step() == 0:
+                manager.should_commit()
+                # The checkpoint is begun with the next step.
+                began_at = time.thread_time()
+                manager.start_step()
+                stalls.append(time.thread_time() - began_at)
+
+    torchs_save = cpu_s(lambda: torch.save(state, io.BytesIO()))
+    with tempfile.TemporaryDirectory() as folder:
+        save = cpu_s(lambda: start_with_state(folder))
+        load = cpu_s(lambda: start_with_state(folder))
+    return stalls[0] / torchs_save, save / torchs_save, load / torchs_save
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--megabytes", type=int, default=400)
     parser.add_argument("--tensors", type=int, default=200)
+    parser.add_argument("--dicts", type=int, default=10_000)
     parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
@@ -61,10 +90,17 @@ def main() -> None:
     net = torch.nn.ParameterList(torch.rand(elements) for _ in range(args.tensors))
     saves, loads = zip(*(compare(net) for _ in range(args.repeats)), strict=True)
     ratios = {"save": statistics.median(saves), "load": statistics.median(loads)}
+    small = zip(*(compare_small_values(args.dicts) for _ in range(args.repeats)), strict=True)
+    names = ("small_stall", "small_save", "small_load")
+    ratios |= dict(zip(names, map(statistics.median, small), strict=True))
     if args.json:
         print(json.dumps(ratios))
     else:
         print("of torch's CPU time: save {save:.2f}x, load {load:.2f}x".format(**ratios))
+        print(
+            "small dicts, of one torch.save: stall {small_stall:.1f}x, whole save "
+            "{small_save:.1f}x, load {small_load:.1f}x".format(**ratios)
+        )
 
 
 if __name__ == "__main__":

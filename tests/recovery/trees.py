@@ -1,7 +1,7 @@
 """State trees for tests: strategies that make them, the trip through a snapshot without a network, and comparison."""
 
 import struct
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Mapping
 from typing import Any
 
@@ -79,7 +79,7 @@ def numpy_values() -> st.SearchStrategy[Any]:
     arrays = st.builds(
         make,
         st.sampled_from(NUMPY_TYPES),
-        st.lists(st.integers(0, 4), max_size=3),
+        st.lists(st.integers(0, 4), max_size=3) | st.just([3, 1500]),
         st.integers(0, 99),
     )
     return (
@@ -97,28 +97,56 @@ def texts() -> st.SearchStrategy[str]:
     return st.text(st.characters(exclude_categories=["Cs"]), max_size=8)
 
 
-def keys() -> st.SearchStrategy[str | int]:
-    return texts() | st.integers(-(1 << 63), (1 << 64) - 1)
+def names() -> st.SearchStrategy[str]:
+    """Any text, and often one that gives two values the same path."""
+    return texts() | st.sampled_from(["a", "a.a", "a'", "0", "bytes"])
+
+
+def integers() -> st.SearchStrategy[int]:
+    limits = [-(1 << 63), -(1 << 63) - 1, (1 << 64) - 1, 1 << 64, -(1 << 200), 1 << 7, -(1 << 7)]
+    return st.integers() | st.sampled_from(limits)
+
+
+def keys() -> st.SearchStrategy[Any]:
+    """All that Python accepts as a key, and that equals its copy."""
+    plain = st.one_of(
+        st.none(),
+        st.booleans(),
+        integers(),
+        names(),
+        st.binary(max_size=8),
+        st.floats(allow_nan=False),
+        st.complex_numbers(allow_nan=False),
+        st.builds(range, integers(), integers()),
+    )
+    return names() | st.integers(0, 1) | plain | st.tuples(plain, st.frozensets(plain, max_size=2))
 
 
 def leaves() -> st.SearchStrategy[Any]:
-    plain = (
-        st.none() | st.booleans() | st.integers() | st.floats() | texts() | st.binary(max_size=8)
-    )
-    limits = st.sampled_from(
-        [-(1 << 63), -(1 << 63) - 1, (1 << 64) - 1, 1 << 64, -(1 << 200), 1 << 7, -(1 << 7)]
-    )
-    return plain | limits | tensors() | numpy_values()
+    others = st.floats() | st.binary(max_size=8).map(bytearray) | st.sets(keys(), max_size=3)
+    return st.one_of(keys().map(_unchanged), others.map(_unchanged), tensors(), numpy_values())
+
+
+def _unchanged(value: Any) -> Any:
+    """Mapped over a choice, this makes it count as one alternative in a larger choice."""
+    return value
 
 
 def trees() -> st.SearchStrategy[dict[str, Any]]:
     def contain(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
         dicts = st.dictionaries(keys(), inner, max_size=4)
         sequences = st.lists(inner, max_size=4)
-        counters = st.dictionaries(keys(), st.integers(), max_size=3).map(Counter)
-        return dicts | dicts.map(OrderedDict) | sequences | sequences.map(tuple) | counters
+        return st.one_of(
+            dicts,
+            dicts.map(OrderedDict),
+            dicts.map(lambda values: defaultdict(lambda: 0, values)),
+            st.dictionaries(keys(), st.integers(), max_size=3).map(Counter),
+            sequences,
+            sequences.map(tuple),
+            st.builds(deque, sequences, st.none() | st.integers(4, 9)),
+        )
 
-    return st.dictionaries(texts(), st.recursive(leaves(), contain, max_leaves=12), max_size=4)
+    return st.dictionaries(names(), st.recursive(leaves(), contain, max_leaves=12), max_size=4)
 
 
 def carried(state: Mapping[str, Any], chunk_bytes: int = CHUNK_BYTES_MIN) -> dict[str, Any]:
@@ -152,13 +180,14 @@ def assert_same(there: Any, here: Any, path: str = "") -> None:
         ), path
         assert there.tobytes() == here.astype(here.dtype.newbyteorder("<")).tobytes(), path
     elif isinstance(here, dict):
-        assert type(there) is type(here), path
+        assert type(there) is (dict if type(here) is defaultdict else type(here)), path
         assert list(there) == list(here), path
         assert [type(key) for key in there] == [type(key) for key in here], path
         for key, value in here.items():
             assert_same(there[key], value, f"{path}.{key}")
-    elif isinstance(here, list | tuple):
+    elif isinstance(here, list | tuple | deque):
         assert type(there) is type(here), path
+        assert getattr(there, "maxlen", None) == getattr(here, "maxlen", None), path
         assert len(there) == len(here), path
         for index, (their, mine) in enumerate(zip(there, here, strict=True)):
             assert_same(their, mine, f"{path}.{index}")

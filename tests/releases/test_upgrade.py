@@ -79,6 +79,22 @@ with es.Manager(min_replicas=2) as manager:
             break
     print("from", first, "to", *net.weight.full_tensor().flatten().tolist())
 """
+# Its state has 72 MB of plain values, and release 0.3.0 reads only 64 MiB.
+REPLAY = """
+import sys
+import numpy, torch
+import everstep as es
+
+own = {"replay": []}
+with es.Manager(min_replicas=int(sys.argv[2])) as manager:
+    manager.register_state_dict_fn("own", own.update, lambda: own)
+    es.Checkpointer(manager, sys.argv[1], keep=1)
+    for step in manager.steps(int(sys.argv[3])):
+        assert manager.should_commit()
+        if step == 0:
+            own["replay"] = [numpy.full(1000, n, numpy.float32) for n in range(18_000)]
+print(f"sum {sum(int(array[-1]) for array in own['replay'])}")
+"""
 
 
 class Cluster:
@@ -173,6 +189,19 @@ def test_a_sharded_job_of_the_second_release_ends_today_as_it_did_then(
     _, then = train("0.2.0")
     shutil.rmtree(folder / "step-6")
     assert train("") == (3, pytest.approx(then, abs=1e-5))
+
+
+def test_all_groups_go_on_from_a_checkpoint_that_the_third_release_could_write_but_not_read(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    cluster, script, folder = Cluster(spawn, tmp_path), tmp_path / "train.py", tmp_path / "saved"
+    script.write_text(REPLAY)
+    for release, groups, steps in [("0.3.0", 1, 1), ("", 2, 4)]:
+        options = "--replica-groups", groups, "--max-restarts", 0
+        job = cluster.run(release, *options, script, folder, groups, steps)
+        assert job.wait(DEADLINE_S) == 0, job.output()
+        assert job.output().count(f"sum {sum(range(18_000))}") == groups
+    assert "the job goes on at step 1" in job.output()
 
 
 def test_a_worker_of_a_newer_release_waits_beside_a_job_that_trains_on(

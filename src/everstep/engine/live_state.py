@@ -19,7 +19,7 @@ from everstep.errors import (
 )
 from everstep.recovery import Snapshot
 from everstep.recovery.fit import REFUSAL, WHY_CHARS_MAX
-from everstep.recovery.layout import check_travels
+from everstep.recovery.layout import check_size, check_travels
 
 log = logging.getLogger("everstep")
 
@@ -243,11 +243,11 @@ class LiveState:
     def check(self) -> None:
         """Check that the state can be saved and sent, before a joiner or a checkpoint needs that.
 
-        With a Checkpointer the error is raised, since the first checkpoint would fail anyway.
+        With a Checkpointer the error is raised, while there is no training to lose yet.
         Without a Checkpointer it is only logged: the script can finish as long as no group fails.
         """
         try:
-            self.save_checked()
+            check_size(self.save_checked())
         except Exception as error:
             # The script's own `state_dict` functions may raise anything.
             if self.has_checkpointer:

@@ -10,7 +10,7 @@ import torch
 
 from everstep.errors import StateMismatch
 from everstep.recovery.layout import join
-from everstep.recovery.manifest import Sharded, TensorNode, dtype_name
+from everstep.recovery.manifest import SCALARS, Sharded, TensorNode, dtype_name
 from everstep.recovery.sharded import is_sharded, local_of, sharded_node
 
 # The maximum number of differences that an error message lists.
@@ -131,6 +131,8 @@ def _differences(
     peer: object, local: object, path: str, is_exact: bool, peer_label: str
 ) -> Iterator[str]:
     """Yield a sentence for each difference. With `is_exact`, both must have the same names."""
+    if type(local) in SCALARS and not is_exact:
+        return
     if isinstance(local, torch.Tensor):
         local_text = _describe_local(local)
         peer_text = _describe_peer(peer)

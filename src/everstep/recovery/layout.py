@@ -10,14 +10,15 @@ tensor. The rest of `b` is not sent.
 """
 
 import contextlib
+import math
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 
 import msgspec
 import torch
 
-from everstep.errors import ConfigError
+from everstep.errors import ConfigError, RemoteProtocolError
 from everstep.recovery.manifest import (
     ARRAY,
     BYTEARRAY,
@@ -25,6 +26,7 @@ from everstep.recovery.manifest import (
     COUNTER,
     DEPTH_MAX,
     DEQUE,
+    DESCRIPTION_BYTES_MAX,
     DIMENSIONS_MAX,
     DTYPES,
     FORMAT,
@@ -35,13 +37,16 @@ from everstep.recovery.manifest import (
     ORDERED,
     PAIRS,
     RANGE,
+    SCALARS,
     SET,
     SHARDED,
     TENSOR,
     TUPLE,
     VERSION,
+    Limits,
     Manifest,
     TensorNode,
+    check_node,
     dtype_name,
     encode,
     pack,
@@ -61,6 +66,11 @@ _KEY_REMEDY = (
 )
 _KEY_CHARS_MAX = 80
 _CONTAINERS = (dict, list, tuple, set, frozenset, deque)
+_PLAIN_KEYS = frozenset({str, int})
+# A manifest needs at most this many bytes for a tensor besides its path, and for each dimension.
+_NODE_BYTES = 96
+_DIMENSION_BYTES = 18
+_SIZE_REMEDY = "Keep bulk data in a few large tensors or numpy arrays, or register less of it"
 CHUNK_BYTES = 4 << 20
 # A numpy array up to this size travels within the manifest, and a larger one as a tensor of bytes.
 ARRAY_BYTES_MAX = 4 << 10
@@ -79,28 +89,67 @@ def flatten(state: Mapping[str, object]) -> tuple[bytes, dict[str, torch.Tensor]
     Raise ConfigError with the path of the first value that cannot be sent. A defaultdict arrives as
     a dict, a torch.Size as a tuple, and a Parameter as a tensor.
     """
+    tensors: dict[str, torch.Tensor] = {}
+    return _encoded_tree(state, tensors), tensors
+
+
+def _encoded_tree(state: Mapping[str, object], tensors: dict[str, torch.Tensor]) -> bytes:
     for name in state:
         if type(name) is not str:
             raise ConfigError(
                 f"the name of a part of the state must be a string, not {name!r} of type "
                 f"{type(name).__name__}"
             )
-    tensors: dict[str, torch.Tensor] = {}
-    tree = _packed(dict(state), path="", depth=0, tensors=tensors)
-    return msgspec.msgpack.encode(tree), tensors
+    try:
+        return encode(_packed(dict(state), path="", depth=0, tensors=tensors))
+    except msgspec.EncodeError as error:
+        # MessagePack has no value of 4 GiB or more.
+        raise ConfigError(f"a plain value is too large ({error}). {_SIZE_REMEDY}") from None
 
 
 class _CheckOnly(dict[str, torch.Tensor]):
-    """A dict of tensors whose type tells `_packed` to check numpy arrays without copying them."""
+    """A dict of tensors whose type tells `_packed` to check large arrays without copying them."""
 
 
 def check_travels(state: Mapping[str, object]) -> None:
-    """Raise ConfigError if the state cannot be sent. This copies no tensor and no large array."""
+    """Raise ConfigError for a value that cannot be sent. This copies no tensor or large array."""
     tensors = _CheckOnly()
-    _packed(dict(state), path="", depth=0, tensors=tensors)
+    _encoded_tree(state, tensors)
     for number, (path, tensor) in enumerate(tensors.items()):
         # `_locate` raises ConfigError if the tensor's storage has been freed.
         _locate(number, path, local_of(tensor))
+
+
+def check_size(state: Mapping[str, object]) -> None:
+    """Raise ConfigError if the state as a whole is too large to be sent."""
+    tensors = _CheckOnly()
+    if excess := excess_of(_encoded_tree(state, tensors), tensors):
+        raise ConfigError(excess)
+
+
+def excess_of(tree: bytes, tensors: Mapping[str, torch.Tensor]) -> str:
+    """Say which limit of a joiner a flattened state exceeds, and what to do. Return "" if none."""
+    payload_bytes = sum(local_of(tensor).nbytes for tensor in tensors.values())
+    payload_max = Limits().payload_bytes
+    if payload_bytes > payload_max:
+        return (
+            f"the state has {payload_bytes >> 30:,} GiB of tensors on one rank, and the limit is "
+            f"{payload_max >> 30:,} GiB. Shard them over more ranks"
+        )
+    nodes_bytes = sum(
+        len(path.encode()) + _NODE_BYTES + _DIMENSION_BYTES * tensor.dim()
+        for path, tensor in tensors.items()
+    )
+    description_bytes = len(tree) + nodes_bytes
+    if description_bytes <= DESCRIPTION_BYTES_MAX:
+        return ""
+    parts = msgspec.msgpack.decode(tree, type=dict[str, msgspec.Raw])
+    largest = max(parts, key=lambda name: len(parts[name]))
+    return (
+        f"the state has {math.ceil(description_bytes / (1 << 20)):,} MiB of plain values and "
+        f"descriptions of its {len(tensors):,} tensors, and the limit is "
+        f"{DESCRIPTION_BYTES_MAX >> 20:,} MiB. The largest part is {largest!r}. {_SIZE_REMEDY}"
+    )
 
 
 def join(path: str, key: object) -> str:
@@ -159,8 +208,10 @@ def _packed(value: object, path: str, depth: int, tensors: dict[str, torch.Tenso
 
 
 def _packed_items(
-    items: Iterable[object], path: str, depth: int, tensors: dict[str, torch.Tensor]
-) -> list[object]:
+    items: Collection[object], path: str, depth: int, tensors: dict[str, torch.Tensor]
+) -> object:
+    if SCALARS.issuperset(map(type, items)) and (encoded := _encoded_at_once(list(items))):
+        return encoded
     return [
         _packed(item, join(path, index), depth + 1, tensors) for index, item in enumerate(items)
     ]
@@ -169,18 +220,39 @@ def _packed_items(
 def _packed_dict(
     value: dict[object, object], path: str, depth: int, tensors: dict[str, torch.Tensor]
 ) -> object:
-    pairs = [
-        (_packed_key(key, path, depth), _packed(item, join(path, key), depth + 1, tensors))
-        for key, item in value.items()
-    ]
-    has_plain_keys = all(type(key) in (str, int) for key, _ in pairs)
-    packed = dict(pairs) if has_plain_keys else pack(PAIRS, pairs)
+    packed = _packed_pairs(value, path, depth, tensors)
     if isinstance(value, OrderedDict):
         # torch attaches this attribute to a module's state_dict.
         metadata = getattr(value, "_metadata", None)
         packed_metadata = _packed(metadata, join(path, "_metadata"), depth + 1, tensors)
         return pack(ORDERED, (packed, packed_metadata))
     return pack(COUNTER, packed) if isinstance(value, Counter) else packed
+
+
+def _packed_pairs(
+    value: dict[object, object], path: str, depth: int, tensors: dict[str, torch.Tensor]
+) -> object:
+    has_only_scalars = SCALARS.issuperset(map(type, value.values()))
+    is_flat = has_only_scalars and _PLAIN_KEYS.issuperset(map(type, value))
+    if is_flat and (encoded := _encoded_at_once(dict(value))):
+        return encoded
+    pairs = [
+        (_packed_key(key, path, depth), _packed(item, join(path, key), depth + 1, tensors))
+        for key, item in value.items()
+    ]
+    has_plain_keys = all(type(key) in _PLAIN_KEYS for key, _ in pairs)
+    return dict(pairs) if has_plain_keys else pack(PAIRS, pairs)
+
+
+def _encoded_at_once(scalars: list[object] | dict[object, object]) -> msgspec.Raw | None:
+    """Encode a container of scalars without a call for each of them, which is many times faster.
+
+    Return None if one of them needs `_packed`: a very large integer, or text that is not valid.
+    """
+    try:
+        return msgspec.Raw(encode(scalars))
+    except (OverflowError, UnicodeEncodeError):
+        return None
 
 
 def _packed_key(key: object, path: str, depth: int) -> object:
@@ -231,6 +303,12 @@ def _check_tensor(tensor: torch.Tensor, path: str) -> None:
         raise ConfigError(
             f"{path} is on the meta device and has no bytes; materialize it before it is registered"
         )
+    try:
+        # This is a joiner's own check. An empty or expanded tensor can have sizes that it refuses.
+        node = TensorNode(path, 0, dtype_name(tensor.dtype), tuple(tensor.shape), tensor.stride())
+        check_node(node, region_bytes=(_UINT64_MAX,))
+    except RemoteProtocolError as error:
+        raise ConfigError(f"{path} is too large: {error}; register a smaller tensor") from None
 
 
 def _packed_array(value: object, path: str, tensors: dict[str, torch.Tensor]) -> object:
@@ -247,16 +325,19 @@ def _packed_array(value: object, path: str, tensors: dict[str, torch.Tensor]) ->
             f"{path} is a numpy value of dtype {array.dtype}; only numbers, bool and complex "
             "can be sent, so register its tolist()"
         )
-    if isinstance(tensors, _CheckOnly):
-        return None
-    little_endian = array.astype(array.dtype.newbyteorder("<"), copy=False)
+    little_endian = array.dtype.newbyteorder("<")
     if array.nbytes > ARRAY_BYTES_MAX:
-        data = torch.from_numpy(little_endian.flatten().view(numpy.uint8))
+        if isinstance(tensors, _CheckOnly):
+            data = torch.empty(1, dtype=torch.uint8, device="cpu").expand(array.nbytes)
+        else:
+            flat = array.astype(little_endian, copy=False).flatten()
+            data = torch.from_numpy(flat.view(numpy.uint8))
         # Only containers have a limit on their depth, so any `depth` will do for a tensor.
         packed_data = _packed(data, join(path, "bytes"), depth=0, tensors=tensors)
-        return pack(LARGE_ARRAY, (little_endian.dtype.str, array.shape, packed_data))
+        return pack(LARGE_ARRAY, (little_endian.str, array.shape, packed_data))
     is_scalar = type(value) is not numpy.ndarray
-    return pack(ARRAY, (little_endian.dtype.str, array.shape, little_endian.tobytes(), is_scalar))
+    content = array.astype(little_endian, copy=False).tobytes()
+    return pack(ARRAY, (little_endian.str, array.shape, content, is_scalar))
 
 
 class _View(msgspec.Struct, frozen=True):
@@ -284,9 +365,12 @@ def lay_out(
     A source is usually a flat uint8 view of the region. For a tensor with gaps, such as a matrix
     column, it may be that tensor itself. `as_bytes` turns either into the bytes to send.
 
-    No tensor's bytes are read. Raise ConfigError with the path of a value that cannot be sent.
+    No tensor's bytes are read. Raise ConfigError with the path of a value that cannot be sent, or
+    if the state is larger than a joiner accepts.
     """
     tree, tensors = flatten(state)
+    if excess := excess_of(tree, tensors):
+        raise ConfigError(excess)
     by_storage: dict[tuple[object, ...], list[_View]] = {}
     for number, (path, tensor) in enumerate(tensors.items()):
         view = _locate(number, path, local_of(tensor))
@@ -302,6 +386,10 @@ def lay_out(
             source = _make_region(overlapping, region=len(sources), nodes_out=nodes)
             sources.append(source)
     sizes = tuple(source.numel() * source.element_size() for source in sources)
+    if sum(sizes) > Limits().chunks * chunk_bytes:
+        raise ConfigError(
+            f"chunk_bytes={chunk_bytes} is too small for a state of {sum(sizes)} bytes"
+        )
     in_order = tuple(nodes[number] for number in range(len(nodes)))
     return Manifest(FORMAT, VERSION, chunk_bytes, sizes, in_order, tree), sources
 

@@ -29,6 +29,9 @@ FORMAT = "everstep-state"
 VERSION = 2
 DEPTH_MAX = 64
 DIMENSIONS_MAX = 64
+# The limit for one rank's plain values together with the descriptions of its tensors. MessagePack
+# and pickle allow 4 GiB in one value, and the pickle in a checkpoint may double the size.
+DESCRIPTION_BYTES_MAX = 1 << 30
 CHUNK_BYTES_MIN = 1 << 10
 CHUNK_BYTES_MAX = 64 << 20
 DIGEST_BYTES = 8  # xxh3_64
@@ -36,6 +39,8 @@ _ITEM_BYTES_MAX = 16  # complex128
 _INT64_MAX = (1 << 63) - 1
 # numpy's bools, integers, floats and complex numbers can be sent. Other kinds may hold pointers.
 NUMBER_KINDS = "biufc"
+# These are the types of the values that MessagePack has itself, and that contain no other values.
+SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 
 # Quantized tensors carry scales and zero points outside their storage; raw bytes would lose them.
 _QUANTIZED = {"qint8", "qint32", "quint8", "quint4x2", "quint2x4"}
@@ -180,9 +185,10 @@ class Chunks:
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
-    """The largest manifest and state that a receiver accepts from a peer."""
+    """The largest manifest and state that a receiver accepts from a peer, and a donor lends."""
 
-    manifest_bytes: int = 64 << 20
+    # The addition leaves room for the samples of all chunks, and for a transport's header.
+    manifest_bytes: int = DESCRIPTION_BYTES_MAX + (64 << 20)
     payload_bytes: int = 1 << 42
     chunks: int = 1 << 22
 
@@ -201,7 +207,7 @@ def decode(data: bytes | bytearray, limits: Limits) -> Manifest:
         manifest = _decoder.decode(data)
         _check_header(manifest, limits)
         for node in manifest.tensors:
-            _check_tensor(node, manifest.region_bytes)
+            check_node(node, manifest.region_bytes)
         # This builds the tree without data, only to check it: each tensor stays a TensorNode.
         tree = build(manifest)
     except (
@@ -366,7 +372,8 @@ def _check_shape(node: TensorNode | ShardedNode) -> None:
         raise RemoteProtocolError(f"shape {node.shape} overflows")
 
 
-def _check_tensor(node: TensorNode, region_bytes: tuple[int, ...]) -> None:
+def check_node(node: TensorNode, region_bytes: tuple[int, ...]) -> None:
+    """Raise RemoteProtocolError unless torch can make this tensor, and it lies in its region."""
     _check_shape(node)
     dtype = DTYPES.get(node.dtype)
     if (

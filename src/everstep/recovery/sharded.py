@@ -8,13 +8,14 @@ The description is a ShardedNode in the state's manifest (manifest.py).
 """
 
 import sys
+from collections import deque
 from collections.abc import Mapping
 
 import torch
 import xxhash
 
 from everstep.errors import StateMismatch
-from everstep.recovery.manifest import ShardedNode
+from everstep.recovery.manifest import SCALARS, ShardedNode
 
 
 def is_sharded(value: object) -> bool:
@@ -74,13 +75,15 @@ class Meshes:
         return tensor
 
     def _collect(self, value: object) -> None:
+        if type(value) in SCALARS:
+            return
         if is_sharded(value):
             assert isinstance(value, torch.Tensor)
             self._templates.setdefault(_spread(value), value)
         elif isinstance(value, Mapping):
             for item in value.values():
                 self._collect(item)
-        elif isinstance(value, list | tuple):
+        elif isinstance(value, list | tuple | deque):
             for item in value:
                 self._collect(item)
 

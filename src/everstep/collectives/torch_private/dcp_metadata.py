@@ -3,7 +3,7 @@
 train/checkpoints/dcp_format.py needs them to write and to read that index.
 """
 
-import importlib
+from torch.distributed.checkpoint.filesystem import _StorageInfo
 
 # The pickle of an index names these, as (module, name). They are therefore part of torch's format.
 PRIVATE_INDEX_NAMES = frozenset(
@@ -19,5 +19,4 @@ def checkpoint_place(file: str, offset: int, length: int) -> object:
 
     The class is private, but every reader of the format unpickles it to find a value.
     """
-    filesystem = importlib.import_module("torch.distributed.checkpoint.filesystem")
-    return filesystem._StorageInfo(file, offset, length)
+    return _StorageInfo(file, offset, length)

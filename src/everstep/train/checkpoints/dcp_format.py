@@ -1,7 +1,7 @@
 """Writes and reads the file format of torch.distributed.checkpoint, without using collectives.
 
-A data file is a sequence of *parts*, each made by `torch.save`. `.metadata` is a pickle that says
-which part holds which value, or which *box* (a rectangular slice) of which tensor.
+A data file is a sequence of *parts*, each of which `torch.load` reads. `.metadata` is a pickle that
+says which part holds which value, or which *box* (a rectangular slice) of which tensor.
 
 torch's own `save` and `load` are not used: they need a process group, overwrite existing files, and
 treat a failed look-up as a missing file. Only torch's load planner is used, for resharding.
@@ -10,8 +10,9 @@ treat a failed look-up as a missing file. Only torch's load planner is used, for
 import io
 import math
 import pickle
+import re
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import Any, BinaryIO
 
@@ -31,7 +32,7 @@ from torch.distributed.checkpoint.planner import ReadItem
 
 from everstep.collectives.torch_private.dcp_metadata import PRIVATE_INDEX_NAMES, checkpoint_place
 from everstep.errors import ConfigError
-from everstep.recovery.manifest import DTYPES, dtype_name
+from everstep.recovery.manifest import DTYPES, SCALARS, dtype_name
 from everstep.recovery.sharded import is_sharded
 from everstep.train.checkpoints.files import Entry, Part, Receipt, Shard
 
@@ -44,45 +45,72 @@ _BLOCK_BYTES = 8 << 20
 _SMALL_BYTES = 1 << 20
 # This marks a `.metadata` as written by this module (see `is_of_earlier_release`).
 _SAVE_ID_PREFIX = "written-with-digests-by-"
+# This is torch's protocol of pickle, and the only one that `weights_only=True` reads.
+_PROTOCOL = 2
+# This protocol stores an array's bytes as they are, and allows more than 4 GiB of them.
+_BULK_PROTOCOL = 4
+# A file in torch's older format begins with a magic number, the format's version, and facts about
+# the machine. It ends with the list of the tensors' storages.
+_OLDER_FORMAT_HEAD = b"".join(
+    pickle.dumps(field, _PROTOCOL)
+    for field in (0x1950A86A20F9469CFC6C, 1001, {"little_endian": True})
+)
+_OLDER_FORMAT_TAIL = pickle.dumps([], _PROTOCOL)
+# An element of these dtypes has fewer than eight bits, and takes a byte.
+_UNSTORABLE_DTYPES = frozenset(
+    dtype for name, dtype in DTYPES.items() if re.fullmatch("u?int[1-7]", name)
+)
+# The class has no fields, so all values of an index share one instance, which is pickled once.
+_NO_TENSOR = BytesStorageMetadata()
 
 # ---- writing
 
 
-def leaves(value: object, path: KeyPath = ()) -> Iterator[tuple[KeyPath, object]]:
-    """Flatten a state into (path, value) pairs as torch does. A list of plain values is a leaf."""
-    if isinstance(value, Mapping):
-        for key, item in value.items():
-            yield from leaves(item, (*path, str(key)))
-    elif isinstance(value, list | tuple) and _is_flattened(value):
-        for index, item in enumerate(value):
-            yield from leaves(item, (*path, index))
-    else:
-        yield path, value
-
-
-def _is_flattened(items: Sequence[object]) -> bool:
-    """Return whether `leaves` descends into this list or tuple.
+def leaves(state: Mapping[str, object]) -> list[tuple[KeyPath, object]]:
+    """Flatten a state into (path, value) pairs as torch does. A list of plain values is a leaf.
 
     A tuple is flattened only if it contains a tensor, at any depth. So `(1, [tensor])` is
     flattened, and `({"lr": 1},)` stays whole.
 
-    A list is flattened if one of its items is a tensor, a mapping, or a list or tuple that `leaves`
-    splits up. So `[{"lr": 1}]` is flattened, and `[1, 2]` stays whole.
+    A list is flattened if one of its items is a tensor, a mapping, or a list or tuple that is split
+    up. So `[{"lr": 1}]` is flattened, and `[1, 2]` stays whole.
     """
-    if isinstance(items, tuple):
-        return any(_has_tensor_at_any_depth(item) for item in items)
-    return any(
-        isinstance(item, torch.Tensor | Mapping) or _has_inner_leaves(item) for item in items
+    found: list[tuple[KeyPath, object]] = []
+    _add_leaves(state, (), found)
+    return found
+
+
+def _add_leaves(value: object, path: KeyPath, found: list[tuple[KeyPath, object]]) -> bool:
+    """Append the value's leaves to `found`, and return whether one of them is a tensor.
+
+    Each value is visited once. A list or tuple is split up first, and replaced by itself if it
+    turns out to stay whole.
+    """
+    if type(value) in SCALARS:
+        found.append((path, value))
+        return False
+    has_tensor = False
+    if isinstance(value, dict):
+        for key, item in value.items():
+            has_tensor |= _add_leaves(item, (*path, str(key)), found)
+        return has_tensor
+    if not isinstance(value, list | tuple) or SCALARS.issuperset(map(type, value)):
+        found.append((path, value))
+        return isinstance(value, torch.Tensor)
+    start = len(found)
+    for index, item in enumerate(value):
+        has_tensor |= _add_leaves(item, (*path, index), found)
+    has_split_item = any(isinstance(item, dict) for item in value) or any(
+        len(leaf_path) > len(path) + 1 for leaf_path, _ in found[start:]
     )
+    if not has_tensor and not (isinstance(value, list) and has_split_item):
+        found[start:] = [(path, value)]
+    return has_tensor
 
 
-def _has_tensor_at_any_depth(value: object) -> bool:
-    return any(isinstance(leaf, torch.Tensor) for _, leaf in leaves(value))
-
-
-def _has_inner_leaves(value: object) -> bool:
-    """Return whether `leaves` splits the value up. A value that stays whole has the path ()."""
-    return any(path != () for path, _ in leaves(value))
+def storable(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the tensor, or a view of it as bytes if torch can neither copy nor save its dtype."""
+    return tensor.view(torch.uint8) if tensor.dtype in _UNSTORABLE_DTYPES else tensor
 
 
 def shard_of(tensor: torch.Tensor) -> Shard:
@@ -94,10 +122,41 @@ def shard_of(tensor: torch.Tensor) -> Shard:
     return Shard(dtype_name(tensor.dtype), shape, tuple(box.offsets), tuple(box.sizes))
 
 
-def serialized(value: object) -> bytes:
+def serialized(value: object, protocol: int = _PROTOCOL) -> bytes:
     buffer = io.BytesIO()
-    torch.save(value, buffer)
+    torch.save(value, buffer, pickle_protocol=protocol)
     return buffer.getvalue()
+
+
+class _IsBulky(Exception):
+    """The value contains a tensor or a large array."""
+
+
+class _SmallValuePickler(pickle.Pickler):
+    def reducer_override(self, value: object) -> Any:
+        """Look at a value whose type is not built into pickle."""
+        if isinstance(value, torch.Tensor):
+            raise _IsBulky
+        if not isinstance(value, type) and getattr(value, "nbytes", 0) >= _SMALL_BYTES:
+            raise _IsBulky
+        return NotImplemented
+
+
+def serialized_leaf(value: object) -> bytes:
+    """Return a part for a leaf that is no tensor. A state may have very many of those.
+
+    `torch.save` makes a zip archive, which takes a hundred times as long as pickling a number. But
+    `torch.load` also reads torch's older format, in which the value's pickle stands between fixed
+    bytes.
+    """
+    if type(value) in SCALARS:
+        return _OLDER_FORMAT_HEAD + pickle.dumps(value, _PROTOCOL) + _OLDER_FORMAT_TAIL
+    buffer = io.BytesIO()
+    try:
+        _SmallValuePickler(buffer, _PROTOCOL).dump(value)
+    except _IsBulky:
+        return serialized(value, _BULK_PROTOCOL)
+    return _OLDER_FORMAT_HEAD + buffer.getvalue() + _OLDER_FORMAT_TAIL
 
 
 class PartWriter:
@@ -211,7 +270,7 @@ def metadata_of(receipts: Sequence[Receipt], paths: Mapping[str, KeyPath], write
 def _add_entry(values: dict[str, Any], entry: Entry) -> None:
     shard = entry.shard
     if shard is None:
-        values[entry.name] = BytesStorageMetadata()
+        values[entry.name] = _NO_TENSOR
         return
     if entry.name not in values:
         properties = TensorProperties(dtype=DTYPES[shard.dtype])
@@ -286,7 +345,8 @@ class TensorLoader:
 
     def __init__(self, tensors: dict[str, Any], metadata: Metadata) -> None:
         self._planner = DefaultLoadPlanner(flatten_state_dict=False, flatten_sharded_tensors=False)
-        self._planner.set_up_planner(tensors, metadata, is_coordinator=False)
+        as_stored = {name: storable(tensor) for name, tensor in tensors.items()}
+        self._planner.set_up_planner(as_stored, metadata, is_coordinator=False)
         self.needed_parts: dict[MetadataIndex, list[ReadItem]] = {}
         for item in self._planner.create_local_plan().items:
             self.needed_parts.setdefault(item.storage_index, []).append(item)

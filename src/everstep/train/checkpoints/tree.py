@@ -12,7 +12,9 @@ values, they are stored under `rank1.NAME`, and likewise for the other ranks.
 """
 
 import dataclasses
+import logging
 import math
+from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -23,16 +25,28 @@ import xxhash
 from everstep.errors import ConfigError
 from everstep.recovery import manifest as manifests
 from everstep.recovery.fit import SAME_KEYS_UNDER, misfits
-from everstep.recovery.layout import as_bytes, flatten
-from everstep.recovery.manifest import DTYPES, Manifest, Sharded, ShardedNode, TensorNode, build
+from everstep.recovery.layout import as_bytes, excess_of, flatten
+from everstep.recovery.manifest import (
+    DTYPES,
+    SCALARS,
+    Manifest,
+    Sharded,
+    ShardedNode,
+    TensorNode,
+    build,
+    dtype_name,
+)
 from everstep.recovery.sharded import Meshes, is_sharded, local_of
 from everstep.recovery.snapshot import memory_of
 from everstep.train.checkpoints import dcp_format
 from everstep.train.checkpoints.files import Shard, newer_version
+from everstep.train.checkpoints.storage import GivenUp
 
 # The version of the trees on disk. Raise it only together with code that reads the older versions.
 # It is independent of the version of the manifests that groups send each other.
 VERSION = 2
+
+log = logging.getLogger("everstep")
 
 
 def tree_name(rank: int) -> str:
@@ -46,6 +60,8 @@ def tree_name(rank: int) -> str:
 class _LocalTensor:
     """This rank's part of a tensor. `values` is None if another rank writes it, or once freed."""
 
+    # `shard` and `values` are as they are stored, which may be with another dtype than this.
+    dtype: str
     shard: Shard
     strides: tuple[int, ...]
     is_sharded: bool
@@ -67,25 +83,18 @@ class StateCopy:
         # A tensor's *path* is its place in the state, such as "model.weight". It is stored under
         # that name, unless `rename_for_rank` gives it another.
         self._names = {path: path for path in tensors}
-        self.size = sum(local_of(tensor).nbytes for tensor in tensors.values())
-        # Only rank 0 fills the next two dicts, and only for other tools that read torch's format.
-        # Everstep gets the same information from the tree. `_plain_values` has the values that are
-        # not tensors. `key_paths` has the keys that lead to each value, as in ("model", "weight").
-        self._plain_values: dict[str, bytes] = {}
+        self.size = len(self._tree) + sum(local_of(tensor).nbytes for tensor in tensors.values())
+        # The weights are worth saving even so, and the limits for peers do not apply to files.
+        if excess := excess_of(self._tree, tensors):
+            log.error("no group can copy this state, although it is saved: %s", excess)
+        # These are the keys that lead to each value, as in ("model", "weight"). `contents` fills
+        # the dict on rank 0, only for other tools that read torch's format.
         self.key_paths: dict[str, dcp_format.KeyPath] = {}
-        for keys, value in dcp_format.leaves(state if rank == 0 else {}):
-            name = ".".join(map(str, keys))
-            is_plain = not isinstance(value, torch.Tensor)
-            # Skip a name that is taken already: by an earlier value, by the tree, or by a tensor.
-            if name in self.key_paths or name == tree_name(0) or (is_plain and name in tensors):
-                continue
-            self.key_paths[name] = keys
-            if is_plain:
-                self._plain_values[name] = dcp_format.serialized(value)
 
     def _hold(self, tensor: torch.Tensor) -> _LocalTensor:
         """Keep this rank's part of the tensor until it is written: as a copy, unless `is_last`."""
-        local = local_of(tensor)
+        stored = dcp_format.storable(tensor)
+        local = local_of(stored)
         # Record the strides that a copy would have, since a view's own strides may leave gaps. The
         # copy is made on the meta device, where it takes no memory.
         strides = tuple(torch.empty_like(local, device="meta").stride())
@@ -95,7 +104,8 @@ class StateCopy:
         # Another thread will copy this tensor, so the GPU must have finished computing it.
         if local.is_cuda and not self._copies_at_once:
             torch.cuda.synchronize(local.device)
-        return _LocalTensor(dcp_format.shard_of(tensor), strides, is_sharded(tensor), values)
+        shard = dcp_format.shard_of(stored)
+        return _LocalTensor(dtype_name(tensor.dtype), shard, strides, is_sharded(tensor), values)
 
     def digests(self) -> Iterator[tuple[str, str]]:
         """Yield a digest of each tensor that is not sharded, with its path."""
@@ -117,9 +127,11 @@ class StateCopy:
 
     def contents(self) -> Iterator[tuple[str, Shard | None, torch.Tensor | bytes]]:
         """Yield what this rank writes: each value with its name."""
-        yield tree_name(self._rank), None, dcp_format.serialized(self._manifest())
-        for name, data in self._plain_values.items():
-            yield name, None, data
+        manifest = self._manifest()
+        yield tree_name(self._rank), None, dcp_format.serialized(manifests.encode(manifest))
+        if self._rank == 0:
+            for name, value in self._export_plain_values(manifest).items():
+                yield name, None, dcp_format.serialized_leaf(value)
         for path, local in self._tensors.items():
             if local.values is not None:
                 yield self._names[path], local.shard, self._host_copy(local.values)
@@ -129,12 +141,42 @@ class StateCopy:
         for local in self._tensors.values():
             local.values = None
 
+    def _export_plain_values(self, manifest: Manifest) -> dict[str, object]:
+        """Return the values that are no tensors, by name, and fill `key_paths`.
+
+        Everstep takes these values from the tree, but torch's tools need each under its own name.
+        The state is rebuilt from the tree, so that the training need not wait for this work.
+        """
+
+        def held_values(node: TensorNode) -> torch.Tensor:
+            local = self._tensors[node.path]
+            values = local.values
+            if values is None and not local.is_sharded:
+                raise GivenUp
+            # A shard that this rank does not write has no values here.
+            return torch.empty(0, device="cpu") if values is None else values
+
+        state = build(manifest, held_values, make_sharded=lambda _, local: local)
+        plain_values: dict[str, object] = {}
+        self.key_paths = {}
+        for keys, value in dcp_format.leaves(state):
+            name = ".".join(map(str, keys))
+            is_plain = not isinstance(value, torch.Tensor)
+            # Skip a name that is taken already: by an earlier value, by the tree, or by a tensor.
+            is_taken = name in self.key_paths or name == tree_name(0)
+            if is_taken or (is_plain and name in self._tensors):
+                continue
+            self.key_paths[name] = keys
+            if is_plain:
+                plain_values[name] = value
+        return plain_values
+
     def _host_copy(self, values: torch.Tensor) -> torch.Tensor:
         # With `_copies_at_once`, `values` is such a copy already.
         return values if self._copies_at_once else _on_host(values)
 
-    def _manifest(self) -> bytes:
-        """Return this rank's tree as an encoded Manifest.
+    def _manifest(self) -> Manifest:
+        """Return this rank's tree as a Manifest.
 
         A Manifest places tensors in numbered *regions* of bytes. Here each tensor has its own.
         """
@@ -142,17 +184,16 @@ class StateCopy:
             TensorNode(
                 self._names[path],
                 region,
-                local.shard.dtype,
+                local.dtype,
                 local.shard.sizes,
                 local.strides,
             )
             for region, (path, local) in enumerate(self._tensors.items())
         )
         region_bytes = tuple(math.prod(node.shape) * DTYPES[node.dtype].itemsize for node in nodes)
-        manifest = Manifest(
+        return Manifest(
             manifests.FORMAT, VERSION, manifests.CHUNK_BYTES_MAX, region_bytes, nodes, self._tree
         )
-        return manifests.encode(manifest)
 
 
 def _on_host(tensor: torch.Tensor) -> torch.Tensor:
@@ -193,7 +234,8 @@ def decode(data: bytes, url: str) -> Manifest:
     # `manifests.decode` accepts only `manifests.VERSION`, which is not related to a tree's version.
     # The tree's version has been checked above, so it is replaced before decoding.
     current = manifests.encode(fields | {"version": manifests.VERSION})
-    return manifests.decode(current, manifests.Limits())
+    # The limit on a manifest's size guards against a peer. A checkpoint opens whatever its size.
+    return manifests.decode(current, manifests.Limits(manifest_bytes=len(current)))
 
 
 def check_same_script(manifest: Manifest, script_state: Mapping[str, object], url: str) -> None:
@@ -216,6 +258,8 @@ def _unsharded_node(node: ShardedNode, local: object) -> object:
 
 def _unsharded(value: object) -> Any:
     """Return the state with a full-size meta tensor in place of each sharded tensor."""
+    if type(value) in SCALARS:
+        return value
     if isinstance(value, torch.Tensor) and is_sharded(value):
         return torch.empty(value.shape, dtype=value.dtype, device="meta")
     if isinstance(value, Mapping):
@@ -264,11 +308,13 @@ def _counterparts(
     A saved momentum has no tensor at its place, since the script has no optimizer state yet. But it
     has the same (spread, shape) as its parameter, so that key finds the parameter instead.
     """
+    if type(saved) in SCALARS:
+        return
     if isinstance(saved, Sharded) and isinstance(script_state, torch.Tensor):
         yield (saved.node.spread, saved.node.shape), script_state
     elif isinstance(saved, Mapping) and isinstance(script_state, Mapping):
         for key in script_state.keys() & saved.keys():
             yield from _counterparts(saved[key], script_state[key])
-    elif isinstance(saved, list | tuple) and isinstance(script_state, list | tuple):
+    elif isinstance(saved, list | tuple | deque) and isinstance(script_state, list | tuple | deque):
         for saved_item, script_item in zip(saved, script_state, strict=False):
             yield from _counterparts(saved_item, script_item)
