@@ -147,7 +147,7 @@ class Checkpointer(Checkpoints):
     def open(self, rank: int, ranks: int) -> None:
         """Check that the folder is writable, and that all ranks of this group see the same one.
 
-        Rank 0 writes an empty file, the *probe*, and the other ranks look for it.
+        Rank 0 makes a subfolder, the *probe*, and the other ranks look for it.
         """
         self._rank = rank
         self._ranks = ranks
@@ -161,7 +161,7 @@ class Checkpointer(Checkpoints):
         self._start_id, url, has_probe = msgspec.msgpack.decode(leader_values)
         if has_probe and rank > 0:
             self._storage = find_probe(self._storage, self._start_id, rank=rank, leader_url=url)
-        # This is a barrier. Rank 0 may delete the probe file only after every rank has seen it.
+        # This is a barrier. Rank 0 may delete the probe only after every rank has seen it.
         self._all_gather("folder found", b"")
         if has_probe and rank == 0:
             delete_probe(self._storage, start_id)

@@ -45,6 +45,7 @@ def train(folders, steps):
 
 def test_each_rank_gets_its_own_state_back_and_what_all_share_is_written_once(tmp_path):
     train([tmp_path] * 3, steps=3)
+    assert not list(tmp_path.glob(".probe*"))
     names = FileSystemReader(tmp_path / "step-3").read_metadata().state_dict_metadata
     assert [name for name in names if name.startswith("rank")] == [
         "rank1.state.own",
@@ -94,3 +95,19 @@ def test_all_ranks_follow_into_the_subfolder_when_the_folder_is_taken_over(tmp_p
     (subfolder,) = tmp_path.glob("job-*")
     assert (saved(tmp_path), saved(subfolder)) == ([], [2, 4])
     assert train([Path(subfolder)] * 2, steps=4)[1] == (4, 4, 104, 5)
+
+
+def test_a_rank_that_may_not_write_is_refused_at_the_start(tmp_path, faulty):
+    def forbid(call, path):
+        if call == "open":
+            raise PermissionError("this node has mounted the folder read-only")
+
+    def start(rank, folder):
+        with es.Manager(group_rank=rank, group_size=2) as manager:
+            es.Checkpointer(manager, folder, retry_s=0)
+
+    faulty.before = forbid
+    with ThreadPoolExecutor(2) as threads:
+        threads.submit(start, 0, tmp_path)
+        with pytest.raises(es.ConfigError, match="mounted the folder read-only"):
+            threads.submit(start, 1, faulty.url(tmp_path)).result()

@@ -12,7 +12,7 @@
 | reading.py, resuming.py | how one checkpoint is read and checked; which one a job begins with |
 | election.py | which of several groups saves a step in an emergency |
 | pruning.py | what is deleted |
-| probe.py | the check at a group's start that its ranks see one folder, and may write to it |
+| probe.py | the check at a group's start that its ranks see one folder, and can save in it |
 | schedule.py | when a checkpoint is due |
 | agent_reports.py | what `everstep run` is told of the last save |
 """
