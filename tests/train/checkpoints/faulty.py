@@ -3,6 +3,7 @@
 import contextlib
 
 import fsspec
+import fsspec.asyn
 from fsspec.implementations.local import LocalFileSystem
 
 
@@ -81,3 +82,23 @@ class FaultyFileSystem(LocalFileSystem):
 
 
 fsspec.register_implementation("faulty", FaultyFileSystem, clobber=True)
+
+
+@contextlib.contextmanager
+def hooked_s3(before):
+    """Let `s3://` call `before` with the name of each of S3's methods that it is about to use."""
+    import s3fs
+
+    class Hooked(s3fs.S3FileSystem):
+        async def _call_s3(self, method, *arguments, **options):
+            before(method)
+            return await super()._call_s3(method, *arguments, **options)
+
+        call_s3 = fsspec.asyn.sync_wrapper(_call_s3)
+
+    fsspec.register_implementation("s3", Hooked, clobber=True)
+    try:
+        yield
+    finally:
+        fsspec.register_implementation("s3", s3fs.S3FileSystem, clobber=True)
+        Hooked.clear_instance_cache()

@@ -2,7 +2,9 @@
 
 import asyncio
 import gc
+import json
 import logging
+import signal
 
 import fsspec
 import fsspec.asyn
@@ -12,7 +14,9 @@ import torch.distributed.checkpoint as dcp
 
 import everstep as es
 from everstep.train.checkpoints.storage import S3_ENTRIES_MAX
-from tests.train.checkpoints.starts import Starts
+from tests.launcher.agents import ROOT
+from tests.train.checkpoints.faulty import hooked_s3
+from tests.train.checkpoints.starts import START_S, Starts
 from tests.train.checkpoints.training import Drifting, Training, make_net, same, wait_for_saves
 
 pytestmark = pytest.mark.extra
@@ -128,3 +132,109 @@ def test_real_groups_of_several_ranks_save_there_and_go_on(s3, spawn):
     for steps, groups, ranks in [(6, 2, 2), (12, 2, 1)]:
         assert starts.run(steps, groups=groups, ranks=ranks) == 0, starts.log
         assert (starts.began_at, starts.last_saved) == (steps - 6, steps)
+
+
+# ---- the parts of uploads that were never completed
+
+# The script is killed when the parts of its data file for step 2 are on S3.
+KILLED = """
+import os, signal, torch
+from tests.train.checkpoints.faulty import hooked_s3
+from tests.train.checkpoints.training import Drifting
+
+def kill(method):
+    if method == "complete_multipart_upload":
+        os.kill(os.getpid(), signal.SIGKILL)
+
+with hooked_s3(kill):
+    Drifting("s3://bucket/run").run(2, torch.nn.Linear(4096, 4096))
+"""
+
+
+def open_uploads(s3):
+    return sorted(upload["Key"] for upload in s3.list_multipart_uploads("bucket"))
+
+
+def begin_upload(s3, key):
+    s3.call_s3("create_multipart_upload", Bucket="bucket", Key=key)
+
+
+def begin_save(s3, step, **changes):
+    """Do what another group of the job that saved step 1 does first, when it saves `step`."""
+    (proof,) = (json.loads(s3.cat_file(it)) for it in s3.glob("bucket/run/step-1/everstep-*.json"))
+    intent = {"version": 1, "job": proof["job"], "history": proof["history"], "tensors": {}}
+    s3.pipe_file(
+        f"bucket/run/step-{step}/everstep-abc.begun.json", json.dumps(intent | changes).encode()
+    )
+    begin_upload(s3, f"run/step-{step}/__0_0.distcp")
+
+
+@pytest.mark.parametrize("ends_at", [2, 3], ids=["saves that step again", "goes past it"])
+def test_the_next_checkpoint_aborts_the_upload_of_a_save_that_was_killed(s3, spawn, ends_at):
+    Drifting("s3://bucket/run").run(1, torch.nn.Linear(4096, 4096))
+    killed = spawn(["-c", KILLED], env={"PYTHONPATH": str(ROOT)})
+    assert killed.wait(START_S) == -signal.SIGKILL, killed.output()
+    assert open_uploads(s3) == ["run/step-2/__0_0.distcp"]
+    Drifting("s3://bucket/run").run(ends_at, torch.nn.Linear(4096, 4096))
+    assert open_uploads(s3) == []
+
+
+def test_an_upload_stays_until_this_job_has_made_it_needless(s3):
+    not_ours = ("run/step-1/mine.bin", "run/job-1/step-1/__0_0.distcp", "run2/step-1/.metadata")
+    # For each upload: the newest checkpoint at the time when it was last seen open.
+    last_seen = {}
+    with es.Manager() as manager:
+        es.Checkpointer(manager, "s3://bucket/run", every_steps=1)
+        for step in manager.steps(7):
+            manager.start_step()
+            wait_for_saves()
+            if step == 1:
+                begin_save(s3, 2)
+                begin_save(s3, 3, job="another")
+                begin_save(s3, 9)
+                for key in not_ours:
+                    begin_upload(s3, key)
+            last_seen |= dict.fromkeys(open_uploads(s3), step)
+            assert manager.should_commit()
+    assert last_seen["run/step-2/__0_0.distcp"] == 2, "another group may be saving the same step"
+    assert last_seen["run/step-3/__0_0.distcp"] == 5, "another job's goes with the step's files"
+    assert open_uploads(s3) == sorted([*not_ours, "run/step-9/__0_0.distcp"])
+
+
+def test_an_upload_whose_other_files_are_gone_is_aborted_in_time(s3):
+    begin_upload(s3, "run/step-1/__0_0.distcp")
+    Drifting("s3://bucket/run", keep=2).run(2)
+    assert open_uploads(s3) == ["run/step-1/__0_0.distcp"], "it may be another job's"
+    Drifting("s3://bucket/run", keep=2).run(3)
+    assert open_uploads(s3) == []
+
+
+@pytest.fixture
+def forbidden(s3):
+    """A set of S3's methods, which the client then refuses as a bucket's policy would."""
+    methods = set()
+
+    def check(method):
+        if method in methods:
+            raise PermissionError("Access Denied")
+
+    with hooked_s3(check):
+        yield methods
+
+
+def test_a_save_that_fails_aborts_its_own_upload(s3, forbidden, caplog):
+    forbidden.add("upload_part")
+    Drifting("s3://bucket/run").run(1, torch.nn.Linear(4096, 4096))
+    assert "the checkpoint of step 1 was not written" in caplog.text
+    assert open_uploads(s3) == []
+
+
+@pytest.mark.parametrize("method", ["list_multipart_uploads", "abort_multipart_upload"])
+def test_without_the_right_to_abort_uploads_the_job_prunes_and_says_so_once(
+    s3, forbidden, caplog, method
+):
+    begin_upload(s3, "run/step-1/__1_0.distcp")
+    forbidden.add(method)
+    Drifting("s3://bucket/run", every_steps=1, keep=1).run(4, after_step=wait_for_saves)
+    assert steps_in(s3, "bucket/run") == [4]
+    assert caplog.text.count("AbortIncompleteMultipartUpload") == 1

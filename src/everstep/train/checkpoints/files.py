@@ -85,12 +85,13 @@ class Intent(msgspec.Struct, frozen=True):
     """Rank 0 announces a checkpoint, to other writers and to the other ranks of its group.
 
     `tensors` has a digest of each of rank 0's tensors that is not sharded. Another rank that holds
-    an equal tensor does not write it again.
+    an equal tensor does not write it again. `history` is as in a Proof. Release 0.3.0 wrote none.
     """
 
     version: int
     job: str
     tensors: dict[str, str]
+    history: str = ""
 
 
 class Receipt(msgspec.Struct, frozen=True):
@@ -152,7 +153,12 @@ def digest_of(data: bytes | memoryview) -> str:
 
 def step_folder(subfolder: str, step: int) -> str:
     """Name the folder of a step, within `subfolder` unless that is ""."""
-    return f"{subfolder}/step-{step}" if subfolder else f"step-{step}"
+    return f"{steps_prefix(subfolder)}{step}"
+
+
+def steps_prefix(subfolder: str) -> str:
+    """Return what the names of all steps' folders within `subfolder` begin with."""
+    return f"{subfolder}/step-" if subfolder else "step-"
 
 
 def steps_among(names: Iterable[str]) -> list[int]:

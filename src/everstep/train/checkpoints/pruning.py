@@ -5,7 +5,9 @@
 - An unfinished save is deleted if it is this job's. Any other unfinished save is deleted only if
   this job has `keep` complete checkpoints of later steps.
 - A file that a user has added is never deleted.
-- Any error of the storage ends the pruning at once.
+- An open upload to S3 (storage.py) is aborted when its step's files are deleted. In a checkpoint
+  that is kept, it is aborted only if it belongs to a needless save of this job.
+- Any error of the storage ends the pruning at once, unless it concerns only uploads.
 
 The argument `subfolder` is where the job saves, or "" for the folder itself (ownership.py). The
 argument `job` is the job's name, which it writes into each of its checkpoints (files.py).
@@ -13,14 +15,14 @@ argument `job` is the job's name, which it writes into each of its checkpoints (
 
 import enum
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from everstep.errors import ConfigError
 from everstep.train.checkpoints import files
 from everstep.train.checkpoints.files import METADATA, Damaged, Proof
 from everstep.train.checkpoints.ownership import Ownership
 from everstep.train.checkpoints.reading import Checkpoint
-from everstep.train.checkpoints.storage import Storage, StorageFailed
+from everstep.train.checkpoints.storage import Storage, StorageFailed, Upload
 
 log = logging.getLogger("everstep")
 
@@ -49,13 +51,19 @@ class Pruner:
         self._own_folders: set[str] = set()
         # `warn_of_other_jobs` has examined these steps already, and does not warn of them again.
         self._checked_later_steps: set[int] = set()
+        # This becomes False if the storage forbids listing or aborting uploads.
+        self._may_abort_uploads = True
 
     def prune(self, subfolder: str, newest: int, job: str, on_progress: Callable[[], None]) -> None:
         """Delete all but the last `keep` checkpoints up to step `newest`, which was just saved."""
         kept = 0
-        for step in self._steps(subfolder, up_to=newest):
+        # A writer announces its save before it uploads. So the uploads are listed first, and the
+        # Intent of each one's writer is found afterwards.
+        uploads = self._uploads_by_step(subfolder, up_to=newest)
+        for step in sorted({*self._steps(subfolder, up_to=newest), *uploads}, reverse=True):
             on_progress()
-            if kept < self._keep and files.step_folder(subfolder, step) in self._own_folders:
+            is_known_as_own = files.step_folder(subfolder, step) in self._own_folders
+            if kept < self._keep and is_known_as_own and step not in uploads:
                 kept += 1
                 continue
             checkpoint = Checkpoint.at(self._storage, subfolder, step)
@@ -63,12 +71,15 @@ class Pruner:
             if kind is _Kind.OWN and kept < self._keep:
                 kept += 1
                 self._own_folders.add(checkpoint.folder)
+                if step in uploads and self._are_saves_needless(checkpoint, job, step == newest):
+                    self._abort(subfolder, uploads[step], on_progress)
                 continue
             is_older_than_all_kept = kept == self._keep
             is_needless = kind is _Kind.OWN_UNFINISHED or is_older_than_all_kept
-            may_delete = is_needless and kind is not _Kind.PROTECTED
-            if may_delete and not self._delete(subfolder, checkpoint, on_progress):
-                return
+            if is_needless and kind is not _Kind.PROTECTED:
+                if not self._delete(subfolder, checkpoint, on_progress):
+                    return
+                self._abort(subfolder, uploads.get(step, ()), on_progress)
 
     def warn_of_other_jobs(self, subfolder: str, newest: int) -> None:
         """Warn of a later checkpoint that another job has written without claiming the folder."""
@@ -145,6 +156,58 @@ class Pruner:
         if len(names) == len(checkpoint.size_by_file):
             self._storage.delete_if_empty(checkpoint.folder)
         return True
+
+    # ---- open uploads
+
+    def _uploads_by_step(self, subfolder: str, up_to: int) -> dict[int, list[Upload]]:
+        """Return the open uploads of checkpoints' files. After an error they wait for next time."""
+        by_step: dict[int, list[Upload]] = {}
+        if not self._may_abort_uploads:
+            return by_step
+        try:
+            uploads = self._storage.uploads(files.steps_prefix(subfolder))
+        except StorageFailed as error:
+            self._warn_of_uploads(error)
+            return by_step
+        for upload in uploads:
+            folder, _, name = upload.name.removeprefix(f"{subfolder}/").partition("/")
+            for step in files.steps_among([folder]):
+                if step <= up_to and files.is_checkpoint_file(name):
+                    by_step.setdefault(step, []).append(upload)
+        return by_step
+
+    def _are_saves_needless(self, checkpoint: Checkpoint, job: str, is_newest: bool) -> bool:
+        """Return whether all unfinished saves in a complete checkpoint's folder may be ended."""
+        if any(intent.job != job for intent in checkpoint.intents):
+            return False
+        # Another group of this history may be saving the newest step at this very moment. A save of
+        # an earlier history dates from before the job began again, and reached this step anew.
+        histories = {intent.history for intent in checkpoint.intents}
+        return not is_newest or self._ownership.history not in histories
+
+    def _abort(
+        self, subfolder: str, uploads: Sequence[Upload], on_progress: Callable[[], None]
+    ) -> None:
+        if not uploads or not self._may_abort_uploads:
+            return
+        if self._ownership.current_subfolder() != subfolder:
+            return
+        try:
+            for upload in uploads:
+                on_progress()
+                self._storage.abort(upload)
+        except StorageFailed as error:
+            self._warn_of_uploads(error)
+
+    def _warn_of_uploads(self, error: StorageFailed) -> None:
+        if isinstance(error.__cause__, PermissionError):
+            self._may_abort_uploads = False
+        log.warning(
+            "%s. So the parts that a killed save has uploaded may stay, and be billed. Allow "
+            "s3:ListBucketMultipartUploads and s3:AbortMultipartUpload, or give the bucket the "
+            "lifecycle rule AbortIncompleteMultipartUpload",
+            error,
+        )
 
 
 def _deletable_files(checkpoint: Checkpoint) -> list[str]:

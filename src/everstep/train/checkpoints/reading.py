@@ -90,15 +90,19 @@ class Checkpoint:
 
         A complete checkpoint without such files gets the job name EARLIER_RELEASE.
         """
-        jobs = {proof.job for proof in self._proofs()}
-        for name in files.intents_among(self.size_by_file):
-            jobs.add(files.decode(self._read(name), Intent, f"{self.url}/{name}").job)
+        jobs = {proof.job for proof in self._proofs()} | {intent.job for intent in self.intents}
         if self.is_complete and not jobs:
             # Either an earlier release or another tool wrote these files. Only Everstep writes a
             # manifest, so reading it raises ConfigError in the second case.
             _retrying(lambda: self._manifest(rank=0))
             jobs.add(files.EARLIER_RELEASE)
         return jobs
+
+    @functools.cached_property
+    def intents(self) -> list[Intent]:
+        """The announcements of the saves that were begun here, and have not ended."""
+        names = files.intents_among(self.size_by_file)
+        return [files.decode(self._read(name), Intent, f"{self.url}/{name}") for name in names]
 
     @property
     def proof(self) -> Proof | None:

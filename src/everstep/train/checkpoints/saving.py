@@ -91,7 +91,8 @@ class Saving:
         self._subfolder = self._current_subfolder()
         try:
             self._written.append(files.intent_name(writer.name))
-            self._put(files.intent_name(writer.name), Intent(files.VERSION, self._job, digests))
+            intent = Intent(files.VERSION, self._job, digests, writer.ownership.history)
+            self._put(files.intent_name(writer.name), intent)
             wait_for_previous()
             receipts = [self._write_data(), *self._await_receipts()]
             metadata = dcp_format.metadata_of(receipts, self._copy.key_paths, writer.name)

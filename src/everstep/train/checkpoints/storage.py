@@ -12,9 +12,9 @@ import errno
 import os
 import posixpath
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 import fsspec  # type: ignore[import-untyped]
 from fsspec.implementations.local import LocalFileSystem  # type: ignore[import-untyped]
@@ -46,6 +46,16 @@ class StorageFailed(ConfigError):
 
 class GivenUp(Exception):
     """The save has timed out or was cancelled. The call that raises this is not retried."""
+
+
+class Upload(NamedTuple):
+    """A large file that is on its way to S3, or whose writer has died.
+
+    S3 keeps and bills its parts until it is completed or aborted. No listing of files shows them.
+    """
+
+    name: str
+    id: str
 
 
 def is_full(error: BaseException | None) -> bool:
@@ -215,6 +225,7 @@ class Storage:
 
     def _write(self, name: str, fill: Callable[[BinaryIO], _Result]) -> _Result:
         self._make_folder_of(name)
+        file: Any = None
         try:
             with self._fs.open(self._path(name), "wb") as file:
                 result = fill(file)
@@ -223,6 +234,10 @@ class Storage:
             # Delete the partial file, which would otherwise use up space on a full disk.
             with contextlib.suppress(Exception):
                 self._fs.rm_file(self._path(name))
+            # s3fs leaves its Upload open if a part has failed.
+            if file is not None and "s3" in self._protocols:
+                with contextlib.suppress(Exception):
+                    file.discard()
             raise
         return result
 
@@ -265,6 +280,39 @@ class Storage:
 
         if not self._is_object_store:
             self._retry("deleted", folder, delete)
+
+    def uploads(self, prefix: str) -> Sequence[Upload]:
+        """Return the open uploads whose names begin with `prefix`. Only S3 has any."""
+        if "s3" not in self._protocols:
+            return []
+        return self._retry("searched for uploads", "", lambda: self._uploads_on_s3(prefix))
+
+    def _uploads_on_s3(self, prefix: str) -> Sequence[Upload]:
+        """List page by page. Beyond S3_ENTRIES_MAX, the rest is left for a later call."""
+        bucket, _, key = self._path(prefix).partition("/")
+        request = {"Bucket": bucket, "Prefix": key}
+        uploads = []
+        while True:
+            page = self._fs.call_s3("list_multipart_uploads", **request, **self._fs.req_kw)
+            uploads += [
+                Upload(prefix + item["Key"].removeprefix(key), item["UploadId"])
+                for item in page.get("Uploads", ())
+            ]
+            if not page.get("IsTruncated") or len(uploads) >= S3_ENTRIES_MAX:
+                return uploads
+            request["KeyMarker"] = page["NextKeyMarker"]
+            request["UploadIdMarker"] = page["NextUploadIdMarker"]
+
+    def abort(self, upload: Upload) -> None:
+        """Delete the upload's parts. It is no error if the upload has ended meanwhile."""
+        bucket, _, key = self._path(upload.name).partition("/")
+        request = {"Bucket": bucket, "Key": key, "UploadId": upload.id}
+
+        def abort() -> None:
+            with contextlib.suppress(FileNotFoundError):
+                self._fs.call_s3("abort_multipart_upload", **request, **self._fs.req_kw)
+
+        self._retry("aborted", upload.name, abort)
 
     # ---- every call
 
