@@ -2,6 +2,7 @@
 
 from collections import UserList
 
+import pytest
 import torch
 
 import everstep as es
@@ -101,3 +102,56 @@ def test_an_edited_configured_list_that_the_checkpoint_overrules_is_named(tmp_pa
             es.Checkpointer(manager, tmp_path)
             make_step(model, optimizer, torch.ones(2, 4))
     assert "betas=[0.8, 0.95] (the job has [0.9, 0.95])" in caplog.text
+
+
+class OwnStepSize(torch.optim.Optimizer):
+    """Computes its step size by itself, as the Adafactor of transformers does."""
+
+    def __init__(self, parameters, **settings):
+        super().__init__(parameters, settings)
+
+    @torch.no_grad()
+    def step(self):
+        for weight in self.param_groups[0]["params"]:
+            weight.sub_(0.01 * weight.grad)
+
+
+NO_NUMBERS = pytest.mark.parametrize(
+    "lr", [None, "auto", [0.1, 0.2], torch.tensor([0.1, 0.2])], ids=str
+)
+
+
+@NO_NUMBERS
+def test_a_second_optimizer_steps_though_its_learning_rate_is_no_number(lr):
+    net = torch.nn.Linear(4, 1)
+    before = net.bias.item()
+    with es.Manager() as manager:
+        model, first = wrap(manager, net, OwnStepSize([net.weight], lr=lr))
+        second = es.Optimizer(manager, OwnStepSize([net.bias], lr=lr), name="second")
+        model(torch.ones(1, 4)).sum().backward()
+        assert first.step()
+        assert second.step()
+    assert net.bias.item() == pytest.approx(before - 0.01)
+
+
+@NO_NUMBERS
+def test_an_update_of_a_registered_module_joins_though_the_learning_rate_is_no_number(lr):
+    net = torch.nn.Linear(4, 1)
+    with es.Manager() as manager:
+        manager.register("net", net)
+        net(torch.ones(1, 4)).sum().backward()
+        OwnStepSize(net.parameters(), lr=lr).step()
+        assert manager.is_participating()
+
+
+def test_groups_that_take_over_a_setting_keep_the_entries_that_are_no_numbers():
+    def script(manager, group):
+        net = torch.nn.Linear(4, 1)
+        model, optimizer = wrap(manager, net, OwnStepSize(net.parameters(), lr=None))
+        for step in manager.steps(3):
+            if step == 1:
+                optimizer.param_groups[0]["betas"] = (None, 0.5 + group / 4)
+            make_step(model, optimizer, torch.ones(1, 4))
+        return optimizer.param_groups[0]["betas"]
+
+    assert run_groups(2, script) in ([(None, 0.5)] * 2, [(None, 0.75)] * 2)

@@ -51,6 +51,7 @@ from everstep.engine.journal import Reduction, TensorReduction
 from everstep.engine.last_checkpoint import LastCheckpoint
 from everstep.engine.live_state import Checkpoints, LiveState, Load, Save
 from everstep.engine.main_rank import MainRank, is_main_before_first_step
+from everstep.engine.optimizer_settings import has_zero_rate
 from everstep.engine.own_count import OwnCount
 from everstep.engine.presence import Presence
 from everstep.engine.recovering import Recovery
@@ -764,7 +765,7 @@ class Engine:
             return False
         # torch.distributed.checkpoint steps with a learning rate of 0, only to create the
         # optimizer's state. That is no training, so such parameter groups are left out.
-        groups = [group for group in optimizer.param_groups if float(group.get("lr", 1.0))]
+        groups = [group for group in optimizer.param_groups if not has_zero_rate(group)]
         stepped = {id(parameter) for group in groups for parameter in group["params"]}
         modules = self.comparison.modules().values()
         return any(id(weight) in stepped for module in modules for weight in module.parameters())

@@ -34,13 +34,16 @@ def take_over_settings(optimizers: Mapping[str, Optimizer], settings: Sequence[f
             continue
         at = next(index for index, own in enumerate(before) if own != after[index])
         first_change = first_change or f"{key}={before[at]} of {name!r} ({after[at]} there)"
-        if isinstance(group[key], Tensor):
-            group[key].fill_(after[0])
-        elif isinstance(group[key], Sequence):
-            group[key] = tuple(after)
-        else:
-            group[key] = after[0]
+        group[key] = _with_numbers(group[key], iter(after))
     return first_change
+
+
+def has_zero_rate(group: Mapping[str, Any]) -> bool:
+    """Return whether the parameter group's learning rate is the number 0.
+
+    An optimizer that computes its own step size may have `lr=None`, which is not 0.
+    """
+    return _as_number(group.get("lr")) == 0.0
 
 
 def _settings(optimizers: Mapping[str, Optimizer]) -> Iterator[tuple[str, dict[str, Any], str]]:
@@ -60,4 +63,25 @@ def _numbers_in(setting: Any) -> list[float]:
     if isinstance(setting, Sequence) and not isinstance(setting, str):
         return [number for part in setting for number in _numbers_in(part)]
     is_on_device = isinstance(setting, Tensor) and setting.device.type != "cpu"
-    return [] if setting is None or is_on_device else [float(setting)]
+    number = None if is_on_device else _as_number(setting)
+    return [] if number is None else [number]
+
+
+def _with_numbers(setting: Any, numbers: Iterator[float]) -> Any:
+    """Return the setting with the next of `numbers` in place of each of its own numbers."""
+    if not _numbers_in(setting):
+        return setting
+    if isinstance(setting, Tensor):
+        return setting.fill_(next(numbers))
+    if isinstance(setting, Sequence) and not isinstance(setting, str):
+        return tuple(_with_numbers(part, numbers) for part in setting)
+    return next(numbers)
+
+
+def _as_number(setting: Any) -> float | None:
+    """Return the setting as a float, or None if it is no single number, such as None or "auto"."""
+    try:
+        return float(setting)
+    except (TypeError, ValueError, RuntimeError):
+        # For a tensor of several elements, torch raises one of the last two.
+        return None

@@ -15,6 +15,7 @@ from everstep.collectives.torch_private.tracing import untraced
 from everstep.compat.releases import run_before_step
 from everstep.engine.buckets import local_part
 from everstep.engine.live_state import Stateful
+from everstep.engine.optimizer_settings import has_zero_rate
 from everstep.engine.step_result import StepResult
 from everstep.errors import ConfigError
 from everstep.settings.checks import check_flag
@@ -333,7 +334,7 @@ class Optimizer(torch.optim.Optimizer):
         """
         if self._engine.has_open_step:
             return False
-        if any(float(group.get("lr", 1.0)) for group in self.param_groups):
+        if not all(map(has_zero_rate, self.param_groups)):
             return False
         gradients = self._gradients()
         return bool(gradients) and not any(bool(gradient.any()) for gradient in gradients)
