@@ -325,6 +325,12 @@ def test_help_is_quick(spawn: Spawner) -> None:
     assert quickest(took_s, HELP_TIME_MAX_S) < HELP_TIME_MAX_S
 
 
+def test_the_package_runs_as_the_command(spawn: Spawner) -> None:
+    child = spawn(["-m", "everstep", "--version"])
+    assert child.read_line().startswith("everstep ")
+    assert child.wait() == 0
+
+
 def _check(rule: Rule, sources: list[Source]) -> None:
     findings = [finding for source in sources for finding in rule(source)]
     if findings:
