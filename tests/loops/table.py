@@ -80,7 +80,7 @@ ROWS = (
     ),
     Row(
         "any of torch's learning-rate schedulers",
-        "Create it [before the first step](#learning-rate-schedulers).",
+        "Nothing; see [schedulers](#learning-rate-schedulers).",
         "StepLR MultiStepLR ConstantLR LinearLR ExponentialLR PolynomialLR CosineAnnealingLR "
         "CosineAnnealingWarmRestarts CyclicLR OneCycleLR LambdaLR MultiplicativeLR SWALR "
         "ReduceLROnPlateau SequentialLR ChainedScheduler",

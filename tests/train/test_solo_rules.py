@@ -9,7 +9,8 @@ import torch
 from torch.optim import lr_scheduler
 
 import everstep as es
-from everstep.train.script_schedulers import ScriptSchedulers
+from everstep.train.manager import engine_of
+from everstep.train.scheduler_states import SchedulerStates
 from tests.kit.loop import make_step, sgd, wrap
 
 
@@ -121,6 +122,10 @@ def test_schedulers_advance_on_commit_alone(manager: es.Manager) -> None:
         assert inner.param_groups[0]["lr"] == (1.0 if is_bad else 0.5)
 
 
+def schedulers_of(optimizer: torch.optim.Optimizer) -> SchedulerStates:
+    return SchedulerStates(engine_of(es.Manager()), lambda: 0, optimizer)
+
+
 def test_two_schedulers_of_one_class_get_their_own_states_whichever_was_found_first() -> None:
     def warm_up_and_decay():
         optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.1)
@@ -134,7 +139,9 @@ def test_two_schedulers_of_one_class_get_their_own_states_whichever_was_found_fi
     for first, second in (saved, reversed(saved)):
         state = {"LinearLR 0": first.state_dict(), "LinearLR 1": second.state_dict()}
         optimizer, *loaded = warm_up_and_decay()
-        ScriptSchedulers(optimizer).load_state_dict(state)
+        schedulers = schedulers_of(optimizer)
+        schedulers.search(are_required=True)
+        schedulers.load({"schedulers": state}, load_optimizer=lambda: None)
         assert [(it.total_iters, it.last_epoch) for it in loaded] == [(5, 1), (100, 0)]
 
 
@@ -149,7 +156,7 @@ def test_schedulers_have_the_same_names_in_every_group_whenever_the_garbage_coll
                 gc.collect()
             made.append(make(optimizer, 0.5))
         together = lr_scheduler.SequentialLR(optimizer, made[:2], milestones=[2])
-        found = ScriptSchedulers(optimizer).find()
+        found = schedulers_of(optimizer).required()
         assert list(found.values()) == [made[2], together]
         return list(found)
 

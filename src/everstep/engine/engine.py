@@ -155,6 +155,8 @@ class Engine:
         # These say how far the job is.
         self.times = JobTimes()
         self.batches_committed = 0
+        # The steps that this process has seen commit.
+        self.commits = 0
         self._main_rank = MainRank()
         # The job's step as of the last vote, or of the checkpoint. `known_step` falls back on it.
         self._last_step = 0
@@ -707,6 +709,7 @@ class Engine:
         presence = self.presence
         checkpoints = self.live_state.checkpoints
         self.batches_committed += decision.participants
+        self.commits += 1
         self._evaluator.step_committed(decision)
         # Stop postponing checkpoints. Normally `save_after_epoch` has done that already. But a
         # script that trains on without a sampler after its epochs may never reach that method.

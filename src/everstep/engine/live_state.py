@@ -201,6 +201,9 @@ class LiveState:
         # such as a buffer that its first forward pass registers. Such values wait here, under the
         # module's registered name. They are loaded by the module's Reducer, not by `load_late`.
         self.late_entries: dict[str, LateEntries] = {}
+        # `load_late` ends by calling these, for the parts that look for objects which the script
+        # makes without registering them, as an optimizer does for its schedulers.
+        self.after_late_loads: dict[str, Callable[[], None]] = {}
 
     def register(self, name: str, save: Save, load: Load, *, may_replace: bool) -> None:
         if name in self._parts and not may_replace:
@@ -319,6 +322,8 @@ class LiveState:
         """Give the recovered state to the parts that have not loaded it yet."""
         while self._pending_loads:
             self.load_if_late(next(iter(self._pending_loads)))
+        for look in self.after_late_loads.values():
+            look()
 
     def load_if_late(self, name: str) -> None:
         """Give this part its recovered state, if it has not loaded that yet."""

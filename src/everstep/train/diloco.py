@@ -24,8 +24,7 @@ from everstep.settings.checks import check_count
 from everstep.train.ddp import DistributedDataParallel
 from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer import Optimizer
-from everstep.train.optimizer_state import load_exactly
-from everstep.train.sendable_settings import sendable_state_dict
+from everstep.train.registered_optimizer import register_optimizer
 
 Parameters = list[torch.nn.Parameter]
 
@@ -59,7 +58,8 @@ class DiLoCo:
       the group in `step()`.
 
     Pass torch's own module and optimizer, without Everstep's wrappers. Each group keeps its own
-    buffers. A joiner takes everything over from one group. Use it on the training thread only.
+    buffers. A joiner takes everything over from one group, also the schedulers of both optimizers.
+    Use it on the training thread only.
     """
 
     def __init__(
@@ -106,6 +106,8 @@ class DiLoCo:
         self._alpha = alpha
         # The number of inner steps since the last average.
         self.inner_steps = 0
+        # The number of inner steps that this process has made in all.
+        self._updates = 0
         # Until the first inner step, the script may load other weights into the module. So
         # `_init_agreed` copies the module's weights into the agreed ones while this flag is True.
         self._is_before_first_step = True
@@ -123,17 +125,16 @@ class DiLoCo:
         # The first forward pass joins the job, and takes over the job's state.
         start_step_hook = BeforeForward(weakref.ref(engine), self._before_forward, module)
         module.register_forward_pre_hook(start_step_hook, prepend=True)
-        # The lambdas around `state_dict` hide the module and the optimizer from the Manager. Given
-        # a bound method such as `module.state_dict`, the Manager would check that the module's
-        # weights are equal in all groups. But the groups' local weights are meant to differ.
+        # The lambda around `state_dict` hides the module from the Manager. Given a bound method
+        # such as `module.state_dict`, the Manager would check that the module's weights are equal
+        # in all groups. But the groups' local weights are meant to differ.
         manager.register_state_dict_fn(
             f"{name}.model", module.load_state_dict, lambda: module.state_dict()
         )
-        manager.register_state_dict_fn(
-            f"{name}.inner",
-            lambda state: load_exactly(optimizer, state),
-            lambda: sendable_state_dict(optimizer),
+        register_optimizer(
+            engine, f"{name}.inner", optimizer, updates=lambda: self._updates, is_compared=False
         )
+        engine.load_unless_forward_follows(f"{name}.inner")
         manager.register_state_dict_fn(f"{name}.agreed", self._load_agreed, self._save_agreed)
         manager.register(f"{name}.outer", self.outer_optimizer)
 
@@ -180,6 +181,7 @@ class DiLoCo:
     def note_step(self) -> StepResult | None:
         """Do what `step` does after the optimizer's step."""
         self.inner_steps += 1
+        self._updates += 1
         # The job's step is the number of committed averages. So the fragments take turns, and a
         # fragment whose average has aborted is averaged again next time.
         fragment = self._fragments[self._engine.current_step() % len(self._fragments)]

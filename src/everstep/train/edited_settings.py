@@ -96,14 +96,14 @@ def settings_of(optimizer: torch.optim.Optimizer, schedulers: Mapping[str, Any])
             left_out |= {"momentum", "betas"}
         prefix = f"param_groups[{number}]." if number else ""
         for name in sorted(group.keys() - left_out):
-            settings.update(_flatten(f"{prefix}{name}", group[name]))
+            settings.update(flatten_setting(f"{prefix}{name}", group[name]))
     for name, scheduler in schedulers.items():
         # The schedulers have numbered names, such as "StepLR 0" and "StepLR 1". The log omits " 0".
-        settings.update(_flatten(name.removesuffix(" 0"), scheduler.state_dict()))
+        settings.update(flatten_setting(name.removesuffix(" 0"), scheduler.state_dict()))
     return settings
 
 
-def _flatten(name: str, value: object) -> Iterator[tuple[str, str]]:
+def flatten_setting(name: str, value: object) -> Iterator[tuple[str, str]]:
     """Flatten a value into (name, text) pairs. Objects such as functions are left out."""
     value = as_builtin(value)
     if isinstance(value, torch.Tensor) and value.numel() == 1:
@@ -111,15 +111,15 @@ def _flatten(name: str, value: object) -> Iterator[tuple[str, str]]:
     if isinstance(value, Mapping) and all(isinstance(key, str) for key in value):
         for key, item in value.items():
             if key not in _NOT_SETTINGS:
-                yield from _flatten(f"{name}.{key}", item)
+                yield from flatten_setting(f"{name}.{key}", item)
     elif isinstance(value, Mapping):
         # These are the milestones of a MultiStepLR.
-        yield from _flatten(name, list(value))
+        yield from flatten_setting(name, list(value))
     elif isinstance(value, list | tuple) and all(map(_is_plain, value)):
         yield name, str([*value])
     elif isinstance(value, list | tuple):
         for index, item in enumerate(value):
-            yield from _flatten(f"{name}[{index}]", item)
+            yield from flatten_setting(f"{name}[{index}]", item)
     elif _is_plain(value):
         yield name, str(value)
 

@@ -6,7 +6,6 @@ server that decides which groups train together. A step *commits* in all groups,
 """
 
 import atexit
-import functools
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -30,9 +29,8 @@ from everstep.settings.checks import check_count, check_flag
 from everstep.settings.config import runs_along
 from everstep.train import formats
 from everstep.train.members_group import MembersGroup
-from everstep.train.optimizer_state import load_exactly
+from everstep.train.registered_optimizer import register_optimizer
 from everstep.train.script_loop import IsMain, Steps
-from everstep.train.sendable_settings import sendable_state_dict
 
 STEPS_MAX = 1 << 48
 
@@ -289,7 +287,7 @@ class Manager(FormerMethods):
 
         Every group registers the same names. The parameters of a module or an optimizer are
         compared between the groups from then on. Once training has begun, registering a name again
-        replaces the earlier object.
+        replaces the earlier object. An optimizer's learning-rate schedulers are included.
         """
         if isinstance(stateful, DataLoader | IterableDataset):
             raise ConfigError(
@@ -304,12 +302,13 @@ class Manager(FormerMethods):
                 "load_state_dict(). For plain values call manager.register_state_dict_fn(name, "
                 "load, save) (`everstep help ema`)"
             )
-        save: Callable[[], Any] = stateful.state_dict
-        load: Callable[[Any], object] = stateful.load_state_dict
+        engine = self._engine
         if isinstance(stateful, torch.optim.Optimizer):
-            save = functools.partial(sendable_state_dict, stateful)
-            load = functools.partial(load_exactly, stateful)
-        self._engine.register(name, save, load, owner=stateful)
+            register_optimizer(
+                engine, name, stateful, updates=lambda: engine.commits, is_compared=True
+            )
+        else:
+            engine.register(name, stateful.state_dict, stateful.load_state_dict, owner=stateful)
         # If this group has just taken the job's state over, the new object has missed that load.
         # It is loaded now, or by this step's forward pass if that is still to come.
         self._engine.load_unless_forward_follows(name)

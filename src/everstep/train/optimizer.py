@@ -6,7 +6,7 @@ state that a *joiner*, a group that enters the running job, takes over.
 
 import dataclasses
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -24,6 +24,7 @@ from everstep.train.fed_parameters import FedParameters
 from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer_checks import check_optimizer, check_schedulers
 from everstep.train.optimizer_state import TensorSettings, load_state_of, name_of, state_of
+from everstep.train.scheduler_states import SchedulerStates
 from everstep.train.script_schedulers import ScriptSchedulers
 from everstep.train.sendable_settings import as_builtin
 
@@ -86,8 +87,11 @@ class Optimizer(torch.optim.Optimizer):
         self._engine = engine
         self._optimizer = optimizer
         self._before_step = before_step
-        # This finds all of torch's schedulers for this optimizer, in `schedulers` or not.
-        self._script_schedulers = ScriptSchedulers(optimizer, self)
+        # How often this process has updated the parameters.
+        self._updates = 0
+        # This follows all of torch's schedulers for this optimizer, in `schedulers` or not.
+        self._scheduler_states = SchedulerStates(engine, lambda: self._updates, optimizer, self)
+        self._script_schedulers = ScriptSchedulers(optimizer, self._scheduler_states)
         self._skip_nonfinite = skip_nonfinite
         self._name = name
         # How many modules es.DistributedDataParallel had wrapped when `_check_averaged` last ran.
@@ -97,9 +101,10 @@ class Optimizer(torch.optim.Optimizer):
         self._scheduler_counts_at_commit: list[int] = []
         # The number of steps in a row after which the script has also stepped these schedulers.
         self._double_steps_in_a_row = 0
-        # Normally "". If state from another group or a checkpoint does not fit this optimizer, this
-        # field describes the optimizer that has saved the state, as in "AdamW of 12 parameters".
-        self._mismatched_job_kind = ""
+        # The `_kind` of the optimizer that has saved the state from another group or a checkpoint,
+        # and whether that state was left unloaded because it does not fit this optimizer.
+        self._job_kind = ""
+        self._has_refused_job_state = False
         self._edited_settings = EditedSettings()
         self._tensor_settings = TensorSettings(optimizer.param_groups)
         # A parameter is *fed* if its gradient comes from the script instead of from autograd, as
@@ -110,6 +115,7 @@ class Optimizer(torch.optim.Optimizer):
         # A script may step several optimizers. The *turn* tells the engine which one is stepping.
         self._turn = engine.add_optimizer(name, self._prepare)
         engine.register(name, self._state_for_joiners, self._load_as_joiner)
+        engine.live_state.after_late_loads[name] = self._scheduler_states.look
         for index, scheduler in enumerate(self._schedulers):
             manager.register(f"{name}.scheduler.{index}", scheduler)
 
@@ -136,6 +142,7 @@ class Optimizer(torch.optim.Optimizer):
         # The script may have made or changed this optimizer after the job's state arrived from
         # another group or a checkpoint. In that case, load the optimizer's part of that state now.
         self._engine.live_state.load_late()
+        self._scheduler_states.search(are_required=True)
         # Raise ConfigError if another object has since been registered under this optimizer's name.
         self._engine.live_state.check_still_registered(self._name, self._load_as_joiner)
         self._check_kind()
@@ -151,6 +158,7 @@ class Optimizer(torch.optim.Optimizer):
         decision = self._engine.decide(turn=self._turn)
         if decision.committed:
             self._optimizer.step()
+            self._updates += 1
             for scheduler in self._schedulers:
                 scheduler.step()  # type: ignore[attr-defined]
             self._scheduler_counts_at_commit = self._scheduler_counts()
@@ -163,10 +171,10 @@ class Optimizer(torch.optim.Optimizer):
         Only a group that takes full part in this step raises the error. A joiner that still runs
         along leaves the quorum instead.
         """
-        if self._mismatched_job_kind:
+        if self._has_refused_job_state or self._scheduler_states.lacks_required:
             self._engine.script_differs(
-                f"{self._name!r} is {self._kind} in this group, and {self._mismatched_job_kind} in "
-                "the others: make optimizers and schedulers alike in every group. Make those of a "
+                f"{self._name!r} is {self._kind} in this group, and {self._job_kind} in the "
+                "others: make optimizers and schedulers alike in every group. Make those of a "
                 "later phase when manager.current_step() has reached that phase"
             )
 
@@ -244,7 +252,7 @@ class Optimizer(torch.optim.Optimizer):
         The search for schedulers looks at every object of the process. The engine calls this before
         the group joins the job, so that no other group has to wait for the search.
         """
-        schedulers = self._script_schedulers.find()
+        schedulers = self._scheduler_states.required()
         # The group has not joined yet, so `batches_committed` is normally 0. Any other value means
         # that the script has loaded a checkpoint itself. Settings such as `lr` then come from that
         # checkpoint, and must not be recorded as the script's.
@@ -253,10 +261,11 @@ class Optimizer(torch.optim.Optimizer):
             self._edited_settings.record_script(settings_of(self._optimizer, schedulers))
 
     def _state_for_joiners(self) -> dict[str, Any]:
-        schedulers = self._script_schedulers.state_dict()
+        self._script_schedulers.undo_aborted_step()
         state: dict[str, Any] = {
             "kind": self._kind,
-            "schedulers": schedulers,
+            "schedulers": self._scheduler_states.required_states(),
+            **self._scheduler_states.further_state(),
             # Whether the script steps its schedulers after every step.
             "scheduler_pace": self._script_schedulers.pace_state(),
             "optimizer": state_of(self._optimizer),
@@ -277,39 +286,31 @@ class Optimizer(torch.optim.Optimizer):
         An example is "AdamW of 12+4 parameters with StepLR 0". That optimizer has two parameter
         groups, of 12 and 4 parameters, and one scheduler. Schedulers are numbered from 0.
         """
+        return self._kind_with(self._scheduler_states.required())
+
+    def _kind_with(self, scheduler_names: Iterable[str]) -> str:
         sizes = "+".join(str(len(group["params"])) for group in self.param_groups)
-        schedulers = "".join(f" with {name}" for name in self._script_schedulers.find())
+        schedulers = "".join(f" with {name}" for name in scheduler_names)
         return f"{name_of(self._optimizer)} of {sizes} parameters{schedulers}"
 
     def _load_as_joiner(self, job_state: dict[str, Any]) -> None:
         """Load a result of `_state_for_joiners`. It comes from another group or a checkpoint."""
-        if job_state["kind"] != self._kind:
+        self._job_kind = job_state["kind"]
+        is_same_optimizer = self._job_kind == self._kind_with(job_state["schedulers"])
+        fits = is_same_optimizer and self._scheduler_states.fits(job_state)
+        self._has_refused_job_state = not fits
+        if not fits:
             # This is no error yet: the script may be about to change this optimizer, or to make a
             # new one. If the state still does not fit in `step()`, `_check_kind` reports it.
-            self._mismatched_job_kind = job_state["kind"]
             return
-        self._mismatched_job_kind = ""
-        optimizer_state = job_state["optimizer"]
         is_from_checkpoint = self._engine.live_state.is_from_checkpoint
-        self._script_schedulers.load_state_dict(job_state["schedulers"])
+        # A warning below lists the settings in which the script differs from the loaded state. Find
+        # them now, since loading overwrites the script's values.
+        differing = _differences(self.param_groups, job_state["optimizer"].get("param_groups", []))
+        self._scheduler_states.load(job_state, lambda: self._load_optimizer(job_state))
         self._script_schedulers.load_pace_state(
             job_state.get("scheduler_pace", {}), is_from_checkpoint=is_from_checkpoint
         )
-        # A warning below lists the settings in which the script differs from the loaded state. Find
-        # them now, since loading overwrites the script's values.
-        differing = _differences(self.param_groups, optimizer_state.get("param_groups", []))
-
-        # Loading replaces the dicts in `param_groups`, but the script may still hold the old dicts
-        # to set the learning rate. So copy the loaded values into the old dicts, and keep those.
-        groups = self._optimizer.param_groups
-        load_state_of(self._optimizer, optimizer_state)
-        for group, loaded in zip(groups, self._optimizer.param_groups, strict=True):
-            group.update(loaded)
-        # Change the list in place: the optimizer may wrap another one that shares the list.
-        self._optimizer.param_groups[:] = groups
-        # The script may also hold a tensor that it gave as a setting, as in `lr=torch.tensor(0.1)`.
-        # So copy the loaded value into that tensor, and put the tensor back into its dict.
-        self._tensor_settings.put_back(groups, job_state.get("tensor_settings", ()))
 
         # Parameters that belong to no registered module arrive with the optimizer's state.
         parameters = list(self._parameters())
@@ -320,11 +321,24 @@ class Optimizer(torch.optim.Optimizer):
         if is_from_checkpoint or self._engine.batches_committed > 0:
             # Training may have changed settings such as `lr`, so a difference is normal. Report
             # only the settings that were edited in the script since the job began.
-            current = settings_of(self._optimizer, self._script_schedulers.find())
+            current = settings_of(self._optimizer, self._scheduler_states.required())
             self._edited_settings.warn_of_unused(current, is_from_checkpoint=is_from_checkpoint)
         elif differing:
             # The job has made no step yet, so report every difference.
             self._engine.advice.overruled(", ".join(differing))
+
+    def _load_optimizer(self, job_state: dict[str, Any]) -> None:
+        # Loading replaces the dicts in `param_groups`, but the script may still hold the old dicts
+        # to set the learning rate. So copy the loaded values into the old dicts, and keep those.
+        groups = self._optimizer.param_groups
+        load_state_of(self._optimizer, job_state["optimizer"])
+        for group, loaded in zip(groups, self._optimizer.param_groups, strict=True):
+            group.update(loaded)
+        # Change the list in place: the optimizer may wrap another one that shares the list.
+        self._optimizer.param_groups[:] = groups
+        # The script may also hold a tensor that it gave as a setting, as in `lr=torch.tensor(0.1)`.
+        # So copy the loaded value into that tensor, and put the tensor back into its dict.
+        self._tensor_settings.put_back(groups, job_state.get("tensor_settings", ()))
 
     def _changes_nothing(self) -> bool:
         """Return whether this step has a learning rate of zero, and gradients of zero.

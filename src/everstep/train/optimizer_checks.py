@@ -1,7 +1,7 @@
 """Raises ConfigError, with a remedy, for optimizers and schedulers that es.Optimizer cannot use."""
 
 import inspect
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
@@ -42,16 +42,11 @@ def check_schedulers(schedulers: Iterable[Any]) -> None:
             raise ConfigError(
                 f"schedulers=[...] has a {kind}, which has no step(): pass the scheduler itself"
             )
-        required = [
-            parameter.name
-            for parameter in inspect.signature(scheduler.step).parameters.values()
-            if parameter.default is parameter.empty
-            and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
-        ]
+        required = required_arguments(scheduler.step)
         if not required:
             continue
         # Joiners need the scheduler's state. Everstep finds an LRScheduler by itself
-        # (script_schedulers.py). For any other, the message also says to register it.
+        # (scheduler_search.py). For any other, the message also says to register it.
         is_found = isinstance(scheduler, torch.optim.lr_scheduler.LRScheduler)
         register = "" if is_found else 'call manager.register("scheduler", scheduler), '
         raise ConfigError(
@@ -59,3 +54,12 @@ def check_schedulers(schedulers: Iterable[Any]) -> None:
             f"schedulers=[...], {register}and call scheduler.step({required[0]}) yourself. Give it "
             "the same value in all groups, such as a loss from manager.evaluate()"
         )
+
+
+def required_arguments(function: Callable[..., object]) -> list[str]:
+    return [
+        parameter.name
+        for parameter in inspect.signature(function).parameters.values()
+        if parameter.default is parameter.empty
+        and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+    ]
