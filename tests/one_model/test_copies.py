@@ -39,12 +39,18 @@ def wrapped(manager, net, **options):
     return model, es.Optimizer(manager, make_optimizer(model))
 
 
-def holds(manager, group, ranks, widths):
-    """Return the weights, and what was logged."""
+def listen_to_log():
+    """Return a list that gets each line which this process logs from now on."""
     said = []
     handler = logging.Handler()
     handler.emit = lambda record: said.append(record.getMessage())
     logging.getLogger("everstep").addHandler(handler)
+    return said
+
+
+def holds(manager, group, ranks, widths):
+    """Return the weights, and what was logged."""
+    said = listen_to_log()
     net = make_net(Recipe(seed=None, width=widths[rank()]))
     train(manager, *wrapped(manager, net, ranks=ranks), steps=4)
     return net.last.bias.item(), "\n".join(said)
@@ -128,6 +134,36 @@ def test_evaluate_and_allreduce_span_all_ranks_of_all_groups(groups, ranks):
     assert sorted(batch for measured, _, _ in found for batch in measured) == list(range(10))
     for _, total, reduced in found:
         assert (total, reduced) == (45.0, {"avg": 1.5, "sum": 6.0, "max": 3.0})
+
+
+def reduces_ones(manager, group, ranks, op):
+    """Return the last result, and how often this rank has explained it."""
+    said = listen_to_log()
+    model, optimizer = wrapped(manager, make_net(Recipe()), ranks=ranks)
+    for _ in manager.steps(3):
+        total = torch.ones(1)
+        manager.allreduce(total, op).wait()
+        make_step(model, optimizer, torch.ones(4, 3))
+    return total.item(), sum("num_participants()" in line for line in said)
+
+
+def test_a_sum_over_ranks_that_were_only_taken_for_copies_is_explained_once_in_the_job():
+    found = run_groups(2, reduces_ones, None, "sum", on=TWO_RANKS)
+    assert sorted(found) == [(4.0, 0), (4.0, 0), (4.0, 0), (4.0, 1)]
+
+
+@pytest.mark.parametrize(
+    ("ranks", "grouping", "op", "result"),
+    [
+        ("copies", "", "sum", 2.0),
+        pytest.param("parts", "", "sum", 1.0, marks=pytest.mark.soak),
+        pytest.param(None, "automatic", "sum", 2.0, marks=pytest.mark.soak),
+        pytest.param(None, "", "avg", 1.0, marks=pytest.mark.soak),
+    ],
+)
+def test_a_script_that_has_chosen_or_averages_is_told_nothing_of_sums(ranks, grouping, op, result):
+    on = Processes(ranks=2, environment={"EVERSTEP_GROUPING": grouping})
+    assert run_groups(1, reduces_ones, ranks, op, on=on) == [(result, 0)] * 2
 
 
 def saves(manager, group, folder, steps):

@@ -43,6 +43,13 @@ _GROUP_LOST_AFTER_COUNT = (
     "`groups = manager.num_participants()` before that reduction, and write after backward(): `if "
     "manager.num_participants() != groups: manager.report_error(RuntimeError('a group has left'))`"
 )
+_SUMS_OVER_COPIES = (
+    'manager.allreduce(x, "sum") adds up all %d ranks of each replica group, since they are taken '
+    "to hold copies of the model, but manager.num_participants() counts only the groups. For a "
+    'mean, use op="avg". To add up only the same rank of each group, reduce over '
+    'manager.process_group. To silence this warning, write ranks="copies" in the model\'s wrapper, '
+    "or start the job with --replica-groups auto (`everstep help sharded`)"
+)
 _VALIDATES_WITH_SAMPLER = (
     "an es.DistributedSampler is read without gradients. Its batches count as trained on, and the "
     "next loop over it gets no batches. For a validation, make a plain DataLoader and call "
@@ -63,6 +70,7 @@ class Advice:
         self._last_abort_reason = ""
         # The warning _GROUP_LOST_AFTER_COUNT is logged at most once.
         self.may_warn_of_counts = True
+        self._has_summed_over_copies = False
 
     def step_decided(self, decision: StepResult) -> None:
         """Log why a step did not commit, or warn that its gradients may be scaled wrongly.
@@ -100,6 +108,17 @@ class Advice:
             self._warn(_DIFFERS_FROM_CHECKPOINT, what)
         elif self._engine.batches_committed == 0:
             self._warn(_DIFFERS_FROM_FIRST_GROUP, what)
+
+    def sums_over_copies(self, ranks: int) -> None:
+        """Explain the first sum on the main rank, unless the script has asked for copies.
+
+        A script of release 0.2.0 expects one term from each group, and not one from each rank.
+        """
+        if self._has_summed_over_copies:
+            return
+        self._has_summed_over_copies = True
+        if self._engine.holdings.are_copies_assumed and self._engine.is_main():
+            self._warn(_SUMS_OVER_COPIES, ranks)
 
     def undecided(self, passes: int) -> None:
         """Warn that the script makes backward passes and no step."""

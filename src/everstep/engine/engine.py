@@ -603,6 +603,8 @@ class Engine:
             group_result = copies.reduce(tensor, reduce_op)
             if is_average:
                 group_result /= copies.siblings.size
+            elif op == "sum":
+                self.advice.sums_over_copies(copies.siblings.size)
         return self.issue(TensorReduction(tensor, reduce_op, is_average, group_result))
 
     def issue(self, reduction: Reduction) -> AllReduce:

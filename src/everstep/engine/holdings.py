@@ -170,6 +170,13 @@ class Holdings:
         decided = [self.copies_of(name) for name in self._held]
         return self._copies if all(decided) else None
 
+    @property
+    def are_copies_assumed(self) -> bool:
+        """Whether a module counts as a copy, though neither `ranks` nor `auto` has asked for it."""
+        return grouping() is not Grouping.AUTOMATIC and any(
+            held.holding is Holding.COPIES and held.declared is None for held in self._held.values()
+        )
+
     def ask_for_groups(self) -> None:
         """Ask the agent to restart the workers as replica groups, unless they may hold parts.
 
