@@ -54,7 +54,7 @@ def _commands(words: tuple[str, ...]) -> Iterator[str]:
     for line in re.findall(OPTION_LINE, text, flags=re.MULTILINE):
         for flag in set(re.findall(FLAG, line)) - {"-h", "--help", "--help-all"}:
             yield f"command {' '.join([*words, flag])}"
-    below = re.split(r"^(?:Commands:|  COMMAND)$", text, flags=re.MULTILINE)[1:]
+    below = re.split(r"^(?:Commands:|  COMMAND|run:)$", text, flags=re.MULTILINE)[1:]
     names = re.findall(r"^ {2,4}([a-z][a-z-]+)(?: {2}|$)", "".join(below), flags=re.MULTILINE)
     # An old release may have a command that its own help does not reach.
     for name in ["show"] if words == ("config",) and not names else names:

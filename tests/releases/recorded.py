@@ -7,7 +7,9 @@ RELEASES = sorted(folder.name for folder in HERE.glob("[0-9]*.*.*") if folder.is
 
 
 def surface(release: str) -> list[str]:
-    return (HERE / release / "surface.txt").read_text("utf-8").splitlines()
+    """Return the release's lines. A file beside its folder has those that the record has missed."""
+    files = [HERE / release / "surface.txt", *HERE.glob(f"*-{release}.txt")]
+    return [line for file in files for line in file.read_text("utf-8").splitlines()]
 
 
 def program(release: str, name: str) -> Path:

@@ -53,6 +53,11 @@ def test_every_command_option_default_and_variable_is_there() -> None:
     assert broken(lines, offered_commands.why_broken) == []
 
 
+@pytest.mark.parametrize("release", recorded.RELEASES)
+def test_the_commands_of_a_release_are_recorded(release: str) -> None:
+    assert "command status --job" in recorded.surface(release)
+
+
 def test_every_route_answers_and_every_key_is_in_its_answer() -> None:
     today = offered_answers.offered({line.split()[2] for line in lines_of("route")})
     lines = lines_of("route", "key", "metric")
