@@ -25,6 +25,7 @@ from everstep.compat.releases import NO_CRASH_LOOPS, say_outdated
 from everstep.core.commands import everstep_command
 from everstep.errors import ConfigError, EverstepError
 from everstep.settings import spelling
+from everstep.settings.abbreviations import AbbreviatingParser
 
 # Commands that are kept for scripts of earlier releases. They are not in HEADINGS, so `--help` does
 # not list them. docs/generate.py reads this constant.
@@ -313,7 +314,7 @@ def _refuse_unknown(command_name: str, unknown: list[str]) -> NoReturn:
 
 def _parser() -> argparse.ArgumentParser:
     about = "Keeps PyTorch training jobs stepping while machines under them fail."
-    parser = argparse.ArgumentParser(
+    parser = AbbreviatingParser(
         prog="everstep",
         description=f"{about}\n\n{_commands_in_groups()}",
         epilog="`everstep COMMAND --help` shows a command's options.",

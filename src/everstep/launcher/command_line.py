@@ -11,6 +11,7 @@ from everstep.launcher.former_options import FORMER_OPTIONS
 from everstep.launcher.option_declaration import Option
 from everstep.launcher.option_table import BY_NAME, OPTIONS, SCRIPT, SCRIPT_ARGS
 from everstep.settings import spelling
+from everstep.settings.abbreviations import KEPT_FOR_RUN, AbbreviatingParser
 from everstep.settings.rendezvous_conf import check_key
 
 HELP_ALL = "--help-all"
@@ -66,7 +67,9 @@ def make_parser(prog: str = "everstep run", *, shows_all: bool = False) -> argpa
     return parser
 
 
-class _Parser(argparse.ArgumentParser):
+class _Parser(AbbreviatingParser):
+    kept_abbreviations = KEPT_FOR_RUN
+
     def __init__(self, prog: str, shows_all: bool) -> None:
         super().__init__(
             prog=prog,
@@ -92,7 +95,8 @@ class _Parser(argparse.ArgumentParser):
     def _get_option_tuples(self, option_string: str) -> list[Any]:
         """Return the option that an abbreviation stands for. This overrides a method of argparse.
 
-        torchrun's options take precedence, so an abbreviation that works there also works here.
+        A kept abbreviation comes first. Otherwise torchrun's options take precedence, so that an
+        abbreviation that works there also works here.
         """
         # Each match begins with its argparse action. Several spellings of one option count once.
         matches = {match[0].dest: match for match in super()._get_option_tuples(option_string)}
