@@ -25,7 +25,8 @@ def train(lighthouse: str, group: str) -> None:
     """Prints the monotonic clock whenever a step was made with more or fewer groups than the one before."""
     torch.set_num_threads(1)
     before = 0
-    with es.Manager(lighthouse=lighthouse, replica_group_id=group, min_replicas=2) as manager:
+    place = {"lighthouse": lighthouse, "replica_group_id": group}
+    with es.Manager(**place, min_replicas=2, join="run_along") as manager:
         net = torch.nn.Linear(512, 512, bias=False)
         model = es.DistributedDataParallel(manager, net)
         optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))

@@ -82,7 +82,7 @@ def join(lighthouse: str, group: int, rank: int) -> Any:
         "group_rank": rank,
         "group_size": RANKS,
     }
-    return es.Manager(lighthouse=lighthouse, **place)
+    return es.Manager(lighthouse=lighthouse, join="run_along", **place)
 
 
 def compare(

@@ -85,7 +85,7 @@ def train_with_ddp(task: Task, backend: str, checkpoint: Path) -> None:
 
 def train_with_everstep(task: Task, backend: str, device: str, verifies: bool) -> None:
     """With `verifies` each step also averages ones, which shows a result that is rubbish."""
-    with es.Manager(backend=backend) as manager:
+    with es.Manager(backend=backend, join="run_along") as manager:
         model = es.DistributedDataParallel(manager, task.net)
         optimizer = es.Optimizer(manager, task.optimizer)
         while True:

@@ -109,7 +109,7 @@ def main() -> None:
     if compute_s:
         net.register_forward_pre_hook(lambda *_: time.sleep(compute_s))
     next(net.parameters()).register_hook(lambda _: orders.strike("backward"))  # type: ignore[no-untyped-call]
-    with es.Manager(backend=backend) as manager:
+    with es.Manager(backend=backend, join="run_along") as manager:
         watch_operations(manager, orders)
         model = es.DistributedDataParallel(manager, net)
         inner = torch.optim.AdamW(net.parameters(), lr=LEARNING_RATE)

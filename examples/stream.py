@@ -55,7 +55,7 @@ def main() -> None:
     files = [path for path in library if path.stat().st_size > CONTEXT][: args.files]
     torch.manual_seed(0)
 
-    with es.Manager() as manager:
+    with es.Manager(join="run_along") as manager:
         model = es.DistributedDataParallel(manager, Gpt())
         optimizer = es.Optimizer(manager, torch.optim.AdamW(model.parameters(), lr=args.lr))
         loader = es.ShardedLoader(manager, files, open_file, batches_per_step=8)

@@ -98,7 +98,8 @@ def parse() -> argparse.Namespace:
 def main() -> None:
     args = parse()
     es.configure_logging(level="DEBUG")  # to see what the groups do
-    with es.Manager(recovery_transport=args.transport) as manager:
+    # Group 0 is to pause for the copy, so that the plot shows how long the transport takes.
+    with es.Manager(join="wait", recovery_transport=args.transport) as manager:
         table = train(manager, args.state_gib, args.steps_together)
     if args.plot is not None:  # the others do not wait for it
         draw(

@@ -118,8 +118,8 @@ def kill_and_return(loop: str, dies_at: int, folder: Path) -> tuple[Life, Life]:
     `dies_at` counts the forward passes and the steps of optimizers.
     """
     folder.mkdir()
-    # Other tests have this variable set. Here the groups join as they do by default.
-    on = Processes(environment={"EVERSTEP_JOIN": ""}, has_process_group=loop == "torchs_ddp_inside")
-    stayed, *returned = run_groups(2, _script, loop, dies_at, folder, on=on)
+    on = Processes(has_process_group=loop == "torchs_ddp_inside")
+    # These loops do not call `manager.steps()`. They run along as they do in automatic groups.
+    stayed, *returned = run_groups(2, _script, loop, dies_at, folder, on=on, join="run_along")
     # A group has no result if the job ends while it still runs along.
     return stayed, returned[0] if returned else Life()

@@ -6,12 +6,14 @@ import msgspec
 import pytest
 
 from everstep.core.lighthouse.decision import RoundView, Won, count_round
+from everstep.core.lighthouse.donors import donor_for
 from everstep.core.member.follower import Follower
 from everstep.core.member.replica import Replica
+from everstep.core.messages import AskDonor
 from everstep.core.types import Member, Phase, Quorum, QuorumId
 from tests.simulator import sabotaged_partial
 from tests.simulator.budgets import Faults
-from tests.simulator.catching_up import Trouble
+from tests.simulator.catching_up import CatchUp, Trouble
 from tests.simulator.schedules import HEAVY, LAN, at
 from tests.simulator.world import World
 
@@ -180,6 +182,40 @@ def test_schedules_with_faults_of_every_kind_end_well(ranks: int) -> None:
     for seed in range(12 // ranks**2):
         outcome = World(seed, groups=2 + seed % 3, steps=8, ranks=ranks, runs_along=True).run()
         assert outcome.is_ok, str(outcome)
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_members_that_allow_it_only_after_they_have_joined_are_donors(ranks: int) -> None:
+    late = {"runs_along": True, "allows_within_s": 1.0}
+    world = World(0, groups=3, steps=8, ranks=ranks, climate=HEAVY, faults=Faults(), **late)
+    donors = []
+
+    def ask() -> None:
+        for member in world.living():
+            request = AskDonor(member.replica.config.releases, replica_id="another", ranks=ranks)
+            donors.append(donor_for(world.lighthouse.machine._state, request))
+
+    for seconds in range(1, 100):
+        world.at(seconds, ask)
+    assert world.run().is_ok
+    assert any(len(donor.addresses) == ranks for donor in donors)
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_schedules_end_well_whenever_each_process_allows_it(ranks: int) -> None:
+    seeds = range(12 // ranks)
+    seeds_along = set()
+
+    class Noted(CatchUp):
+        def _check(self):
+            seeds_along.add(self._world.seed)
+            return super()._check()
+
+    for seed in seeds:
+        late = {"allows_within_s": 0.25 ** (seed % 6), "catch_up_type": Noted}
+        outcome = world_of(seed, TWO_RETURNS, ranks=ranks, **late).run()
+        assert outcome.is_ok, str(outcome)
+    assert 0 < len(seeds_along) < len(seeds), "some groups run along, and some are waited for"
 
 
 class GoesByTheStandings(Follower):

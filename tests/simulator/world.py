@@ -95,6 +95,7 @@ class World:
         transfer_type: type[Transfer] = Transfer,
         lighthouse_node_type: type[LighthouseNode] = LighthouseNode,
         runs_along: bool = False,
+        allows_within_s: float = 0.0,
         trouble: Trouble = Trouble.NONE,
         catch_up_type: type[CatchUp] = CatchUp,
     ) -> None:
@@ -122,6 +123,8 @@ class World:
         self.process_type = process_type
         self.transfer_type = transfer_type
         self.runs_along = runs_along
+        # Each process allows running along only after it has joined, at most this much later.
+        self.allows_within_s = allows_within_s
         self.trouble = trouble
         self.catch_up_type = catch_up_type
         if faults is None:
@@ -242,6 +245,10 @@ class World:
             raise Violation(f"{who} lost the computed step {step + 1}")
 
     # ---- the schedule
+
+    def delay_of_running_along(self, name: str) -> float:
+        """Return how long after it is ready to join this process allows running along."""
+        return self.allows_within_s * random.Random(f"allows {self.seed} {name}").random()
 
     def start_process(self, replica_id: str) -> None:
         self._starts += 1

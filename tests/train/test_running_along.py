@@ -15,7 +15,6 @@ import everstep as es
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
-from everstep.settings.config import runs_along
 from tests.kit.groups import Processes
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
 from tests.support.waiting import wait_until
@@ -148,21 +147,6 @@ def test_nobody_runs_along_if_the_others_are_to_wait_or_must_anyway(options):
     lives = with_a_return(script, **options)
     assert not lives[1].steps_along
     assert_same_weights([life.seen for life in lives])
-
-
-def test_groups_run_along_unless_the_script_or_the_environment_says_otherwise(monkeypatch):
-    monkeypatch.delenv("EVERSTEP_JOIN")
-    assert_ran_along(with_a_return(plain, join=None))
-    monkeypatch.setenv("EVERSTEP_JOIN", '"wait"\r')
-    assert not runs_along(None)
-    monkeypatch.setenv("EVERSTEP_JOIN", "later")
-    with pytest.raises(es.ConfigError, match="EVERSTEP_JOIN='later' is unknown"):
-        es.Manager()
-
-
-def test_another_way_to_join_is_refused():
-    with pytest.raises(es.ConfigError, match="use 'run_along' or 'wait'"):
-        es.Manager(join="later")
 
 
 def test_a_group_that_runs_along_brings_nothing_to_the_scripts_own_reductions():

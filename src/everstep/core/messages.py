@@ -274,6 +274,8 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     full_pace: FullPace = FullPace()
     # By its schedule, the job should have a checkpoint that is at most this old. 0 says nothing.
     save_expected_s_ago: Seconds = 0.0
+    # As `Hello.lends_at`, from a member that has allowed running along only after its first Hello.
+    lends_at: tuple[str, ...] = ()
 
 
 class Drain(msgspec.Struct, frozen=True, tag="drain"):

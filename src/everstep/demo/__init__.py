@@ -205,7 +205,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int)
     arguments = parser.parse_args()
     torch.set_num_threads(1)
-    with es.Manager() as manager:
+    with es.Manager(join="run_along") as manager:
         # A rank's name has the form GROUP/RANK.
         group = manager.rank_name.partition("/")[0]
         stream = sys.stderr if arguments.json else sys.stdout

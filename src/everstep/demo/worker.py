@@ -11,7 +11,7 @@ from everstep.demo import PRINT_EVERY_STEPS, Training, print_line
 
 def main() -> None:
     torch.set_num_threads(1)
-    with es.Manager() as manager:
+    with es.Manager(join="run_along") as manager:
         for result, loss in Training(manager).steps():
             # One group prints the first step, and then one in every PRINT_EVERY_STEPS.
             if (

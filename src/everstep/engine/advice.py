@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from everstep.engine.default_group import DefaultGroupWatch
 from everstep.engine.step_result import StepResult
+from everstep.settings.config import JoinMode
 
 if TYPE_CHECKING:
     from everstep.engine.engine import Engine
@@ -60,6 +61,11 @@ _SAME_BATCHES = (
     "Draw the batches with an es.DistributedSampler, or use a different shuffle seed in each group "
     "(`everstep help data`)"
 )
+_PAUSES_FOR_JOINER = (
+    "all groups pause while a group that joins copies the state. With "
+    'es.Manager(join="run_along") or EVERSTEP_JOIN=run_along they train on, and its first batches '
+    "do not count (`everstep help training-loop`)"
+)
 
 
 class Advice:
@@ -71,6 +77,8 @@ class Advice:
         # The warning _GROUP_LOST_AFTER_COUNT is logged at most once.
         self.may_warn_of_counts = True
         self._has_summed_over_copies = False
+        # _PAUSES_FOR_JOINER is logged once in a job. Joiners take this flag over with the state.
+        self.has_named_running_along = False
 
     def step_decided(self, decision: StepResult) -> None:
         """Log why a step did not commit, or warn that its gradients may be scaled wrongly.
@@ -97,6 +105,19 @@ class Advice:
             if self._engine.is_main():
                 counts = decision.participants, decision.first_reduction_groups
                 self._warn(_GROUP_LOST_AFTER_COUNT, decision.step, *counts)
+        # Members that could not commit, as they are fewer than `min_replicas`, wait in any mode.
+        if decision.lets_in and decision.committed:
+            self._name_running_along()
+
+    def _name_running_along(self) -> None:
+        """Warn on the main rank if the members pause only because no join mode was chosen."""
+        if (
+            self._engine.stepper.along.mode is JoinMode.UNCHOSEN
+            and not self.has_named_running_along
+        ):
+            self.has_named_running_along = True
+            if self._engine.is_main():
+                self._warn(_PAUSES_FOR_JOINER)
 
     def overruled(self, what: str) -> None:
         """Warn that the loaded state has replaced settings that this script began with.

@@ -69,7 +69,7 @@ from everstep.engine.wrapped_modules import WrappedModules
 from everstep.errors import ConfigError, GroupDrained
 from everstep.inprocess.interrupt import at_early_end
 from everstep.recovery import HttpTransport
-from everstep.settings.config import ManagerSettings, manager_settings
+from everstep.settings.config import JoinMode, ManagerSettings, manager_settings
 from everstep.settings.worker_environment import has_lighthouse
 
 # If the script passes none of these, this process's lighthouse and group come from the launcher.
@@ -114,15 +114,14 @@ class Engine:
         init_sync: bool,
         host: str | None,
         drain_on_sigterm: bool,
-        runs_along: bool = False,
+        join_mode: JoinMode,
     ) -> None:
         """`arguments` are those of `manager_settings`. The others are the Manager's."""
         self._arguments = arguments
         self._init_sync = init_sync
         self._host = host
-        # Whether groups that return may run along. Any feature that is incompatible with that sets
-        # this to False before the first step.
-        self.runs_along = runs_along
+        # Any feature that is incompatible with running along sets WAIT before the first step.
+        self.join_mode = join_mode
         self._sigterm = DrainOnSigterm(self._on_sigterm) if drain_on_sigterm else None
 
         # `start()` sets these. `end()` sets `_presence` back to None.
@@ -208,7 +207,14 @@ class Engine:
         """Whether groups can run along. Only HttpTransport can serve a state during training."""
         uses_lighthouse = self._place().lighthouse is not None
         is_http = type(self.presence.transport) is HttpTransport
-        return self.runs_along and uses_lighthouse and is_http
+        return self.join_mode is not JoinMode.WAIT and uses_lighthouse and is_http
+
+    def prefer_running_along(self) -> None:
+        """Let groups run along, unless a mode is chosen: the script is known to be fit for it."""
+        if self.join_mode is JoinMode.UNCHOSEN:
+            self.join_mode = JoinMode.RUN_ALONG
+            if self.is_running and self.has_ever_begun:
+                self.stepper.along.allow_after_joining()
 
     def _replica_config(self, settings: ManagerSettings) -> ReplicaConfig:
         return ReplicaConfig(
@@ -450,7 +456,7 @@ class Engine:
         """
         self._gate.stop_awaiting_entrance()
         if not self.has_ever_begun:
-            self.stepper.runs_along = self._can_run_along
+            self.stepper.along.mode = self.join_mode if self._can_run_along else JoinMode.WAIT
             for prepare in self._preparations:
                 prepare()
         elif self._finds_itself_left_out:
@@ -1007,6 +1013,7 @@ class Engine:
             "announces_passes": self.uneven_passes.are_announced,
             "first_members": self.uneven_passes.first_members,
             "makes_optional": self._stepper is None or self._stepper.makes_optional,
+            "has_named_running_along": self.advice.has_named_running_along,
         }
 
     def _load_state_dict(self, state: dict[str, Any]) -> None:
@@ -1022,6 +1029,7 @@ class Engine:
         else:
             self.uneven_passes.first_members = state.get("first_members", [])
             self._gate.entrances.load_state_dict(state.get("entrances", {}))
+            self.advice.has_named_running_along = state.get("has_named_running_along", False)
             if self._stepper is not None:
                 self._stepper.makes_optional = state.get("makes_optional", True)
         self.uneven_passes.are_announced = state.get("announces_passes", False)

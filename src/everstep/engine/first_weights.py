@@ -79,17 +79,20 @@ class FirstWeights:
             self._hook.remove()
             self._hook = None
 
-    def before_joining(self) -> None:
-        """Fetch the state now, if the job is running and the state exceeds SMALL_STATE_BYTES."""
-        self.stop_watching()
+    def before_joining(self) -> bool:
+        """Fetch the state now, if there is a donor and the state exceeds SMALL_STATE_BYTES.
+
+        Return whether the lighthouse has named a donor, now or for an earlier forward pass.
+        """
         may_fetch = not self._has_tried and bool(self._ask_for_donor().addresses)
         # `save()` calls the modules' `state_dict()`, which may be a collective. So all ranks of the
         # group call `save()`, or none.
         if not self._is_true_on_any_rank(may_fetch):
-            return
+            return self._has_tried
         own_state = self._state.save()
         if may_fetch and _bytes_in(own_state) > SMALL_STATE_BYTES:
             self._fetch(own_state)
+        return True
 
     def _is_true_on_any_rank(self, condition: bool) -> bool:
         siblings = self._presence.siblings

@@ -17,7 +17,7 @@ import torch
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.member.attempts import Beginning, Outcome
 from everstep.core.member.partial import Setback, Standing
-from everstep.core.member.replica_events import StepAside
+from everstep.core.member.replica_events import ReadyToJoin, StepAside
 from everstep.core.types import Quorum
 from everstep.engine.first_difference import TEXT_BYTES
 from everstep.engine.own_count import script_line
@@ -26,6 +26,7 @@ from everstep.engine.recovering import Recovery
 from everstep.engine.vote import END_OF_STEP
 from everstep.engine.whole_members import WholeMembers
 from everstep.errors import StepInterrupted
+from everstep.settings.config import JoinMode
 
 _ELSEWHERE = (
     "after step {step}, its script is not where the others' scripts are: {line} begins {own}, "
@@ -43,6 +44,9 @@ class RunningAlong:
         self._recovery = recovery
         self._lender = recovery.lender
         self._catch_up = recovery.catch_up
+        # Whether this process runs along when it joins, and lets others do so. The Engine sets this
+        # before the first step. To learn whether this group runs along right now, use `is_partial`.
+        self.mode = JoinMode.WAIT
         # The current step if its quorum has partial members, and else None. `_begun.partial` maps
         # the ranks of all partial members to their standings. `_begun.is_partial` says whether this
         # group is one of them.
@@ -52,6 +56,33 @@ class RunningAlong:
         # This group has been partial in a step in which the members issued different collectives.
         # It is reset when the group becomes whole. differing_scripts.py reads it.
         self.has_differed = False
+
+    def prepare_to_join(self) -> bool:
+        """Fetch a running job's weights if needed, and return whether to allow running along."""
+        first_weights = self._catch_up.first_weights
+        # A script may make a forward pass before its first step. The Engine may have set a hook
+        # that fetches the job's weights for such a pass. From here on the hook is not needed.
+        first_weights.stop_watching()
+        if self.mode is JoinMode.WAIT:
+            return False
+        # A script may join before it has called `manager.steps()`, by printing `current_step()`.
+        # The members have come further in the same script, and are donors only if they allow
+        # running along. So a process whose mode is still UNCHOSEN does as they do.
+        has_donor = first_weights.before_joining()
+        if has_donor:
+            self.mode = JoinMode.RUN_ALONG
+        return self.mode is JoinMode.RUN_ALONG
+
+    def allow_after_joining(self) -> None:
+        """Allow running along from now on, if this process has joined without a chosen mode.
+
+        Ranks and groups may get here at different times. They still agree on every join, since a
+        group's claim allows running along only when all its ranks do, and the claims decide (P1).
+        """
+        if self.mode is JoinMode.UNCHOSEN:
+            self.mode = JoinMode.RUN_ALONG
+            address = self._presence.recovery_address
+            self._presence.feed(ReadyToJoin(runs_along=True, recovery=address))
 
     @property
     def is_partial(self) -> bool:

@@ -105,10 +105,6 @@ class Stepper:
         self.along = RunningAlong(presence, recovery)
         self._voter = Voter(presence, self.along, comparison, recovery.lender, ends_iteration)
         self._unequal_digests = UnequalDigests(presence, self.along, comparison)
-        # Whether this process supports *running along*: a joiner follows the steps while it still
-        # copies the state, and is a *partial* member meanwhile. The Engine sets this flag before
-        # the first step. To learn whether this group runs along right now, use `along.is_partial`.
-        self.runs_along = False
 
         # These belong to the current attempt. `_begun` is None between two attempts.
         self._begun: Beginning | None = None
@@ -206,15 +202,10 @@ class Stepper:
 
     def _prepare_to_join(self) -> None:
         """Fetch a running job's weights if needed, while the others train on. Then ask to join."""
-        first_weights = self.recovery.catch_up.first_weights
-        # A script may make a forward pass before its first step. The Engine may have set a hook
-        # that fetches the job's weights for such a pass. From here on the hook is not needed.
-        first_weights.stop_watching()
-        if self.runs_along:
-            first_weights.before_joining()
+        runs_along = self.along.prepare_to_join()
         self.has_ever_begun = True
         newest = self.recovery.checkpoints.newest()
-        self._presence.feed(ReadyToJoin(newest, self.runs_along, self._presence.recovery_address))
+        self._presence.feed(ReadyToJoin(newest, runs_along, self._presence.recovery_address))
 
     def settle(self) -> None:
         """Settle again if a failure has come since the current attempt was begun.

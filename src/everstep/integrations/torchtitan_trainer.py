@@ -71,6 +71,7 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
             )
         backend = "nccl" if torch.cuda.is_available() else "gloo"
         self._manager = manager = Manager(min_replicas=config.min_replicas, backend=backend)
+        engine_of(manager).prefer_running_along()
         # This is the number of replica groups that the job has when all are there.
         groups = engine_of(manager).announced_groups
         global_batch_size = config.training.global_batch_size

@@ -59,7 +59,10 @@ def make_manager(device: torch.device, arguments: Mapping[str, Any]) -> Manager:
     if not script_chooses_lighthouse_or_group:
         start_again_as_groups()
     default_backend = "nccl" if device.type == "cuda" else "gloo"
-    return Manager(**{"backend": default_backend, **arguments})
+    manager = Manager(**{"backend": default_backend, **arguments})
+    # The loop is the trainer's, and the integrations know that a step may not count.
+    engine_of(manager).prefer_running_along()
+    return manager
 
 
 def announced_workers(manager: Manager) -> int:

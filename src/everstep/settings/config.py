@@ -9,6 +9,7 @@ reads the environment. It writes only torch's NCCL variables (nccl_variables.py)
 """
 
 import dataclasses
+import enum
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -29,12 +30,26 @@ from everstep.settings.hosts import LIGHTHOUSE_PORT, is_loopback, lighthouse_url
 from everstep.settings.nccl_variables import NCCL_VARIABLES, missing_nccl_defaults
 from everstep.settings.receiver import Receiver
 from everstep.settings.tokens import check_token, read_token_file, token_in
+from everstep.settings.worker_environment import Grouping, grouping
 
 REPLICA_GROUPS_MAX = 100_000
 GROUP_RANKS_MAX = 10_000
 WORKER_CHARS_MAX = 128
 # The default of `LighthouseSettings.crash_loop_limit`, a setting that has no effect.
 CRASH_LOOP_LIMIT = 8
+
+
+class JoinMode(enum.Enum):
+    """How a group joins a running job."""
+
+    # The group follows the job's steps without contributing to them, until it has the whole state.
+    RUN_ALONG = "run_along"
+    # The members pause until the group has the whole state.
+    WAIT = "wait"
+    # Nobody has chosen. The members pause, since the script may be written for release 0.2.0, in
+    # which every committed step counts on every group. This becomes RUN_ALONG as soon as the
+    # script is known to be newer (`Engine.prefer_running_along`).
+    UNCHOSEN = ""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -286,18 +301,20 @@ def manager_settings(
     )
 
 
-def runs_along(join: str | None) -> bool:
-    """Return whether the join mode is "run_along". If `join` is None, EVERSTEP_JOIN sets the mode.
+def join_mode(join: str | None) -> JoinMode:
+    """Return the mode that `join` names, or else EVERSTEP_JOIN, or else that of the launcher.
 
-    A joining group that *runs along* follows the job's steps without contributing to them, until it
-    has received the whole state. Raises ConfigError for an unknown mode.
+    Raises ConfigError for an unknown mode.
     """
     name = "join" if join is not None else "EVERSTEP_JOIN"
     if join is None:
-        join = spelling.unquoted(os.environ.get("EVERSTEP_JOIN", "")) or "run_along"
+        join = spelling.unquoted(os.environ.get("EVERSTEP_JOIN", "")) or None
+    if join is None:
+        # Release 0.2.0 had no automatic groups.
+        return JoinMode.RUN_ALONG if grouping() is Grouping.AUTOMATIC else JoinMode.UNCHOSEN
     if join not in ("run_along", "wait"):
         raise ConfigError(f"{name}={join!r} is unknown; use 'run_along' or 'wait'")
-    return join == "run_along"
+    return JoinMode(join)
 
 
 def own_group(

@@ -21,6 +21,7 @@ from everstep.engine.reducer import BeforeForward
 from everstep.engine.step_result import StepResult
 from everstep.errors import ConfigError
 from everstep.settings.checks import check_count
+from everstep.settings.config import JoinMode
 from everstep.train.ddp import DistributedDataParallel
 from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer import Optimizer
@@ -94,7 +95,7 @@ class DiLoCo:
         # `holdings` tracks whether the ranks of this group hold copies of a module, or parts of it.
         engine.holdings.add(name, module, ranks)
         # Each group has its own weights between two averages, so `join="run_along"` cannot work.
-        engine.runs_along = False
+        engine.join_mode = JoinMode.WAIT
         self._engine = engine
         self._name = name
         self._optimizer = optimizer

@@ -26,7 +26,7 @@ from everstep.engine.step_result import StepResult as StepResult
 from everstep.errors import ConfigError
 from everstep.recovery import RecoveryTransport
 from everstep.settings.checks import check_count, check_flag
-from everstep.settings.config import runs_along
+from everstep.settings.config import join_mode
 from everstep.train import formats
 from everstep.train.members_group import MembersGroup
 from everstep.train.registered_optimizer import register_optimizer
@@ -81,9 +81,10 @@ class Manager(FormerMethods):
       until they fail by themselves or reach `collective_timeout_s`.
     - `recovery_transport`: how the job's state is sent to a group that joins: "http",
       "process_group", or an object of your own. All groups need the same.
-    - `join` (EVERSTEP_JOIN): how a group joins a running job. With "run_along", the default, it
-      follows the steps, and takes the state over while the others train. With "wait" the others
-      pause until it has the state.
+    - `join` (EVERSTEP_JOIN): how a group joins a running job. With "run_along" it follows the steps,
+      and takes the state over while the others train. With "wait" the others pause until it has
+      the state. The default is "run_along" in a script that calls `steps()`, in the trainers, and
+      in groups that `everstep run` has chosen. Elsewhere it is "wait".
     - `compare_within`: the groups compare a part of their weights in each step, and cover all of
       them within this many steps. 0 turns the comparison off.
     - `on_difference`: what happens if the weights differ, and no majority of groups agrees. "stop"
@@ -154,7 +155,7 @@ class Manager(FormerMethods):
             init_sync=init_sync,
             host=host,
             drain_on_sigterm=drain_on_sigterm,
-            runs_along=runs_along(join),
+            join_mode=join_mode(join),
         )
         self._process_group: MembersGroup | None = None
 
@@ -209,6 +210,7 @@ class Manager(FormerMethods):
         check_count("steps", count, 0, STEPS_MAX)
         # Turn off the warning about a script that counts its steps by itself, as with `range`.
         self._engine.own_count.follows_job()
+        self._engine.prefer_running_along()
         if self._engine.is_running:
             # The lighthouse is told where the loop ends, only to show it in the job's status.
             self._engine.presence.last_step = count
@@ -388,7 +390,7 @@ class Manager(FormerMethods):
     def num_participants(self) -> int:
         """Return how many replica groups train now.
 
-        A group that is still joining with `join="run_along"` does not count.
+        A group that is still joining, and runs along meanwhile, does not count.
         """
         return self._engine.num_participants()
 

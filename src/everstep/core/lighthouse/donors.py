@@ -35,7 +35,7 @@ def donor_for(state: JobState, request: AskDonor) -> Donor:
     fitting = [
         peer
         for peer in holders
-        if len(peer.hello.lends_at) == request.ranks and peer.hello.releases == request.releases
+        if len(peer.lends_at) == request.ranks and peer.hello.releases == request.releases
     ]
     if not fitting:
         return Donor()
@@ -46,4 +46,4 @@ def donor_for(state: JobState, request: AskDonor) -> Donor:
     # The hash spreads groups that return together over different donors, and each group keeps its
     # donor when other members come or go.
     donor = max(fitting, key=pair_hash)
-    return Donor(str(donor.member), donor.hello.lends_at)
+    return Donor(str(donor.member), donor.lends_at)

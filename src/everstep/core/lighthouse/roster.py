@@ -58,6 +58,11 @@ class Peer(msgspec.Struct):
     def address(self) -> Member:
         return Member(self.member, self.hello.store, self.hello.recovery)
 
+    @property
+    def lends_at(self) -> tuple[str, ...]:
+        """For each rank, the address at which it serves its state while it trains, if it does."""
+        return self.hello.lends_at or self.heartbeat.lends_at
+
 
 class Roster:
     """The processes that said Hello, by member and by link.

@@ -135,7 +135,7 @@ class Replica(ReplicaState):
                 self._link.note_down()
                 return []
             case ReadyToJoin():
-                return self._ready_to_join(event)
+                return self._ready_to_join(event, now)
             case LookForDonor() | StepAside() | Returned():
                 return self._handle_joiner_event(event, now)
             case BarrierEnded():
@@ -207,13 +207,21 @@ class Replica(ReplicaState):
 
     # ---- joining the job, and leaving it
 
-    def _ready_to_join(self, event: ReadyToJoin) -> list[Effect]:
+    def _ready_to_join(self, event: ReadyToJoin, now: float) -> list[Effect]:
         self._set_start_step(event.start_step)
         if self._is_ready_to_join:
-            return []
+            return self._allow_running_along(now) if event.runs_along else []
         self._is_ready_to_join = True
         self.runs_along = event.runs_along
         return self._link_up() if self._link.is_up else []
+
+    def _allow_running_along(self, now: float) -> list[Effect]:
+        """Allow running along from the next claim on, though this member has joined without (P1)."""
+        if self.runs_along:
+            return []
+        self.runs_along = True
+        self._has_allowed_late = True
+        return self._link.send(self.heartbeat(now)) if self._link.is_welcomed else []
 
     def _set_start_step(self, step: int | None) -> None:
         """Make `step` the step at which this process would begin a history."""

@@ -36,7 +36,8 @@ class ReadyToJoin(msgspec.Struct, frozen=True, array_like=True, tag="ready"):
     """
 
     start_step: int | None = None
-    # The process can run along, and let others do so. This is ignored in a correction.
+    # The process can run along, and let others do so. If it learns that only after it has joined,
+    # it reports the event again with True. A later False takes nothing back.
     runs_along: bool = False
     # The address at which this rank serves its state to joiners while it trains. It is read only
     # from followers, since the leader's address is in ReplicaConfig.

@@ -171,6 +171,8 @@ class ReplicaState:
         # Whether this process supports running along, both as a joiner and as a whole member.
         # `is_partial` says whether it is running along at the moment.
         self.runs_along = False
+        # `runs_along` was set after the first Hello. So the heartbeats carry `_lends_at`.
+        self._has_allowed_late = False
         # The addresses at which this group's ranks serve their state while they train.
         self._lends_at: tuple[str, ...] = (self.config.recovery,)
         # The quorum's partial members, by rank. Replace this dict, and never change it in place:
@@ -531,6 +533,7 @@ class ReplicaState:
             is_partial=self.is_partial,
             is_away=self.is_away,
             stays_out_for=self._setbacks.stays_out_for,
+            lends_at=self._lends_at if self._has_allowed_late else (),
         )
 
     def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:
