@@ -134,7 +134,7 @@ SIM ?=
 sim: $(STAMP) ## the protocol in the simulator, a thousand schedules of failures; SEED=7: that one, event by event
 	$(PY) -m tests.simulator $(if $(SEED),--seed $(SEED) --trace,--seeds 0:1000) $(SIM)
 
-soak: $(STAMP) ## the soak tests, and beside them the simulator over SOAK_SEEDS (default 0:60000); several hours on 2 cores
+soak: $(STAMP) ## the soak tests, the others in both join modes, and beside them the simulator over SOAK_SEEDS (default 0:60000); several hours on 2 cores
 	$(PY) -m tests.soak --seeds $(SOAK_SEEDS) $(SOAK_TESTS)
 
 # Each gets a venv in .compat. Where torch has no CPU build for one, that is several GB of CUDA wheels.

@@ -24,11 +24,6 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
-# Most tests of failures hold the members still until a joiner is in, and count rounds and steps. A
-# group that runs along needs their steps, and steps aside if the machine is slow. So the tests of
-# running along ask for it by name. `EVERSTEP_JOIN=run_along pytest ...` tries any other test so.
-os.environ.setdefault("EVERSTEP_JOIN", "wait")
-
 # Tests run more processes than there are cores. An OpenMP thread that spins while it waits for
 # another would keep that one from running.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")

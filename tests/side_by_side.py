@@ -12,9 +12,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO
+from typing import IO, NamedTuple
 
 LOWEST_PRIORITY = 19
 PYTEST = ("pytest", "-n", "2", "--dist", "worksteal")
@@ -22,10 +22,19 @@ PYTEST = ("pytest", "-n", "2", "--dist", "worksteal")
 NO_TIME_LIMIT = ("-o", "faulthandler_timeout=0")
 
 
-def run(tests: Sequence[str], simulator: Sequence[str]) -> int:
-    """Run two Python modules with their arguments, and return 0 if both have passed.
+class Pass(NamedTuple):
+    """A Python module with its arguments, and the variables to set for it."""
 
-    The simulator's output is printed last. Both are ended when this process is interrupted.
+    name: str
+    command: Sequence[str]
+    environment: Mapping[str, str]
+
+
+def run(tests: Sequence[str], simulator: Sequence[str], then: Sequence[Pass] = ()) -> int:
+    """Run two Python modules with their arguments, and return 0 if everything has passed.
+
+    The passes in `then` follow `tests`, one after the other. The simulator's output is printed
+    last. Whatever runs is ended when this process is interrupted.
     """
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is not signal.SIG_IGN:
@@ -36,9 +45,12 @@ def run(tests: Sequence[str], simulator: Sequence[str]) -> int:
     try:
         with tempfile.TemporaryFile() as log, _started(simulator, output=log) as background:
             _lower_priority(background.pid)
-            with _started(tests) as foreground:
-                tests_status = foreground.wait()
-            _say_end("the tests", tests_status, began_at)
+            tests_status = 0
+            for name, command, environment in (Pass("the tests", tests, {}), *then):
+                with _started(command, environment=environment) as foreground:
+                    status = foreground.wait()
+                _say_end(name, status, began_at)
+                tests_status = tests_status or status
             simulator_status = background.wait()
             log.seek(0)
             sys.stdout.write(log.read().decode(errors="replace"))
@@ -50,13 +62,19 @@ def run(tests: Sequence[str], simulator: Sequence[str]) -> int:
 
 @contextlib.contextmanager
 def _started(
-    command: Sequence[str], output: IO[bytes] | None = None
+    command: Sequence[str],
+    output: IO[bytes] | None = None,
+    environment: Mapping[str, str] | None = None,
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Start a module in a session of its own. Ctrl-C does not reach it, so it is passed on here."""
     # `nohup` is meant for this process, not for the tests.
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
     process = subprocess.Popen(
-        [sys.executable, "-m", *command], stdout=output, stderr=output, start_new_session=True
+        [sys.executable, "-m", *command],
+        stdout=output,
+        stderr=output,
+        env={**os.environ, **(environment or {})},
+        start_new_session=True,
     )
     signal.signal(signal.SIGHUP, before)
     try:

@@ -44,7 +44,7 @@ with es.Manager() as manager:
 @pytest.fixture
 def hung_in(spawn, tmp_path, lighthouse, monkeypatch):
     """Return a function that starts a job, and returns its agent once group 1 hangs."""
-    monkeypatch.delenv("EVERSTEP_JOIN")
+    monkeypatch.delenv("EVERSTEP_JOIN", raising=False)
 
     def hung_in(passes):
         groups = ("--node-rank", "0", "--replica-groups", "2", "--num-replica-groups", "2")

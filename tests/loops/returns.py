@@ -1,4 +1,4 @@
-"""Takes a loop through a kill and a return, in processes, with the README's names and arguments.
+"""Takes a loop through a kill and a return, in processes, with the README's names.
 
 Group 1 is killed. Group 0 makes a few steps alone, and waits until group 1 wants to join again.
 Both end when they have made enough steps together, so nothing depends on speed.

@@ -1,4 +1,4 @@
-"""Every loop goes through a kill and a return, with the default names and arguments."""
+"""Every loop goes through a kill and a return, with the default names. The group runs along."""
 
 import pytest
 import torch
