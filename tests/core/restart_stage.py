@@ -4,13 +4,14 @@
 > joined GROUP [restarts=N] [size=N]            its round is complete; where there are no groups, GROUP is -
 > ends GROUP RANK 0|CODE|sigNUMBER [steps=N]    a worker of the attempt that runs now; RANK * for all that live
 > dissolved GROUP WHY… | closed GROUP [spare | code=N] REASON… | evicted GROUP | waiting GROUP | link GROUP up|down
-> refused GROUP CODE | drain | wait SECONDS
+> missed GROUP SECONDS | refused GROUP CODE | drain | wait SECONDS
 """
 
 from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
 from everstep.core.restarts.restart_events import (
     Closed,
     CloseGroup,
+    ContactLost,
     DrainRequested,
     Exit,
     GroupEnded,
@@ -100,6 +101,9 @@ class RestartStage:
 
     def _evicted(self, group: str) -> None:
         self._tell(RoundOver(_name(group), "this node was evicted: nothing heard"))
+
+    def _missed(self, group: str, seconds: str) -> None:
+        self._tell(ContactLost(_name(group), "x", float(seconds)))
 
     def _waiting(self, group: str) -> None:
         self._tell(NodesWait(_name(group)))

@@ -13,6 +13,8 @@ from everstep.core.rendezvous.node_messages import (
     NodeRefusal,
     NodeRefused,
     NodeSpec,
+    RoundComplete,
+    RoundInfo,
     StoreHosted,
 )
 from everstep.core.rendezvous.rendezvous import LinkClosed, RendezvousConfig, RendezvousMachine
@@ -26,7 +28,10 @@ ENOUGH_S = 6.0
 class Job:
     """Its groups need two nodes each. A node is called by a letter, and does what it is told."""
 
-    def __init__(self, groups_to_choose_from: int = 0) -> None:
+    def __init__(self, groups_to_choose_from: int = 0, *, are_places_kept: bool = False) -> None:
+        self._are_places_kept = are_places_kept
+        self._specs: dict[str, NodeSpec] = {}
+        self._rounds: dict[str, RoundInfo] = {}
         self._groups_to_choose_from = groups_to_choose_from
         self._vacancies = Vacancies()
         self._groups: dict[str, RendezvousMachine] = {}
@@ -48,7 +53,9 @@ class Job:
             any_group=may_go,
             groups_to_choose_from=self._groups_to_choose_from,
             last_call_s=LAST_CALL_S,
+            is_of_replica_group=self._are_places_kept,
         )
+        self._specs[node] = spec
         self._say(node, NodeHello(group=group, node=spec, is_joining=True))
 
     def kill(self, node: str) -> None:
@@ -58,6 +65,34 @@ class Job:
         self.wait(0.1)
         for other in [other for other, of in self.places.items() if of == group]:
             self._say(other, JoinRound())
+
+    def go_through_outage(self, *, first_back: str, others_after_s: float) -> None:
+        """Close all links for a minute. Some nodes are back first, and the others come later."""
+        places, self.places = self.places, {}
+        for node, group in places.items():
+            closed = LinkClosed(self._links[node])
+            self._perform(group, self._groups[group].receive(closed, self._now))
+        self.wait(60.0)
+        for node, group in places.items():
+            if node in first_back:
+                self._reconnect(node, group)
+        self.wait(others_after_s)
+        for node, group in places.items():
+            if node not in first_back:
+                self._reconnect(node, group)
+
+    def _reconnect(self, node: str, group: str) -> None:
+        self._links[node], self.places[node] = next(self._numbers), group
+        last = self._rounds.get(node)
+        hello = NodeHello(
+            group=group,
+            node=self._specs[node],
+            lighthouse=group,
+            last=last,
+            is_member=last is not None,
+            is_joining=last is None,
+        )
+        self._say(node, hello)
 
     def leave(self, node: str) -> None:
         self._say(node, LeaveRendezvous())
@@ -104,6 +139,8 @@ class Job:
         match message:
             case HostStore(round_):
                 self._say(node, StoreHosted(round_, "here:1"))
+            case RoundComplete(info):
+                self._rounds[node] = info
             case NodeRefused(NodeRefusal.NEEDED_ELSEWHERE, needed_in=group):
                 self.start(node, group)
 
@@ -199,3 +236,13 @@ def test_a_node_that_finds_its_place_taken_leaves_a_group_to_the_nodes_that_come
     job.wait(3 * ENOUGH_S)
     assert job.trains() == {"0": ["a", "b"], "1": ["d", "e"]}
     assert job.places["c"] == "0"
+
+
+def test_spares_that_are_back_first_from_an_outage_do_not_replace_a_group_that_lives() -> None:
+    job = Job(are_places_kept=True)
+    for node, group in zip("abcdef", "001100", strict=True):
+        job.start(node, group)
+    job.go_through_outage(first_back="abef", others_after_s=3.0)
+    job.wait(30.0)
+    assert job.trains() == {"0": ["a", "b"], "1": ["c", "d"]}
+    assert (job.places["e"], job.places["f"]) == ("0", "0")

@@ -202,7 +202,7 @@ def _run_rendezvous(args: argparse.Namespace) -> int:
 
 
 def _round_world(seed: int, nodes: int) -> RendezvousWorld:
-    return RendezvousWorld(seed, nodes=nodes or 2 + seed % 6)
+    return RendezvousWorld(seed, nodes=nodes or 2 + seed % 6, is_replica_group=seed // 6 % 2 == 1)
 
 
 def _run_round_chunk(seeds: range, *, nodes: int) -> tuple[dict[str, int], list[str]]:

@@ -54,7 +54,9 @@ class RendezvousWorld:
         nodes: int = 4,
         faults: int = 6,
         machine_type: type[RendezvousMachine] = RendezvousMachine,
+        is_replica_group: bool = False,
     ) -> None:
+        self._is_replica_group = is_replica_group
         self.seed = seed
         self.rng = random.Random(f"rendezvous {seed}")
         self.clock = Clock()
@@ -86,6 +88,7 @@ class RendezvousWorld:
             max_nodes=self._max,
             join_timeout_s=20.0,
             last_call_s=1.0,
+            is_of_replica_group=self._is_replica_group,
         )
 
     # ---- the lighthouse
@@ -312,6 +315,53 @@ class RendezvousWorld:
         assert last is not None
         is_full = len(members) == last.size == min(self._max, len(living))
         return is_full and len(members) + len(waiting) == len(living)
+
+
+class OutageWorld(RendezvousWorld):
+    """A replica group whose nodes all live, and are cut off from their lighthouse for a while.
+
+    Their round must stand through that, with the same nodes.
+    """
+
+    def __init__(self, seed: int, machine_type: type[RendezvousMachine] = RendezvousMachine):
+        super().__init__(seed, nodes=1 + seed % 5, machine_type=machine_type, is_replica_group=True)
+
+    def _run_schedule(self) -> None:
+        self._is_peaceful = True
+        self.start_lighthouse()
+        for i in range(self._count):
+            self.start_node(f"node{i}")
+        self._until(10.0)
+        before = {node.name: node.machine.last for node in self.living()}
+        for _ in range(3):
+            self.rng.choice((self._fall_silent, self._close_all_links, self._close_one_link))()
+            self._until(self.clock.now + 3 * SILENT_S)
+            after = {node.name: node.machine.last for node in self.living()}
+            if after != before or not self._all_arrived():
+                raise Violation("workers were ended: " + "; ".join(map(_described, self.living())))
+
+    def _fall_silent(self) -> None:
+        """What the lighthouse sends meanwhile arrives afterwards."""
+        self.done.append("silence")
+        for node in self.living():
+            node.stop()
+        self._end_outage()
+
+    def _close_all_links(self) -> None:
+        self.done.append("all links")
+        for node in self.living():
+            node.stop()
+            self.clock.after(self.rng.uniform(0.0, 0.3), lambda link=node.link: self.cut(link))  # type: ignore[misc]
+        self._end_outage()
+
+    def _close_one_link(self) -> None:
+        self.done.append("one link")
+        self.cut(self.rng.choice(self.living()).link)
+
+    def _end_outage(self) -> None:
+        self._until(self.clock.now + self.rng.choice((1.0, 4.0, 5.0, 6.0, 9.0, 20.0, 600.0)))
+        for node in self.living():
+            self.clock.after(self.rng.uniform(0.0, 1.0), node.resume)
 
 
 def _described(node: SimNode) -> str:

@@ -253,3 +253,33 @@ class WaitsOnAfterTheEnd(Replica):
 def test_a_new_history_ends_the_members_that_wait_for_one_that_has_ended(replica, verdict):
     outcome = OutageWorld(1754, groups=4, replica_type=replica).run()
     assert outcome.verdict.startswith(verdict), outcome
+
+
+class _GoesOnWithTheFirstBack(FailureRounds):
+    def await_others_after_outage(self, member, now, *, has_new_link):
+        return []
+
+
+class GoesOnWithTheFirstBack(SabotagedLighthouse):
+    changes_type = _GoesOnWithTheFirstBack
+
+
+@pytest.mark.parametrize(
+    ("lighthouse", "keeps_all"), [(LighthouseMachine, True), (GoesOnWithTheFirstBack, False)]
+)
+@pytest.mark.parametrize("agents", [False, True], ids=["alone", "with agents"])
+def test_nobody_is_evicted_when_all_links_close_and_open_again_seconds_apart(
+    lighthouse, keeps_all, agents
+):
+    members = []
+
+    def plot(story):
+        members.append({process.replica.member for process in story.living()})
+        for number, process in enumerate(story.living()):
+            process.cut_off(20.0 + 3.0 * number)
+        story.wait(35.0)
+        members.append({process.replica.member for process in story.living()})
+
+    outcome = Story(SEED, plot, groups=3, lighthouse_type=lighthouse, agents=agents).run()
+    assert outcome.verdict == "ok", outcome
+    assert (members[0] == members[1]) == keeps_all

@@ -10,7 +10,7 @@ from everstep.core.rendezvous.node_messages import RoundComplete, RoundDissolved
 from everstep.core.rendezvous.rendezvous import RendezvousConfig, RendezvousMachine
 from everstep.core.rendezvous.rendezvous_events import RendezvousEvent
 from tests.simulator.__main__ import main
-from tests.simulator.rendezvous import RendezvousWorld
+from tests.simulator.rendezvous import OutageWorld, RendezvousWorld
 from tests.simulator.rendezvous_scale import ScaleRounds
 
 SEEDS_FILE = Path(__file__).with_name("seeds_rendezvous.txt")
@@ -32,9 +32,10 @@ def test_a_seed_of_a_rendezvous_that_once_failed_ends_well(seed: int, what: str)
 
 
 @pytest.mark.parametrize("first", [0, pytest.param(150, marks=pytest.mark.soak)])
-def test_mixed_faults_end_in_one_round(first: int) -> None:
+@pytest.mark.parametrize("is_replica_group", [False, True], ids=["world", "replica group"])
+def test_mixed_faults_end_in_one_round(first: int, is_replica_group: bool) -> None:
     for seed in range(first, first + 150):
-        outcome = RendezvousWorld(seed, nodes=2 + seed % 6).run()
+        outcome = RendezvousWorld(seed, nodes=2 + seed % 6, is_replica_group=is_replica_group).run()
         assert outcome.is_ok, str(outcome)
 
 
@@ -123,3 +124,39 @@ class DropsTheEndForThoseWhoComeBack(DropsTheEnd):
 def test_a_broken_lighthouse_is_caught(sabotaged: type[RendezvousMachine], says: str) -> None:
     outcomes = [RendezvousWorld(seed, nodes=4, machine_type=sabotaged).run() for seed in range(12)]
     assert any(not outcome.is_ok and says in outcome.verdict for outcome in outcomes)
+
+
+def test_the_round_of_a_replica_group_stands_through_outages_of_any_length() -> None:
+    for seed in range(60):
+        outcome = OutageWorld(seed).run()
+        assert outcome.is_ok, str(outcome)
+
+
+class KeepsNoPlace(RendezvousMachine):
+    def _keeps_place(self, node, cause, now):
+        return False
+
+
+class TakesSilenceForDeath(RendezvousMachine):
+    def __init__(self, config):
+        super().__init__(config)
+        self._roster.were_all_silent = lambda now: False
+
+
+class RestoresNoRound(RendezvousMachine):
+    def tick(self, now):
+        out = super().tick(now)
+        self._rounds.deserted = None
+        return out
+
+
+class GoesOnWithTheFirstBack(RendezvousMachine):
+    def _wait_for_the_others(self, returned, hello, now):
+        pass
+
+
+@pytest.mark.parametrize(
+    "sabotaged", [KeepsNoPlace, TakesSilenceForDeath, RestoresNoRound, GoesOnWithTheFirstBack]
+)
+def test_a_lighthouse_that_ends_workers_for_its_own_outage_is_caught(sabotaged) -> None:
+    assert any("workers were ended" in OutageWorld(s, sabotaged).run().verdict for s in range(60))

@@ -47,7 +47,9 @@ class World:
         self.random = random.Random(seed)
         self.now = 0.0
         self.nodes = []
-        self._spec = NodeSpec(node_id="", nonce="", min_nodes=least, max_nodes=most)
+        self._spec = NodeSpec(
+            node_id="", nonce="", min_nodes=least, max_nodes=most, is_of_replica_group=True
+        )
         self._kind = lighthouse
         self._numbers = itertools.count(1)
         self.restart_lighthouse()
@@ -201,6 +203,30 @@ class DoesNotWaitForTheLiving(RendezvousMachine):
 def test_a_sabotaged_lighthouse_is_caught(sabotaged, found):
     with pytest.raises(AssertionError, match=found):
         [run(seed, sabotaged) for seed in range(40)]
+
+
+def run_through_outages(seed, lighthouse=RendezvousMachine):
+    world = World(3, 3, lighthouse, seed)
+    for _ in range(4):
+        world.start()
+    world.wait(1.0)
+    seats = [node.seat for node in world.nodes]
+    for length_s in (1.0, 5.0, 30.0):
+        for node in world.random.sample(world.nodes, 4):
+            world.cut(node, length_s + world.random.uniform(0.0, RECONNECT_S))
+            world.wait(TICK_S)
+        world.wait(length_s + 12.0)
+        assert [node.seat for node in world.nodes] == seats, "a living node has lost its group"
+
+
+def test_a_spare_takes_no_seat_when_all_nodes_were_cut_off():
+    for seed in range(10):
+        run_through_outages(seed)
+
+
+def test_a_lighthouse_that_gives_seats_away_in_an_outage_is_caught():
+    with pytest.raises(AssertionError, match="has lost its group"):
+        [run_through_outages(seed, DoesNotWaitForTheLiving) for seed in range(10)]
 
 
 def run_and_stop(seed, lighthouse=RendezvousMachine):

@@ -3,6 +3,7 @@
 import contextlib
 import socket
 import threading
+from collections.abc import Iterator
 
 CHUNK_BYTES = 1 << 16
 DEADLINE_S = 10.0
@@ -18,6 +19,9 @@ class Relay:
         self._lock = threading.Lock()
         self._open: list[socket.socket] = []
         self._threads: list[threading.Thread] = []
+        self._is_passing = threading.Event()
+        self._is_passing.set()
+        self._is_refusing = False
 
     def __enter__(self) -> "Relay":
         self._run(self._accept)
@@ -37,6 +41,26 @@ class Relay:
         with self._lock:
             self._target = target
         self._cut()
+
+    @contextlib.contextmanager
+    def silent(self) -> Iterator[None]:
+        """Pass nothing on during the block, and deliver it afterwards, as TCP does."""
+        self._is_passing.clear()
+        try:
+            yield
+        finally:
+            self._is_passing.set()
+
+    @contextlib.contextmanager
+    def closed(self) -> Iterator[None]:
+        """Cut what is connected, and let nobody through during the block."""
+        with self._lock:
+            self._is_refusing = True
+        self._cut()
+        try:
+            yield
+        finally:
+            self._is_refusing = False
 
     def _cut(self) -> None:
         with self._lock:
@@ -64,7 +88,7 @@ class Relay:
             return
         far.settimeout(None)
         with self._lock:
-            if target != self._target:
+            if target != self._target or self._is_refusing:
                 near.close()
                 far.close()
                 return
@@ -75,7 +99,9 @@ class Relay:
     def _pass(self, source: socket.socket, sink: socket.socket) -> None:
         with contextlib.suppress(OSError):
             while data := source.recv(CHUNK_BYTES):
+                self._is_passing.wait()
                 sink.sendall(data)
+        self._is_passing.wait()
         for sock in (source, sink):
             with contextlib.suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)

@@ -89,7 +89,7 @@ def seat_client(world: JobSettings, target: LinkTarget) -> SeatClient:
     if preferred is None and world.meeting.hosts_lighthouse:
         preferred = 0
     # The nonce is a random id by which the lighthouse knows this process. `world.node` has none.
-    spec = msgspec.structs.replace(world.node, nonce=secrets.token_hex(8))
+    spec = msgspec.structs.replace(world.node, nonce=secrets.token_hex(8), is_of_replica_group=True)
     return SeatClient(target, world.rendezvous.group, spec, preferred)
 
 

@@ -21,6 +21,7 @@ from everstep.core.rendezvous.node_messages import ExcludeNode, RendezvousClosed
 from everstep.core.restarts.restart_events import (
     CODE_DRAINED,
     Closed,
+    ContactLost,
     Joined,
     JoinFailed,
     LinkChanged,
@@ -78,6 +79,7 @@ class GroupRendezvous(NodeClient):
             nonce=secrets.token_hex(8),
             # This describes the script and the command with which this node runs the group.
             launched=launched(agent.settings, group),
+            is_of_replica_group=bool(group),
         )
         # `group` is "" in a job without replica groups. There the user may name the rendezvous,
         # with `--rdzv-conf group=NAME`.
@@ -232,6 +234,9 @@ class GroupRendezvous(NodeClient):
         events: list[RestartEvent] = [LinkChanged(self.group, self.is_open)]
         if self.closed is not None:
             events.append(self._closed_event(self.closed))
+        if (missed := self._machine.missed) is not None:
+            number = self._machine.missed_count
+            events.append(ContactLost(self.group, missed.node_id, missed.excuses_for_s, number))
         try:
             if self.waiting > 0:
                 events.append(NodesWait(self.group))

@@ -315,6 +315,7 @@ class Admission:
         assert state.current is not None
         if not state.is_current(member):
             return self._evict_on_hello(peer)
+        out += self._rounds.await_others_after_outage(member, now, has_new_link=True)
         out += clear_suspicion(self._state, member, "it connected again")
         # Bring the member up to date with what has happened while its link was down.
         if state.round is not None and peer.hello.round > state.round.id:

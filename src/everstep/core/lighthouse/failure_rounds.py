@@ -29,8 +29,6 @@ from everstep.core.types import NAMES_MAX, FailureRound, MemberId, OrderedSet, R
 
 # A suspect with one of these causes may be alive, so any later evidence replaces the cause.
 WEAK_EVIDENCE = (Cause.SILENT, Cause.NO_READY, Cause.STUCK)
-# A suspect with one of these causes has merely not been heard, and its link is still open.
-UNHEARD = (Cause.SILENT, Cause.NO_READY)
 # A round never waits for a suspect that has exited or left (KNOWN_DEAD), or that a newer process of
 # its group has superseded. LINK_CLOSED is not listed, since a closed link may open again.
 WILL_NOT_RETURN = (*KNOWN_DEAD, Cause.SUPERSEDED)
@@ -99,7 +97,7 @@ class FailureRounds:
         """Act on more evidence against a member that is a suspect already."""
         state = self._state
         self._revise_cause(suspect, cause)
-        # A round waits for a suspect only if all members have fallen silent together (see `ready`).
+        # A round waits for a suspect only if all members have fallen silent together (rule G1b).
         # Evidence that the suspect will not return ends that wait.
         if state.round is None or suspect not in state.round.unanswered:
             return []
@@ -174,27 +172,41 @@ class FailureRounds:
         """
         state = self._state
         assert state.round is not None
-        out: list[Effect] = []
         member = report.member
         if member in state.stuck:
             # Its training thread makes no progress. Only its link thread has answered.
             return []
-        # If all members have fallen silent together, `silent` lists the others that may yet answer.
-        # Usually it is empty. It must be computed while `member` is still a suspect.
-        silent = self._others_if_all_silent(member)
+        out = self.await_others_after_outage(member, now, has_new_link=False)
         if member in state.known_members:
             out += clear_suspicion(state, member, "it answered the round")
         state.round.reports[member] = report
         out += self._follow_adoption(report)
         state.round.unanswered.discard(member)
-        # After a network outage, the first member to answer must not get a Grant that evicts all
-        # the others. So the round waits another heartbeat timeout for them.
-        if silent:
-            state.round.unanswered.update(OrderedSet(silent))
-            state.round.deadline = now + state.config.heartbeat_timeout_s
-            fields: dict[str, object] = {"round": str(state.round.id), "members": len(silent)}
-            out.append(Log("all were silent; the others get as long to come back", fields))
         return out + self.try_grant(now)
+
+    def await_others_after_outage(
+        self, member: MemberId, now: float, *, has_new_link: bool
+    ) -> list[Effect]:
+        """If `member` is the first back of members that were all lost, wait for the others (G1b).
+
+        After a network outage, that member must not get a Grant that evicts all the others. Call
+        this while it is still a suspect.
+        """
+        state = self._state
+        silent = self._others_if_all_silent(member)
+        wait_s = state.config.heartbeat_timeout_s
+        if has_new_link:
+            # The outage has broken links. The others must connect again too, and they pause
+            # between their tries.
+            wait_s = max(wait_s, state.config.return_timeout_s)
+        else:
+            silent = [other for other in silent if self._roster.is_connected(other)]
+        if state.round is None or not silent:
+            return []
+        state.round.unanswered.update(OrderedSet(silent))
+        state.round.deadline = now + wait_s
+        fields: dict[str, object] = {"round": str(state.round.id), "members": len(silent)}
+        return [Log("all were silent; the others get as long to come back", fields)]
 
     def _follow_adoption(self, report: Report) -> list[Effect]:
         """If the answer shows that a proposal was adopted, extend the round to that quorum."""
@@ -247,7 +259,7 @@ class FailureRounds:
         Usually there are none. But all members may fall silent at once, because the network fails,
         or because a slow write of the journal holds up the Notice. They all become suspects. When
         the first of them answers, the others may soon answer too. The result is then those others
-        that are merely unheard and still connected.
+        that may still live.
 
         If `member` is a joiner, the result is empty. A joiner was never silent, so its answer is no
         sign that the members are coming back.
@@ -262,8 +274,7 @@ class FailureRounds:
         staying = [m for m in state.current.member_ids if m not in state.departed]
         if any(m not in state.suspects for m in staying):
             return []
-        unheard = [m for m in staying if state.suspects[m] in UNHEARD]
-        return [m for m in unheard if m != member and self._roster.is_connected(m)]
+        return [m for m in may_return(state) if m != member]
 
     # ---- the decision (G3)
 

@@ -42,7 +42,7 @@ class JobConfig:
     # The seconds since a fixed date, by the wall clock. A restarted lighthouse takes an epoch above
     # this number, so that its ids are new even if its record is old or lost.
     ids_above: int = 0
-    # After a restart of the lighthouse, members have this long to connect again.
+    # After an outage or a restart of the lighthouse, members have this long to connect again.
     return_timeout_s: float = 10.0
     # The shorter timeout for a member that others report as gone. It must be at least the longest
     # pause between a member's tries to reconnect.

@@ -12,7 +12,7 @@ A round is one agreement of nodes on their ranks and on their store. It goes thr
 At most one round is HOSTING or COMPLETE.
 
 This file holds the round and answers questions about it. rounds.py decides when it changes its
-stage, and restoration.py brings it back after a restart of the lighthouse.
+stage, and restoration.py brings it back after an outage or a restart of the lighthouse.
 """
 
 import enum
@@ -46,7 +46,7 @@ class CurrentRound:
         # The other fields describe the round that is HOSTING or COMPLETE.
         self.id: RendezvousRound | None = None
         # The ranks of the nodes that are here. There are fewer than `size` if nodes were lost, or
-        # have not yet come back after a restart of the lighthouse.
+        # have not yet come back to a restored round.
         self.ranks: dict[str, int] = {}
         self.size = 0
         # Rank 0 must have opened the store by this instant.
@@ -68,6 +68,7 @@ class CurrentRound:
         self.id = RendezvousRound(number, self._config.life)
         self.ranks = {node_id: rank for rank, node_id in enumerate(chosen)}
         self.size = len(chosen)
+        self.restored_ranks.clear()
         self.host_deadline = now + self._config.host_timeout_s
 
     def complete(self, store_address: str) -> None:
@@ -90,7 +91,7 @@ class CurrentRound:
         self.host_deadline = None
         self.ranks = {}
 
-    # ---- after a restart of the lighthouse
+    # ---- after an outage or a restart of the lighthouse
 
     def restore(self, last: RoundInfo) -> None:
         """Become the COMPLETE round that a node reports. It has no nodes until `put_back`."""
@@ -111,12 +112,24 @@ class CurrentRound:
         return is_current and self.size == last.size and is_free
 
     def put_back(self, node_id: str, last: RoundInfo) -> None:
-        """Give a node the rank and the workers' ranks that it had before the restart."""
+        """Give a node the rank and the workers' ranks that it had before."""
         self.ranks[node_id] = last.rank
         self._workers_by_rank[last.rank] = last.workers
         self.restored_ranks.add(last.rank)
 
     # ---- its nodes
+
+    def take_out(self, node_id: str) -> bool:
+        """Free the rank of a node that is gone. Return whether the node was in this round."""
+        rank = self.ranks.pop(node_id, None)
+        if rank is None:
+            return False
+        self.restored_ranks.discard(rank)
+        return True
+
+    @property
+    def has_free_ranks(self) -> bool:
+        return self.stage is Stage.COMPLETE and len(self.ranks) < self.size
 
     @property
     def host(self) -> str | None:

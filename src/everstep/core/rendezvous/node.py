@@ -18,6 +18,7 @@ from everstep.core.rendezvous.node_messages import (
     LeaveRendezvous,
     NodeHealth,
     NodeHello,
+    NodeMissed,
     NodeRefusal,
     NodeRefused,
     NodesExcluded,
@@ -83,6 +84,9 @@ class NodeMachine:
         # The message that ended the last round. It is cleared when the node joins again, or leaves.
         self.dissolved: RoundDissolved | None = None
         self.closed: RendezvousClosed | None = None
+        # The latest NodeMissed of the current round, and the number of such messages so far.
+        self.missed: NodeMissed | None = None
+        self.missed_count = 0
         # A refusal is kept here until `take_refusal` hands it out.
         self.refusal: NodeRefused | None = None
         # Under `--replica-groups auto`, this is the node's request to be a replica group of its own
@@ -137,6 +141,9 @@ class NodeMachine:
                     self.stage = NodeStage.IDLE
                     self.dissolved = message
                     self.waiting = 0
+            case NodeMissed(round_) if round_ == self._last_round:
+                self.missed = message
+                self.missed_count += 1
             case NodesWaiting(count):
                 self.waiting = count
             case Seated(seat) if self.wish is not None:
@@ -166,6 +173,7 @@ class NodeMachine:
         self.round_to_host = None
         self.waiting = 0
         self.dissolved = None
+        self.missed = None
         self.restarts = max(self.restarts, info.restarts)
         self.health = NodeHealth.HEALTHY
 

@@ -106,6 +106,9 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     groups_to_choose_from: int = 0
     # How `everstep run` has started the group. Custom agents leave this None.
     launched: Launched | None = None
+    # The node runs a replica group, or asks for a seat to do so. Such a node keeps its place when
+    # contact to it is lost (restoration.py), and it understands NodeMissed.
+    is_of_replica_group: bool = False
 
     @property
     def machine_name(self) -> str:
@@ -340,6 +343,19 @@ class RoundDissolved(msgspec.Struct, frozen=True, tag="round_dissolved"):
     is_asked_for: bool = False
 
 
+class NodeMissed(msgspec.Struct, frozen=True, tag="node_missed"):
+    """The round goes on, although the lighthouse has lost contact to one of its nodes.
+
+    The round's other nodes are told at once, and the node itself when it is back. Workers may yet
+    fail of that loss: their peers may be dead, or the job may have gone on without them.
+    """
+
+    round: RendezvousRound
+    node_id: str
+    # A failure of the workers within this time uses up no restart.
+    excuses_for_s: Seconds
+
+
 class NodesWaiting(msgspec.Struct, frozen=True, tag="nodes_waiting"):
     """The number of waiting nodes that the next round has room for.
 
@@ -433,4 +449,4 @@ _RendezvousRequest = (
 FromNode = _RendezvousRequest | ExcludeNode | RankReport | LogsShown | FromAgent
 _RoundNews = HostStore | RoundComplete | RoundDissolved | NodesWaiting | RendezvousClosed | Seated
 _ToAgent = VouchFor | Fence | ShowLogs | Incident | Order
-ToNode = NodeWelcome | _RoundNews | NodeRefused | NodesExcluded | _ToAgent
+ToNode = NodeWelcome | _RoundNews | NodeMissed | NodeRefused | NodesExcluded | _ToAgent

@@ -8,7 +8,7 @@ lighthouse/rendezvous.py feeds this state machine with events and ticks. The mac
 nodes are connected, have died or have come back, and leaves the rest to its parts:
 
     current_round.py, rounds.py   the round, and how it is formed and dissolved
-    restoration.py                how the round goes on after a restart of the lighthouse
+    restoration.py                how the round goes on after an outage or a restart
     closure.py                    when a closed rendezvous opens again
     contenders.py                 two processes that claim one node_id
     group_exclusions.py           machines that are barred from the job
@@ -105,7 +105,7 @@ class RendezvousMachine:
         self._round = CurrentRound(config, self._roster)
         self._rounds = Rounds(config, self._roster, self._round)
         self._restoration = Restoration(config, self._round, self._rounds)
-        # After a restart of the lighthouse, the machine waits for its earlier nodes to reconnect.
+        # After an outage or a restart of the lighthouse, the machine waits for nodes to reconnect.
         # The window's `deadline` is set during that wait.
         self._return_window = ReturnWindow()
         # `_closure.message` tells nodes why the rendezvous is closed. It is None while it is open.
@@ -143,7 +143,7 @@ class RendezvousMachine:
                 out += self._declare_dead(lost, now)
         out += self._expire_host_deadline(now)
         if self._return_window.deadline is not None and now >= self._return_window.deadline:
-            out += self._stop_waiting_for_return()
+            out += self._stop_waiting_for_return(now)
         if self._closure.reopen_at is not None and now >= self._closure.reopen_at:
             self._reopen()
         if self._may_change_rounds:
@@ -173,7 +173,7 @@ class RendezvousMachine:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the rendezvous is open, has no node, and expects none back after a restart."""
+        """Whether the rendezvous is open, has no node, and waits for none to come back."""
         return not self._roster.nodes and self._may_change_rounds
 
     @property
@@ -196,12 +196,12 @@ class RendezvousMachine:
 
     @property
     def _may_change_rounds(self) -> bool:
-        """Whether the rendezvous is open, and waits for no nodes from before a restart."""
+        """Whether the rendezvous is open, and waits for no nodes to come back."""
         return not self._awaits_returns and self._closure.message is None
 
     @property
     def _awaits_returns(self) -> bool:
-        """Whether nodes from before a restart of the lighthouse are still awaited."""
+        """Whether lost nodes, or those from before a restart of the lighthouse, are awaited."""
         return self._return_window.deadline is not None
 
     # ---- deadlines
@@ -229,12 +229,14 @@ class RendezvousMachine:
         detail = f"it opened no store for the round within {self._config.host_timeout_s:g} s"
         return self._declare_dead(Suspicion(self._round.host, Cause.NO_READY, detail), now)
 
-    def _stop_waiting_for_return(self) -> list[Effect]:
-        self._return_window.deadline = None
+    def _stop_waiting_for_return(self, now: float) -> list[Effect]:
+        is_after_restart = self._return_window.is_after_restart
+        after = "a restart of the lighthouse" if is_after_restart else "contact to them was lost"
+        self._return_window.end(now)
         out: list[Effect] = []
         if self._round.has_too_few_nodes:
             missing = self._round.size - len(self._round.ranks)
-            why = f"{missing} nodes did not come back after a restart of the lighthouse"
+            why = f"{missing} nodes did not come back after {after}"
             out += self._rounds.dissolve(why)
         # If the round was not dissolved and its nodes have all finished, close the rendezvous.
         return out + self._check_round("the wait for its nodes is over")
@@ -249,8 +251,7 @@ class RendezvousMachine:
             # The node was refused, and has not read that yet.
             return []
         node_id = node.spec.node_id
-        self._roster.detector.heard(node_id, now)
-        node.heard_at = now
+        self._roster.heard(node, now)
         match message:
             case JoinRound(last_round, restarts):
                 # The bound only guards against an absurd count from a faulty node.
@@ -347,9 +348,13 @@ class RendezvousMachine:
     def _welcome(self, link: int, hello: NodeHello, now: float) -> list[Effect]:
         spec = hello.node
         out: list[Effect] = []
-        if spec.node_id not in self._roster.nodes:
+        is_new = spec.node_id not in self._roster.nodes
+        if is_new:
             out.append(Log("node came", {"group": self._config.group, "node": spec.node_id}))
+        was_lost = is_new and hello.lighthouse == self._config.life
         node = self._roster.register(spec, link, now)
+        if was_lost and spec.is_of_replica_group:
+            self._wait_for_the_others(node, hello, now)
         node.restarts = max(node.restarts, hello.restarts)
         welcome = NodeWelcome(self._config.life, self._config.heartbeat_interval_s)
         out.append(SendToNodes(welcome, (link,)))
@@ -363,6 +368,16 @@ class RendezvousMachine:
         out += self._regroup()
         assert self._seats is not None
         return out + self._seats.come(spec, hello.wish)
+
+    def _wait_for_the_others(self, returned: Node, hello: NodeHello, now: float) -> None:
+        """Keep the places of lost nodes, now that one is back. An outage may just have ended."""
+        until = now + self._config.heartbeat_timeout_s
+        # If the node is a spare, the groups that seem to lack a node may be about to return too.
+        returned.stays_until = until
+        is_first_back = len(self._roster.nodes) == 1
+        may_seated_nodes_return = hello.wish is not None and is_first_back
+        if may_seated_nodes_return or self._restoration.may_nodes_return:
+            self._return_window.wait_until(until)
 
     def _restore_node(self, node: Node, hello: NodeHello, now: float) -> list[Effect]:
         """Continue from where this node was when its link or the lighthouse failed."""
@@ -381,7 +396,7 @@ class RendezvousMachine:
                 node,
                 last_round,
                 claims_membership=hello.is_member,
-                awaits_returns=self._awaits_returns,
+                awaits_returns=self._return_window.is_after_restart,
             )
 
         if hello.is_joining and last_round is not None:
@@ -389,15 +404,21 @@ class RendezvousMachine:
         elif hello.is_joining:
             out += self._join(node, None)
 
-        if self._awaits_returns and self._restoration.are_all_back:
-            self._return_window.end_early(now)
-        # `_check_round` does nothing while nodes from before a restart are still awaited.
+        if self._awaits_returns and self._is_nobody_left_to_await():
+            self._return_window.end(now)
+        # `_check_round` does nothing while nodes are still awaited.
         return out + self._check_round("its nodes are back")
+
+    def _is_nobody_left_to_await(self) -> bool:
+        if self._return_window.is_after_restart:
+            return self._restoration.are_all_back
+        # Nobody knows how many seated nodes are still to come, so their window runs to its end.
+        return self._seats is None and not self._restoration.may_nodes_return
 
     # ---- a node goes
 
     def _declare_dead(self, lost: Suspicion[str], now: float) -> list[Effect]:
-        """Treat a node as dead. If it was only silent, it learns of this when it reconnects."""
+        """Remove a lost node. If it lives, it learns at its return if it still has a place."""
         node = self._roster.nodes.get(lost.member)
         if node is None:
             return []
@@ -416,15 +437,43 @@ class RendezvousMachine:
             out.append(Publish(event))
         if node.link is not None:
             out.append(Close(node.link, lost.detail))
-        return out + self._remove(node, f"{lost.cause.value}, {lost.detail}", now)
+        keeps_place = self._keeps_place(node, lost.cause, now)
+        # A wait that is under way is not extended. Otherwise one node whose link closes again and
+        # again would keep every spare from getting a seat.
+        if keeps_place and not self._awaits_returns:
+            self._return_window.wait_until(now + self._config.heartbeat_timeout_s)
+        why = f"{lost.cause.value}, {lost.detail}"
+        out += self._remove(node, why, now, keeps_place=keeps_place)
+        if keeps_place and is_in_round:
+            others = [self._roster.nodes[node_id] for node_id in self._round.ranks]
+            out += self._restoration.tell_of_loss(lost.member, others)
+        return out
 
-    def _remove(self, node: Node, why: str, now: float) -> list[Effect]:
+    def _keeps_place(self, node: Node, cause: Cause, now: float) -> bool:
+        """Return whether a lost node's rank or seat is kept for a while, in case the node lives."""
+        node_id = node.spec.node_id
+        is_running = self._round.stage is Stage.COMPLETE and self._closure.message is None
+        has_rank = is_running and node_id in self._round.ranks
+        has_seat = self._seats is not None and self._seats.is_seated(node_id)
+        if not node.spec.is_of_replica_group or not (has_rank or has_seat):
+            return False
+        if len(self._roster.nodes) == 1:
+            # No other node is here to be restarted, or to take the place. So a replacement need
+            # not wait, and the node gets its place back unless one has come.
+            return False
+        # A node that was silent for the whole timeout, while others were heard, has had its time.
+        may_be_outage = cause is Cause.SILENT and self._roster.were_all_silent(now)
+        return cause is Cause.LINK_CLOSED or may_be_outage
+
+    def _remove(
+        self, node: Node, why: str, now: float, *, keeps_place: bool = False
+    ) -> list[Effect]:
         node_id = node.spec.node_id
         self._roster.remove(node_id)
         out: list[Effect] = [
             Log("node gone", {"group": self._config.group, "node": node_id, "why": why})
         ]
-        out += self._rounds.remove(node_id, why, now)
+        out += self._rounds.remove(node_id, why, now, keeps_place=keeps_place)
         out += self._check_round(f"node {node_id} is gone: {why}")
         if self._seats is not None and self._seats.has(node_id):
             self._seats.go(node_id)
@@ -444,7 +493,7 @@ class RendezvousMachine:
         group = self._config.group
         node = self._rounds.idle_node()
         self._vacancies.set_lacking(group, self._rounds.recount_lacking(), now)
-        if node is None or node.link is None:
+        if node is None or node.link is None or now < node.stays_until:
             return []
         # If this group lacks no node, the node can only be idle because the round is full.
         is_spare = not self._rounds.recount_lacking()

@@ -4,6 +4,7 @@ A *link* is a node's connection to the lighthouse, known by its number. A node's
 rank* is the value of its SLURM_PROCID, or else of its GROUP_RANK.
 """
 
+import math
 from collections.abc import Iterable
 
 import msgspec
@@ -39,6 +40,7 @@ class RendezvousConfig(msgspec.Struct, frozen=True, kw_only=True):
     # The lighthouse has just restarted and knows the job, so nodes of an earlier round may return.
     has_run_before: bool = False
     heartbeat_interval_s: float = 1.0
+    # A node that is silent for this long is lost. It may then keep its place for as long again.
     heartbeat_timeout_s: float = 6.0
     # A node whose link has closed has this long to connect again.
     link_grace_s: float = 0.02
@@ -60,6 +62,8 @@ class Node(msgspec.Struct, kw_only=True):
     restarts: int = 0
     health: NodeHealth = NodeHealth.HEALTHY
     heard_at: float = 0.0
+    # The node is sent to no other group before this instant.
+    stays_until: float = 0.0
 
 
 class NodeRoster:
@@ -72,6 +76,10 @@ class NodeRoster:
         )
         self._by_link: dict[int, str] = {}
         self._by_infrastructure_rank: dict[int, str] = {}
+        self._timeout_s = config.heartbeat_timeout_s
+        # When any node was last heard, and when a silence of all nodes has last ended.
+        self._heard_at = -math.inf
+        self._silence_ended_at = -math.inf
 
     def register(self, spec: NodeSpec, link: int, now: float) -> Node:
         """Add a new node, or move a known one to its new link."""
@@ -89,6 +97,24 @@ class NodeRoster:
             self._by_infrastructure_rank[spec.infrastructure_rank] = spec.node_id
         self.detector.watch(spec.node_id, now)
         return node
+
+    def heard(self, node: Node, now: float) -> None:
+        self.detector.heard(node.spec.node_id, now)
+        node.heard_at = now
+        if self._are_all_silent(now):
+            self._silence_ended_at = now
+        self._heard_at = now
+
+    def were_all_silent(self, now: float) -> bool:
+        """Return whether all nodes were silent together, at some time within the last timeout.
+
+        If so, a node's silence says little about that node. The lighthouse may have been cut off.
+        """
+        return self._are_all_silent(now) or now < self._silence_ended_at + self._timeout_s
+
+    def _are_all_silent(self, now: float) -> bool:
+        # A node sends four heartbeats within the timeout.
+        return now > self._heard_at + self._timeout_s / 2
 
     def on_link(self, link: int) -> Node | None:
         """Return the node that is registered on this link, if there is one."""

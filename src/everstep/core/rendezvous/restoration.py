@@ -1,4 +1,4 @@
-"""Lets a rendezvous go on after a restart of the lighthouse, from what its nodes report.
+"""Lets a rendezvous go on after an outage or a restart of the lighthouse, by its nodes' reports.
 
 A *round* is an agreement of nodes on their ranks and a store. Its stage is FORMING while nodes
 gather, and COMPLETE while their workers run (current_round.py).
@@ -8,6 +8,10 @@ in the NodeHello with which it reconnects. A round that is still running is *res
 COMPLETE at once, and gains its nodes one by one as they come back. If the reported round is over,
 its nodes only keep their ranks for the next one.
 
+The same serves the nodes of a replica group when the lighthouse lives, but has lost contact to
+them. Their workers may train on, and may hold the job's only weights. So a lost node keeps its
+place for a while, and a round that has lost all its nodes is restored until another has begun.
+
 A `life` is an id that changes when the lighthouse restarts. A round's `life` tells in which run of
 the lighthouse it was formed.
 
@@ -15,22 +19,29 @@ rendezvous.py has one object of each class here. `ReturnWindow` says how long to
 and `Restoration` handles their reports.
 """
 
+from collections.abc import Iterable
+
 from everstep.core.messages import Effect, Log
 from everstep.core.rendezvous.current_round import CurrentRound, Stage
-from everstep.core.rendezvous.node_messages import RoundDissolved, RoundInfo
+from everstep.core.rendezvous.node_messages import NodeMissed, RoundDissolved, RoundInfo
 from everstep.core.rendezvous.rendezvous_nodes import Node, RendezvousConfig
 from everstep.core.rendezvous.rounds import Rounds, send_to
 
 _WENT_ON_WITHOUT = "the others went on without this node, since nothing was heard from it"
+# The loss of contact to a node excuses failures of workers for this many timeouts of a node. That
+# covers the wait for the node, and the job's own wait for its groups after an outage (rule G1b).
+EXCUSE_TIMEOUTS = 3
 
 
 class ReturnWindow:
-    """Gives the nodes time to reconnect after a restart of the lighthouse.
+    """Gives the nodes time to reconnect after an outage or a restart of the lighthouse.
 
     The window opens when the lighthouse sets up the rendezvous, and lasts `return_timeout_s`. If
     the rendezvous learns in this time that the lighthouse has restarted, it waits for its earlier
     nodes until they are all back or the window ends. It learns of a restart from
     `config.has_run_before`, or from a node's hello.
+
+    `wait_until` opens the window again, for nodes that this lighthouse has lost.
     """
 
     def __init__(self) -> None:
@@ -39,20 +50,27 @@ class ReturnWindow:
         # When the wait for the nodes ends, or None if the rendezvous is not waiting for them.
         # No new round is formed during the wait.
         self.deadline: float | None = None
+        # Whether the current wait is for nodes from before a restart.
+        self.is_after_restart = False
 
     def open(self, config: RendezvousConfig, now: float) -> None:
         self._ends_at = now + config.return_timeout_s
         if config.has_run_before:
-            self.deadline = self._ends_at
+            self.note_restart(now)
 
     def note_restart(self, now: float) -> None:
         """Wait for the other nodes too, since a hello shows that the lighthouse has restarted."""
         if now < self._ends_at:
-            self.deadline = self._ends_at
+            self.wait_until(self._ends_at)
+            self.is_after_restart = True
 
-    def end_early(self, now: float) -> None:
-        """Stop waiting, since all nodes are back. A later hello does not start the wait again."""
+    def wait_until(self, at: float) -> None:
+        self.deadline = at if self.deadline is None else max(self.deadline, at)
+
+    def end(self, now: float) -> None:
+        """Stop waiting. A later hello from before the restart does not start the wait again."""
         self.deadline = None
+        self.is_after_restart = False
         self._ends_at = now
 
 
@@ -89,10 +107,28 @@ class Restoration:
             # Only the node's link had failed, and the node is still in its round. It may have
             # missed the news that other nodes wait for the next round.
             return self._rounds.resend_waiting(node)
+        if node.spec.is_of_replica_group and last.round == self._rounds.deserted:
+            self._rounds.restore(last)
         if awaits_returns:
             return self._rejoin(node, last)
+        if node.spec.is_of_replica_group and self._round.has_place_for(last):
+            return self._put_back(node, last) + self.tell_of_loss(node.spec.node_id, [node])
         # The node is out of the round without knowing it.
         return send_to(node, RoundDissolved(last.round, _WENT_ON_WITHOUT))
+
+    def tell_of_loss(self, node_id: str, nodes: Iterable[Node]) -> list[Effect]:
+        """Tell these nodes that their round goes on, although contact to `node_id` was lost."""
+        assert self._round.id is not None
+        excuse_s = EXCUSE_TIMEOUTS * self._config.heartbeat_timeout_s
+        missed = NodeMissed(self._round.id, node_id, excuse_s)
+        # An agent of an earlier release does not know this message.
+        receivers = (node for node in nodes if node.spec.is_of_replica_group)
+        return [effect for node in receivers for effect in send_to(node, missed)]
+
+    @property
+    def may_nodes_return(self) -> bool:
+        """Whether a round lacks nodes that could still come back to it."""
+        return self._round.has_free_ranks or self._rounds.deserted is not None
 
     @property
     def are_all_back(self) -> bool:
@@ -115,7 +151,11 @@ class Restoration:
         if not self._round.has_place_for(last):
             self._remember_rank(node, last)
             return out + send_to(node, RoundDissolved(last.round, _WENT_ON_WITHOUT))
+        return out + self._put_back(node, last)
+
+    def _put_back(self, node: Node, last: RoundInfo) -> list[Effect]:
         self._round.put_back(node.spec.node_id, last)
+        out = self._rounds.resend_waiting(node)
         are_enough_back = not self._round.has_too_few_nodes
         if are_enough_back:
             fields: dict[str, object] = {
@@ -123,7 +163,7 @@ class Restoration:
                 "round": str(self._round.id),
                 "nodes": self._round.size,
             }
-            out.append(Log("round goes on after a restart", fields))
+            out.append(Log("round goes on, its nodes are back", fields))
         return out
 
     def _restore(self, last: RoundInfo) -> list[Effect]:
@@ -138,7 +178,7 @@ class Restoration:
             # Dissolving the older round sets the stage to FORMING, so `last` is restored below.
             out += self._rounds.dissolve("a node has come back from a later round")
         if self._round.stage is Stage.FORMING:
-            self._round.restore(last)
+            self._rounds.restore(last)
             self._pre_restart_number = last.round.n
             self._pre_restart_size = last.size
         return out

@@ -23,6 +23,7 @@ from everstep.core.rendezvous.node_messages import (
     NodesWaiting,
     RendezvousClosed,
     RoundDissolved,
+    RoundInfo,
     ToNode,
 )
 from everstep.core.rendezvous.ranks import assign
@@ -56,6 +57,10 @@ class Rounds:
         self._highest_number = 0
         # The rounds up to this number are over for certain.
         self.highest_ended_number = 0
+        # The last round, if it has ended with all its nodes lost, so that none was told of its end.
+        # Its workers may still run. It can be restored until a node asks for the next round in its
+        # name, or until the nodes of the next round are chosen.
+        self.deserted: RendezvousRound | None = None
 
     def note_round_number(self, round_: RendezvousRound) -> None:
         """Note the number of a round, so that numbers grow also when the lighthouse restarts."""
@@ -80,6 +85,8 @@ class Rounds:
                 if rank is not None:
                     self._keep_rank(node_id, rank)
                 return self.dissolve(f"node {node_id} asks for the next round", asked_by=node_id)
+            if last_round == self.deserted:
+                self.deserted = None
         # `ranks` maps each node of the current round to its rank.
         if node_id not in self._round.ranks:
             self.barrier.arrive(node_id)
@@ -128,6 +135,7 @@ class Rounds:
         specs = [self._roster.nodes[node_id].spec for node_id in self.barrier.arrived]
         chosen = assign(specs, self.barrier.previous_ranks)
         self._highest_number += 1
+        self.deserted = None
         self._round.begin_hosting(self._highest_number, chosen, now)
         return self._ask_for_store()
 
@@ -167,11 +175,16 @@ class Rounds:
             out += send_to(self._roster.nodes[node_id], self._round.completion_message(node_id))
         return out
 
+    def restore(self, last: RoundInfo) -> None:
+        """Go on with the round that a node reports, instead of forming the next one."""
+        self.deserted = None
+        self._round.restore(last)
+
     # ---- nodes that wait
 
     def announce_waiting(self) -> list[Effect]:
         """Tell the round's nodes when new nodes begin to wait, and when none waits any more."""
-        if self._round.stage is not Stage.COMPLETE:
+        if self._round.stage is not Stage.COMPLETE or not self._round.ranks:
             return []
         # Spares are not counted.
         count = min(len(self.barrier.arrived), self._free_places)
@@ -223,10 +236,10 @@ class Rounds:
 
     # ---- ending a round
 
-    def remove(self, node_id: str, why: str, now: float) -> list[Effect]:
-        """Go on without a node that is dead or has left."""
+    def remove(self, node_id: str, why: str, now: float, *, keeps_place: bool) -> list[Effect]:
+        """Go on without a node that is lost or has left. With `keeps_place` its round stands."""
         self.barrier.remove(node_id)
-        was_in_round = self._round.ranks.pop(node_id, None) is not None
+        was_in_round = self._round.take_out(node_id)
         if not was_in_round:
             return []
         reason = f"node {node_id} is gone: {why}"
@@ -241,6 +254,8 @@ class Rounds:
             # There is no next round, so the other nodes end whenever they like.
             if not self._round.ranks:
                 self._end()
+            return []
+        if keeps_place:
             return []
         if self._round.min_healthy:
             # With this setting the round goes on while at least `min_healthy` nodes are healthy.
@@ -267,6 +282,7 @@ class Rounds:
             self._round.event(EventKind.RENDEZVOUS_DISSOLVED, why),
             SendToNodes(dissolved, self._roster.links(to_tell)),
         ]
+        self.deserted = None if previous or asked_by else self._round.id
         self._end()
         self.barrier.reopen(previous)
         return out
@@ -280,6 +296,7 @@ class Rounds:
     def close(self, closed: RendezvousClosed) -> list[Effect]:
         """Tell all nodes that there is no next round. A complete round runs to its end."""
         self.is_closed = True
+        self.deserted = None
         is_full = self._round.stage is Stage.COMPLETE and self._free_places == 0
         out = [self._round.event(EventKind.RENDEZVOUS_CLOSED, closed.reason, closed.exit_code)]
         if self._round.stage is Stage.HOSTING:

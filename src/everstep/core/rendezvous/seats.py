@@ -42,6 +42,9 @@ class Seats:
         """Return whether this node has a seat, or waits for one."""
         return node_id in self._preferred
 
+    def is_seated(self, node_id: str) -> bool:
+        return node_id in self._seat_of
+
     def come(self, spec: NodeSpec, wish: SeatWish) -> list[Effect]:
         """Handle a node that connects: it keeps its earlier seat if that is free, or else waits."""
         node_id = spec.node_id

@@ -85,6 +85,8 @@ class GroupState(msgspec.Struct):
     is_killed: bool = False
     # A worker has ended before the training was done: the group was drained, or had left the job.
     has_departed: bool = False
+    # A failure before this instant is put down to a loss of contact to one of the round's nodes.
+    excused_until: float = 0.0
 
     # The number of the first start that has trained, or 0. A start has trained if it has committed
     # a step or, if its script counts no steps, has run for at least the budget's `quick_s`.
@@ -144,6 +146,7 @@ class GroupState(msgspec.Struct):
         self.reached = 0
         self.is_killed = False
         self.has_departed = False
+        self.excused_until = 0.0
         self.kill_at = None
         self.abandon_at = None
         self.has_put_off_kill = False

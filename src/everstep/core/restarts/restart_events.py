@@ -88,6 +88,17 @@ class RoundOver(msgspec.Struct, frozen=True):
     is_asked_for: bool = False
 
 
+class ContactLost(msgspec.Struct, frozen=True):
+    """The lighthouse has lost contact to this node or another of its round. The round goes on."""
+
+    group: str
+    node_id: str
+    # A failure of the workers within this time is put down to the loss, and uses up no restart.
+    excuses_for_s: float
+    # This tells one loss of the same node from the next.
+    number: int = 0
+
+
 class NodesWait(msgspec.Struct, frozen=True):
     """Other nodes wait, and the next rendezvous round has room for them."""
 
@@ -168,7 +179,7 @@ class JobFinished(msgspec.Struct, frozen=True):
     """A group has completed the training. A group that pauses before a restart may end now."""
 
 
-_RendezvousEvent = Joined | RoundOver | NodesWait | Closed | JoinFailed | LinkChanged
+_RendezvousEvent = Joined | RoundOver | ContactLost | NodesWait | Closed | JoinFailed | LinkChanged
 GroupEvent = _RendezvousEvent | WorkerGone | StillSaving | RestartRequested | EndRequested
 RestartEvent = GroupEvent | DrainRequested | JobGoesOn | JobFinished
 

@@ -17,7 +17,7 @@ The *policy* says which workers start again after a failure:
 
 The *budget* (budget.py) says how often workers start again. Only failures use it up. A restart is
 free if other nodes have ended the rendezvous round, if new nodes have come, or if this node was
-evicted.
+evicted. It is also free just after the lighthouse has lost contact to a node of the round.
 
 Two kinds of failure are never followed by a restart:
 
@@ -42,6 +42,7 @@ from everstep.core.restarts.restart_events import (
     NO_RESTART_CODES,
     Closed,
     CloseGroup,
+    ContactLost,
     DrainRequested,
     EndRequested,
     Exit,
@@ -162,6 +163,10 @@ class RestartMachine:
                 return self._on_worker_gone(group, event, now)
             case RoundOver():
                 return self._on_round_over(group, event, now)
+            case ContactLost(_, node_id, excuses_for_s):
+                group.excused_until = now + excuses_for_s
+                fields: dict[str, object] = {"group": group.name, "node": node_id}
+                return [Report("the lighthouse has lost contact, and the workers run on", fields)]
             case NodesWait():
                 is_min_healthy = self._config.policy is RestartPolicyName.MIN_HEALTHY
                 if group.stage is GroupStage.RUNNING and not is_min_healthy:
@@ -372,6 +377,8 @@ class RestartMachine:
             return self._give_up(group, CODE_FAILED, why, "its rendezvous is closed", now)
         if group.is_job_stopped:
             return self._give_up(group, CODE_FAILED, why, "no restart: the job is stopped", now)
+        if now < group.excused_until:
+            return self._restart_for_free(group, why, now)
         ran_s = now - group.started_at
         answer = self._budget.ask(group.name, ran_s, group.steps, group.reached, raised)
         if isinstance(answer, Exhausted):
