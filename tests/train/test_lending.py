@@ -88,7 +88,7 @@ def test_a_group_that_cannot_lend_trains_on_and_the_joiner_is_told_why(state, sa
                 return results
         return None
 
-    results, _ = run_groups(2, script)
+    results, _ = run_groups(2, script, join="wait")
     assert all(results)
     assert said in refusals[0]
     assert "no group can join this one, which trains on" in caplog.text

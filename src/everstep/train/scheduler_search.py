@@ -67,7 +67,11 @@ class SchedulerSearch:
         """Return all schedulers. This is slow, since it looks at every object of the process."""
         self._count_at_search = _NEW_SCHEDULERS.count
         with _unfrozen(self._optimizers[0]):
-            schedulers = self._outermost_among(_referrers_of(self._optimizers))
+            referrers = _referrers_of(self._optimizers)
+        # The search misses a scheduler whose __dict__ another thread creates at that moment.
+        noted = _NEW_SCHEDULERS.alive_among(range(self._count_at_search))
+        candidates = {id(candidate): candidate for candidate in (*noted, *referrers)}
+        schedulers = self._outermost_among(list(candidates.values()))
         # Sort them, since the order of `gc.get_referrers` changes with each garbage collection.
         return sorted(schedulers, key=_class_and_lambda_lines)
 
