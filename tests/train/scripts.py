@@ -140,11 +140,17 @@ class FaultyGroup(ProcessGroupWithVotes):
     def least(
         self, what: str, numbers: Sequence[int], *, is_patient: bool = False
     ) -> Sequence[int]:
+        return self._vote(lambda: self._real.least(what, numbers, is_patient=is_patient))
+
+    def least_and_each(self, what, numbers, byte):
+        return self._vote(lambda: self._real.least_and_each(what, numbers, byte))
+
+    def _vote(self, exchange):
         self._worker.note_vote()
         if self._worker.step == self._worker.plan.tells_vote_at_step:
             self._worker.pipe.send({"event": "holding"})
         self._worker.strike("vote")
-        vote = self._real.least(what, numbers, is_patient=is_patient)
+        vote = exchange()
         if self._loses(self._worker.plan.lose_vote_at_step):
             self.await_freeze()
         self._worker.strike("voted")
@@ -168,6 +174,10 @@ class FaultyGroup(ProcessGroupWithVotes):
     def meet(self, *, is_patient: bool) -> None:
         self._strike("meet")
         self._real.meet(is_patient=is_patient)
+
+    @property
+    def membership(self) -> Membership | None:
+        return self._real.membership
 
     @property
     def quorum_id(self) -> QuorumId | None:

@@ -120,6 +120,21 @@ def test_a_transfer_longer_than_every_timeout_costs_nobody_his_place(network: Ne
         end_well(job, [*members, joiner])
 
 
+def test_a_check_longer_than_the_collective_timeout_ends_the_return(network: Network) -> None:
+    """The bulk changes in every step, so the joiner's sweeps cannot make it equal."""
+    options = {"collective_timeout_s": 3.0, "join": "run_along"}
+    with Job(2, network=network) as job:
+        members = donors(job, options=options)
+        network.hosts.slow("2", BYTES_PER_S)
+        joiner = job.start(2, **STATE, options=options)
+        until_joined(job, [*members, joiner])
+        assert any(line.startswith("caught up") for line in joiner.logs)
+        assert EventKind.ROUND_OPENED not in {event.kind for event in job.events()}
+        assert_nothing_lost(members)
+        job.stop([*members, joiner])
+        assert_same_bits([*members, joiner])
+
+
 def test_a_donor_killed_in_the_middle_costs_the_joiner_a_new_try_and_the_others_nothing(
     network: Network,
 ) -> None:

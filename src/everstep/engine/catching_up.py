@@ -89,6 +89,19 @@ class _Progress:
     lacking_steps: int = 0
 
 
+@dataclasses.dataclass(kw_only=True)
+class Check:
+    """One comparison of this rank's state with its donor's."""
+
+    own_state: dict[str, object]
+    pieces: Pieces
+    # The script has registered no module and no optimizer. `pieces` then guesses that every large
+    # tensor is a weight.
+    are_weights_guessed: bool
+    # This is None until the fetch has completed.
+    donors_state: dict[str, object] | None = None
+
+
 class CatchUp:
     """Takes the state over for one rank. Only the training thread calls it.
 
@@ -233,39 +246,51 @@ class CatchUp:
             progress.sweep = None
         self.standing = Standing.FETCHING if progress.sweep is not None else Standing.CHECKING
 
-    def check(self, begun: Beginning, donor_address: str) -> None:
+    def prepare_check(self) -> Check:
+        """Collect the script's state for a check. `fetch_differences` and `conclude` follow."""
+        assert self._progress is not None
+        own_state = self._state.save()
+        roles = roles_of(self._comparison)
+        choose = choose_unproven(self._progress.proven)
+        pieces = Pieces(own_state, roles, choose, must_fit=False, tracks_changes=True)
+        return Check(own_state=own_state, pieces=pieces, are_weights_guessed=not roles)
+
+    def fetch_differences(self, check: Check, begun: Beginning, donor_address: str) -> None:
         """Compare the state with that of the donor, which is waiting at the same vote.
 
         Like a collective, it raises PeerLost if the fetch from the donor fails, and StepInterrupted
         if a failure round aborts the fetch.
         """
-        progress = self._progress
-        assert progress is not None
         assert begun.quorum_id is not None
-        own_state = self._state.save()
-        roles = roles_of(self._comparison)
-        pieces = Pieces(
-            own_state, roles, choose_unproven(progress.proven), must_fit=False, tracks_changes=True
-        )
         key = loan_key(begun.quorum_id, begun.attempt_id, Moment.VOTE)
-        fetch = self._read(donor_address, key, pieces)
+        fetch = self._read(donor_address, key, check.pieces)
         try:
             with self._presence.fetching(fetch, begun.quorum_id):
-                donors_state = fetch.run()
+                check.donors_state = fetch.run()
         except NotLent as error:
             # The donor could not prepare its state for sending.
             self._step_aside(begun.quorum_id, Setback.NOT_LENT, str(error))
-            return
         except (RecoveryFailed, RemoteProtocolError) as error:
             donors_place_in_quorum = begun.donors[begun.rank]
             raise PeerLost(f"recovery: {first_line(error)}", donors_place_in_quorum) from None
+
+    def conclude(self, check: Check, begun: Beginning) -> None:
+        """Load what the check has fetched, and decide whether this rank may contribute."""
+        progress = self._progress
+        assert progress is not None
+        assert begun.quorum_id is not None
+        pieces = check.pieces
+        donors_state = check.donors_state
+        if donors_state is None:
+            # This group has stepped aside.
+            return
         progress.report.add(pieces.report)
         # A *part* is one registered object. `unknown_parts` are those that only the donor has.
         if not pieces.unknown_parts:
             # The fetch has written into the tensors that `state_dict()` returned, which may be mere
             # copies. So each part that differed must also be loaded into the script's object.
             differing = differing_parts(
-                own_state,
+                check.own_state,
                 donors_state,
                 pieces,
                 was_exact=progress.was_exact,
@@ -274,12 +299,9 @@ class CatchUp:
             self._state.load_parts(donors_state, differing)
         # This script may not have created all that the donor's has: a part, or a submodule of one.
         lacking = pieces.unknown_parts or self._state.lacking_modules()
-        # `roles` is empty if the script has registered no module and no optimizer. `pieces` then
-        # guesses that every large tensor is a weight.
-        are_weights_guessed = not roles
         if lacking:
             self._wait_for_script(progress, begun.quorum_id, lacking)
-        elif are_weights_guessed and progress.entry_took_all:
+        elif check.are_weights_guessed and progress.entry_took_all:
             # The entry has copied every tensor. A tensor that differs now is therefore probably no
             # weight, but something that each group keeps for itself. So report no repairs.
             self._update_standing(progress, begun.quorum_id, repairs=())

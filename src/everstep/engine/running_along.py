@@ -132,12 +132,19 @@ class RunningAlong:
             self._lender.at_vote(begun)
         if Standing.CHECKING not in begun.partial.values():
             return
+        is_checking = begun.partial.get(begun.rank) is Standing.CHECKING
+        check = self._catch_up.prepare_check() if is_checking else None
         # A check waits until the donor reaches its vote and offers its state. If the donor's script
         # issued another reduction instead, each would wait for the other. So all members first
         # issue this empty collective, which raises at once if a member issues something else.
         self._presence.process_group.least(END_OF_STEP, ())
-        if begun.partial.get(begun.rank) is Standing.CHECKING:
-            self._catch_up.check(begun, self._donor_address(begun))
+        if check is not None:
+            self._catch_up.fetch_differences(check, begun, self._donor_address(begun))
+        # The fetch may take longer than `collective_timeout_s`, so the members must not wait for
+        # it in the vote. The script's functions may hang, and so run before and after this wait.
+        self._recovery.transfers.wait_in_barrier()
+        if check is not None:
+            self._catch_up.conclude(check, begun)
 
     def step_ended(self, outcome: Outcome) -> None:
         """End the step's lending or catching up. Call this before the optimizer steps."""
