@@ -201,6 +201,26 @@ def test_members_that_allow_it_only_after_they_have_joined_are_donors(ranks: int
     assert any(len(donor.addresses) == ranks for donor in donors)
 
 
+def test_a_group_keeps_its_donor_whichever_member_it_would_get_now() -> None:
+    world = World(0, groups=3, steps=8, climate=HEAVY, faults=Faults(), runs_along=True)
+    answers = []
+
+    def ask() -> None:
+        state = world.lighthouse.machine._state
+        for holder in state.holders():
+            name = str(holder.member)
+            request = AskDonor(holder.hello.releases, replica_id="another", last_donor=name)
+            # There is no donor while the members are too few to train.
+            if donor := donor_for(state, request).name:
+                answers.append((name, donor))
+
+    for seconds in range(1, 100):
+        world.at(seconds, ask)
+    assert world.run().is_ok
+    assert len(set(answers)) == 3
+    assert all(last == named for last, named in answers)
+
+
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_schedules_end_well_whenever_each_process_allows_it(ranks: int) -> None:
     seeds = range(12 // ranks)

@@ -186,6 +186,8 @@ class AskDonor(msgspec.Struct, frozen=True, tag="ask-donor"):
     # The sender's `replica_id`, and how many ranks it has.
     replica_id: str = ""
     ranks: int = 1
+    # The name in the last Donor that the sender got. It may be reading from that member.
+    last_donor: str = ""
 
 
 class Ready(msgspec.Struct, frozen=True, tag="ready"):

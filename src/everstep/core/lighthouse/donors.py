@@ -43,7 +43,8 @@ def donor_for(state: JobState, request: AskDonor) -> Donor:
     def pair_hash(peer: Peer) -> bytes:
         return hashlib.blake2b(f"{request.replica_id} {peer.member}".encode()).digest()
 
-    # The hash spreads groups that return together over different donors, and each group keeps its
-    # donor when other members come or go.
-    donor = max(fitting, key=pair_hash)
+    # A group keeps its donor while that one fits, since another answer would end its transfer.
+    kept = [peer for peer in fitting if str(peer.member) == request.last_donor]
+    # The hash spreads groups that return together over different donors.
+    donor = max(kept or fitting, key=pair_hash)
     return Donor(str(donor.member), donor.lends_at)

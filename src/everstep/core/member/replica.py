@@ -781,9 +781,10 @@ class Replica(ReplicaState):
                 config = self.config
                 # `_lends_at` has one address for each rank of this group.
                 ranks = len(self._lends_at)
-                return self._link.send(
-                    AskDonor(config.releases, config.min_replicas, config.replica_id, ranks)
+                request = AskDonor(
+                    config.releases, config.min_replicas, config.replica_id, ranks, self.donor.name
                 )
+                return self._link.send(request)
             case StepAside(quorum_id, setback, detail):
                 is_current = self.quorum is not None and quorum_id == self.quorum.id
                 return self._step_aside(setback, detail, now) if is_current else []
