@@ -131,8 +131,9 @@ def test_a_survivor_waits_ten_minutes_for_a_repair_and_the_job_goes_on_from_its_
     with Nodes(spawn, tmp_path, 3) as nodes:
         lose_the_majority(nodes)
         workers = nodes.workers("node2")
-        wait_for_repair(nodes, 610)
-        for name in ("node0", "node1"):
+        # The node that is repaired first must wait for longer than the default join timeout.
+        for name, repair_s in (("node0", 5), ("node1", 640)):
+            wait_for_repair(nodes, repair_s)
             nodes.power_on(name, has_disk=False)
             nodes.start(name)
         nodes.until_all_train()

@@ -1,7 +1,8 @@
-"""Real agents lose their way to a lighthouse that lives on. All timers have their defaults."""
+"""Real agents lose their way to a lighthouse that lives on, or lose a node. Timers are default."""
 
 import os
 import signal
+import time
 
 import pytest
 
@@ -161,3 +162,20 @@ def test_automatic_groups_train_through_an_outage_and_none_starts_again(job, out
     assert "is replica group" not in stderr_of(spare)
     job.stop()
     assert [agent.wait(PATIENCE_S) for agent in (*agents, spare)] == [0, 0, 0]
+
+
+@pytest.mark.soak
+def test_a_node_outwaits_the_repair_of_its_groups_other_node_while_the_job_trains(job):
+    trains = job.start(TRAINS, "--replica-group-id", "1")
+    waits = job.start(TRAINS, *TWO_NODES)
+    impatient = job.start(
+        TRAINS, "--nnodes", "2", "--replica-group-id", "2", "--rdzv-conf", "join_timeout=30"
+    )
+    until = time.monotonic() + 640
+    assert impatient.wait(2 * PATIENCE_S) != 0
+    wait_until(lambda: time.monotonic() > until, 700, every_s=1.0)
+    assert "group 0 waits on, since the job is running" in stderr_of(waits)
+    repaired = job.start(TRAINS, *TWO_NODES)
+    waits.expect_line(" of 2", PATIENCE_S)
+    job.stop()
+    assert [agent.wait(PATIENCE_S) for agent in (trains, waits, repaired)] == [0, 0, 0]

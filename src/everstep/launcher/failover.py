@@ -20,6 +20,7 @@ council at one moment.
 import contextlib
 import dataclasses
 import logging
+import math
 import time
 from collections.abc import Iterator
 
@@ -276,8 +277,9 @@ def _scheduler_addresses(settings: JobSettings) -> list[str]:
 def _wait_for_leader(node: FailoverNode, settings: JobSettings) -> Standing:
     """Wait until the council has a leader, or until an endpoint turns out to have no failover.
 
-    The timeout is the join timeout if a council exists but has no leader, and otherwise the connect
-    timeout. Raises LighthouseUnreachable.
+    A node that has found its job's council waits as long as the council's other nodes do, unless
+    the user has given a join timeout. One that only remembers a council waits for the join timeout,
+    and one that knows of none for the connect timeout. Raises LighthouseUnreachable.
     """
     began_at = time.monotonic()
     endpoints = settings.meeting.endpoints
@@ -288,7 +290,12 @@ def _wait_for_leader(node: FailoverNode, settings: JobSettings) -> Standing:
         is_foreign = any(endpoint in standing.foreign for endpoint in endpoints)
         if is_foreign and standing.has_searched and not standing.council:
             break
-        if standing.why_nobody_leads:
+        has_found_job = bool(standing.council) and standing.phase is not JobPhase.ENDED
+        if has_found_job and not settings.rendezvous.is_join_timeout_given:
+            # The missing voters may be in repair, and the survivors need this node's vote then.
+            why = standing.why_nobody_leads
+            deadline = math.inf
+        elif standing.why_nobody_leads:
             why = standing.why_nobody_leads
             deadline = began_at + settings.node.join_timeout_s
         else:

@@ -29,11 +29,13 @@ from everstep.core.restarts.restart_events import (
     RestartEvent,
     RoundOver,
 )
-from everstep.errors import EverstepError, NodeNeededElsewhere, RendezvousEnded
+from everstep.errors import EverstepError, NodeNeededElsewhere, RendezvousEnded, RendezvousTimedOut
 from everstep.launcher.launched import launched
+from everstep.launcher.meeting import Failover
 from everstep.launcher.worker_variables import agent_hosts_store
 from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
+from everstep.link.operate import job_status
 from everstep.settings.hosts import is_loopback
 
 if TYPE_CHECKING:
@@ -88,6 +90,10 @@ class GroupRendezvous(NodeClient):
         self.group = group
         self._agent = agent
         self._on_event = on_event
+        # The default join timeout does not end a replica group's node while its job lives.
+        self._is_patient = bool(group) and not agent.settings.rendezvous.is_join_timeout_given
+        has_failover = agent.settings.meeting.failover is not Failover.OFF
+        self.outwaits_lighthouse = self._is_patient and has_failover
         # `join_next` asks the thread for a round by putting the agent's count of restarts in here.
         # None ends the thread.
         self._round_requests: queue.SimpleQueue[int | None] = queue.SimpleQueue()
@@ -146,7 +152,7 @@ class GroupRendezvous(NodeClient):
                 self._exclude_this_node(health_fault)
                 continue
             try:
-                self.round = self.next_round(self._open_store, restarts)
+                self.round = self._wait_for_round(restarts)
             except NodeNeededElsewhere as error:
                 self._send_event(NeededIn(self.group, error.group))
             except RendezvousEnded as error:
@@ -157,6 +163,28 @@ class GroupRendezvous(NodeClient):
                 self._send_event(Joined(self.group, self.round.restarts, self.round.size))
                 self._watch()
         self.shutdown()
+
+    def _wait_for_round(self, restarts: int) -> RoundInfo:
+        """Wait for the group's next round, also beyond the join timeout while the job trains.
+
+        The repair of one of the group's nodes may take hours. If the others gave up meanwhile,
+        their scheduler might end the whole job.
+        """
+        while True:
+            try:
+                return self.next_round(self._open_store, restarts)
+            except RendezvousTimedOut as error:  # noqa: PERF203
+                if not self._is_patient or not self._does_a_group_hold_state():
+                    raise
+                log.warning("group %s waits on, since the job is running: %s", self.group, error)
+
+    def _does_a_group_hold_state(self) -> bool:
+        try:
+            rows = job_status(self.target)["members"]
+        except EverstepError:
+            # The lighthouse has only just answered this node. The next timeout asks it again.
+            return True
+        return any(row["connected"] and row["holds_state"] for row in rows)
 
     def _open_store(self) -> str:
         """Open the workers' TCPStore, or reserve a port for it. Return its HOST:PORT.

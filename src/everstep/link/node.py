@@ -85,6 +85,8 @@ class NodeClient:
         self.on_incident: Callable[[Incident], object] = lambda _: None
         self.on_order: Callable[[Order], object] = lambda _: None
         self.show_logs: Callable[[], str] = lambda: ""
+        # If this is set, `next_round` waits without a limit for a lighthouse that has gone away.
+        self.outwaits_lighthouse = False
         self._changed = threading.Condition()
         # The condition's lock guards this state machine and the fields below it.
         self._machine = NodeMachine(group, spec)
@@ -182,9 +184,9 @@ class NodeClient:
 
         Raises LighthouseUnreachable if the lighthouse has been away for the whole join timeout.
         """
-        if self._link_lost_at is None:
-            # Either a link is open, or the first one is still being opened. LinkClient limits the
-            # wait for the first one, by the target's connect timeout.
+        # Without a lost link, either one is open, or the first one is still being opened.
+        # LinkClient limits the wait for the first one, by the target's connect timeout.
+        if self._link_lost_at is None or self.outwaits_lighthouse:
             return self._changed.wait(WARN_AFTER_S)
         remaining_s = self._link_lost_at + self._machine.spec.join_timeout_s - time.monotonic()
         if remaining_s <= 0:

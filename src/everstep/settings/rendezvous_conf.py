@@ -65,6 +65,8 @@ class RendezvousConf:
     topology_size: int = 0
     token_file: str = ""
     tls_ca: str = ""
+    # This is no key. The default `join_timeout` ends no node of a job that is known to live.
+    is_join_timeout_given: bool = False
 
     def spec(
         self, *, node_id: str, nonce: str, nodes: tuple[int, int], placement: "NodePlacement"
@@ -104,7 +106,7 @@ def rendezvous_conf(given: Mapping[str, Any]) -> RendezvousConf:
     values = {
         key: _parse_value(key, text) for key, text in written.items() if key not in TORCH_KEYS
     }
-    return RendezvousConf(**values)
+    return RendezvousConf(**values, is_join_timeout_given="join_timeout" in values)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
