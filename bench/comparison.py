@@ -3,6 +3,7 @@
     python bench/comparison.py [--blocks 50] [--json]
 
 Microseconds a step for the digest that a member brings to the vote: min / median / max over blocks of steps.
+The rows "for emergency saves" time the fingerprint that a Checkpointer takes of the weights in each step.
 """
 
 import argparse
@@ -11,10 +12,12 @@ import os
 import platform
 import statistics
 import time
+from collections.abc import Callable
 
 import torch
 from torch import nn
 
+from everstep.engine.committed_state import _Fingerprint
 from everstep.engine.comparison import Comparison
 
 STEPS = 200
@@ -33,18 +36,27 @@ def models() -> dict[str, nn.Module]:
     }
 
 
-def measure(model: nn.Module, blocks: int) -> list[float]:
-    """Of digests in steps that follow each other, as in training."""
+def measure_digest(model: nn.Module, blocks: int) -> list[float]:
     comparison = Comparison()
     comparison.watch("model", model)
     comparison.watch("optimizer", torch.optim.SGD(model.parameters()))
+    return measure(comparison.digest, blocks)
+
+
+def measure_fingerprint(model: nn.Module, blocks: int) -> list[float]:
+    parameters = list(model.parameters())
+    return measure(lambda _: _Fingerprint(parameters), blocks)
+
+
+def measure(work: Callable[[int], object], blocks: int) -> list[float]:
+    """Time the work of steps that follow each other, as in training."""
     for step in range(STEPS):
-        comparison.digest(step)
+        work(step)
     times = []
     for _ in range(blocks):
         begun = time.perf_counter()
         for step in range(STEPS):
-            comparison.digest(step)
+            work(step)
         times.append((time.perf_counter() - begun) / STEPS * 1e6)
     return [round(figure(times), 1) for figure in (min, statistics.median, max)]
 
@@ -55,7 +67,10 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
-    found = {name: measure(model, arguments.blocks) for name, model in models().items()}
+    found = {}
+    for name, model in models().items():
+        found[name] = measure_digest(model, arguments.blocks)
+        found[f"{name}, for emergency saves"] = measure_fingerprint(model, arguments.blocks)
     if arguments.json:
         print(json.dumps(found))
         return
@@ -63,7 +78,7 @@ def main() -> None:
         f"Python {platform.python_version()}, torch {torch.__version__}, load {os.getloadavg()[0]:.1f}"
     )
     for name, row in found.items():
-        print(f"{name:30} {' / '.join(map(str, row))}")
+        print(f"{name:50} {' / '.join(map(str, row))}")
 
 
 if __name__ == "__main__":

@@ -196,7 +196,7 @@ def test_a_rival_that_is_not_installed_is_a_line_that_says_how_to_install_it(
 @pytest.mark.soak
 def test_comparison_times_digests_of_small_and_large_models(run: Run) -> None:
     found = run("bench/comparison.py", "--blocks", "1")
-    assert [len(times) for times in found.values()] == [3, 3, 3]
+    assert [len(times) for times in found.values()] == [3] * 6
 
 
 @pytest.mark.soak

@@ -116,7 +116,7 @@ def lose_the_majority(nodes):
     nodes.until_any_may_fail()
     wait_until(lambda: len(nodes.commits("node2")) > 50, DEADLINE_S)
     nodes.lose_power("node0", "node1")
-    nodes.until_logged("node2", "waiting: ")
+    nodes.until_logged("node2", "no lighthouse leads")
     return max(commit.step for commit in nodes.commits("node2"))
 
 

@@ -334,6 +334,22 @@ def train_as_group(say: Say, steps: int) -> float:
     return train()
 
 
+def wait_for_a_late_group(say: Say) -> int:
+    """Group 0 waits for group 1 for several hang timeouts. Returns the number of the last call."""
+
+    @es.restartable(hang_timeout_s=2.0)
+    def train(attempt: es.Attempt) -> int:
+        with es.Manager(min_replicas=2) as manager:
+            es.heartbeat()
+            manager.start_step()
+            manager.should_commit()
+        return attempt.number
+
+    if os.environ["REPLICA_GROUP_ID"] == "1":
+        _sleep(8.0)
+    return train()
+
+
 def run_source(say: Say, source: str) -> None:
     """A script's text, as `train.py`; says what it prints."""
     exec(compile(source, "train.py", "exec"), {"print": lambda *words: say(*words)})

@@ -62,6 +62,16 @@ def test_a_replica_group_that_raises_or_hangs_joins_the_others_anew_in_its_proce
 
 
 @pytest.mark.soak
+def test_a_wait_for_another_group_is_no_hang() -> None:
+    with (
+        Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse,
+        World(replica_groups(2, lighthouse.address), functions.wait_for_a_late_group) as world,
+    ):
+        world.until_all_end(60.0)
+        assert [rank.result for rank in world.ranks] == [0, 0], world.describe()
+
+
+@pytest.mark.soak
 def test_two_hundred_restarts_leave_nothing_behind() -> None:
     times = 200
     with World(one_world(4), functions.restart_often, times=times) as world:
