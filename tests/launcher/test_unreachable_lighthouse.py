@@ -52,9 +52,10 @@ class Job:
     def start(self, source, *options, address=None):
         where = ("--lighthouse", address or self.relay.address, "--rdzv-id", "job")
         path = script(self._folder, source, f"script{len(source)}.py")
-        return start_agent(
-            self._spawn, self._folder, "--no-standby", *where, *options, path, str(self.end)
-        )
+        arguments = ("--no-standby", *where, *options, path, str(self.end))
+        # The ranks of a group that trains meet in the agent's store.
+        store = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "0"} if source is TRAINS else {}
+        return start_agent(self._spawn, self._folder, *arguments, **store)
 
     def status(self):
         return job_status(self._target)
