@@ -11,7 +11,7 @@ import pytest
 
 import everstep
 from everstep.manual import pages
-from everstep.settings.rendezvous_conf import RendezvousConf
+from everstep.settings.rendezvous_conf import KIND_BY_KEY
 from tests.support.processes import Spawner
 
 ROOT = Path(__file__).parents[1]
@@ -95,7 +95,7 @@ def test_files_and_names_of_the_source_that_a_document_mentions_exist(path: Path
 def test_the_command_line_page_lists_every_variable_and_every_key_of_the_rendezvous() -> None:
     of_ours = r'"((?:EVERSTEP|REPLICA|NUM|MASTER)_[A-Z_]*[A-Z]|RANK|WORLD_SIZE)"'
     source = "".join(file.read_text(encoding="utf-8") for file in (ROOT / "src").rglob("*.py"))
-    names = {*re.findall(of_ours, source), *RendezvousConf.__dataclass_fields__}
+    names = {*re.findall(of_ours, source), *KIND_BY_KEY}
     assert {"EVERSTEP_LIGHTHOUSE", "REPLICA_GROUP_ID", "WORLD_SIZE", "join_timeout"} <= names
     page = (ROOT / "docs/command-line.md").read_text(encoding="utf-8")
     assert {name for name in names if f"`{name}`" not in page} == set()

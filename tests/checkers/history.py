@@ -233,7 +233,11 @@ def _counted(histories: list[History], found: list[str]) -> Iterable[tuple[int, 
     """(step, positions) of what went into each committed step: all contributors' draws, where they are recorded."""
     entries, members, draws = entries_of(histories), members_of(histories), draws_of(histories)
     for step, entry in entries.items():
-        contributors = members.get(entry["quorum"], ())
+        contributors = [
+            member
+            for member in members.get(entry["quorum"], ())
+            if not draws.get((member, step, entry["attempt"]), {}).get("runs_along")
+        ]
         if len(contributors) != entry["contributors"]:
             found.append(
                 f"I4 step {step} has {entry['contributors']} contributors, {entry['quorum']} is {contributors}"

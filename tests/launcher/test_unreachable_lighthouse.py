@@ -167,7 +167,7 @@ def test_automatic_groups_train_through_an_outage_and_none_starts_again(job, out
 
 @pytest.mark.soak
 def test_a_node_outwaits_the_repair_of_its_groups_other_node_while_the_job_trains(job):
-    trains = job.start(TRAINS, "--replica-group-id", "1")
+    trains = job.start(TRAINS, "--replica-group-id", "1", "--nproc-per-node", "2")
     waits = job.start(TRAINS, *TWO_NODES)
     impatient = job.start(
         TRAINS, "--nnodes", "2", "--replica-group-id", "2", "--rdzv-conf", "join_timeout=30"

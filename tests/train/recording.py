@@ -63,6 +63,7 @@ class RecordingSampler(es.DistributedSampler):
                 "member": member,
                 "step": batch.step + 1,
                 "attempt": batch.attempt,
+                "runs_along": self._engine.runs_along_now,
             }
             draw |= {
                 "positions": positions,

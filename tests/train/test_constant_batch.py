@@ -151,7 +151,8 @@ def test_a_group_that_joins_after_a_step_that_a_grad_scaler_skipped_costs_no_sam
                         return trained
         raise AssertionError
 
-    one, other = run_groups(2, run)
+    # The script commits no step while it is alone, and a group that runs along needs such steps.
+    one, other = run_groups(2, run, join="wait")
     counts = Counter(one + other)
     assert len(counts) == SAMPLES
     assert max(counts.values()) - min(counts.values()) <= 1

@@ -142,7 +142,9 @@ def dies_in_turn(manager, group, folder):
 
 
 def test_running_along_is_named_once_in_a_job_whichever_group_is_main(tmp_path):
-    run_groups(2, dies_in_turn, tmp_path, on=Processes(ranks=2))
+    # The processes are forked from a server that may have inherited a mode.
+    without_mode = Processes(ranks=2, environment={"EVERSTEP_JOIN": ""})
+    run_groups(2, dies_in_turn, tmp_path, on=without_mode)
     assert (tmp_path / "log").read_text().count(HINT) == 1
 
 
