@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import Spawned, Spawner
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 240.0
@@ -55,7 +56,7 @@ class Job:
         options = ["--replica-groups", str(groups), "--nproc-per-node", str(ranks)]
         options += ["--max-restarts", "100", "--no-standby"]
         worker = [str(ROOT / "tests/gpu/worker.py"), str(folder), model]
-        self._agent = everstep_run(spawn, folder, *options, *worker, **environment)
+        self.agent = everstep_run(spawn, folder, *options, *worker, **environment)
 
     def until(self, is_wanted: Callable[[Report], bool]) -> Report:
         def note(line: str) -> bool:
@@ -64,7 +65,7 @@ class Job:
             self.reports.append(Report(**json.loads(line)))
             return is_wanted(self.reports[-1])
 
-        self._agent.expect_line(note, DEADLINE_S)
+        self.agent.expect_line(note, DEADLINE_S)
         return self.reports[-1]
 
     def until_whole(self, steps: int = 3) -> None:
@@ -78,9 +79,12 @@ class Job:
 
         self.until(is_enough)
 
+    def until_logged(self, text: str) -> None:
+        wait_until(lambda: text in self.agent.stderr_path.read_text(), DEADLINE_S, every_s=0.1)
+
     @property
     def has_run_along(self) -> bool:
-        return "runs along" in self._agent.stdout_path.read_text()
+        return "runs along" in self.agent.stdout_path.read_text()
 
     def order(self, group: int, rank: int, order: str) -> None:
         draft = self._folder / "order"
@@ -95,8 +99,8 @@ class Job:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self._agent.kill(signal.SIGTERM)
-        self._agent.wait(DEADLINE_S)
+        self.agent.kill(signal.SIGTERM)
+        self.agent.wait(DEADLINE_S)
         if kind is None:
             self._check_that_only_victims_died()
             self._check_that_no_step_was_lost()
@@ -108,14 +112,14 @@ class Job:
 
     def _check_that_only_victims_died(self) -> None:
         survivors = {report.pid for report in self.reports} - self._victims
-        assert len(survivors) == self._groups * self._ranks, self._agent.output()
+        assert len(survivors) == self._groups * self._ranks, self.agent.output()
 
     def _check_that_no_step_was_lost(self) -> None:
         for pid in {report.pid for report in self.reports}:
             steps = [r.step for r in self.reports if r.pid == pid and r.committed]
             assert steps == list(range(steps[0], steps[-1] + 1))
         lost = [r for r in self.reports if not r.committed and r.pid not in self._victims]
-        assert lost == [], self._agent.output()
+        assert lost == [], self.agent.output()
 
     def _check_that_replicas_are_equal(self) -> None:
         digests = {}

@@ -1,11 +1,12 @@
 """Whole jobs on emulated GPUs. Each is checked as it ends: see `Job.__exit__`."""
 
+import signal
 from pathlib import Path
 
 import pytest
 
 from tests.gpu import EMULATED
-from tests.gpu.jobs import Job
+from tests.gpu.jobs import DEADLINE_S, Job
 from tests.support.processes import Spawner
 
 pytestmark = EMULATED
@@ -79,3 +80,17 @@ def test_torchs_monitor_spares_sharded_groups_after_its_watchdog_has_met_an_erro
         broken_at = job.reports[-1].at
         job.until(lambda report: report.at > broken_at + 20.0)
         job.until_whole()
+
+
+def test_a_signal_makes_the_last_holder_save_while_its_backward_pass_waits(spawn, tmp_path):
+    """On a GPU the main thread is inside of torch then, and Python runs no signal handler."""
+    job = Job(spawn, tmp_path, "plain", groups=2, CHECKPOINTS="1")
+    job.until_whole()
+    job.order(group=1, rank=0, order="hang")
+    job.agent.expect_line("hangs", DEADLINE_S)
+    job.agent.kill(signal.SIGTERM)
+    job.until_logged("this group must leave, and may be the last that has the state")
+    job.until_logged("saved step")
+    job.agent.kill(signal.SIGKILL)
+    job.agent.wait(DEADLINE_S)
+    assert any(tmp_path.glob("checkpoints/step-*/.metadata"))

@@ -58,7 +58,12 @@ def shard(net: Net) -> None:
     fully_shard(net, mesh=mesh)
 
 
-def obey(folder: Path, step_s: float) -> None:
+def hang(_gradient) -> None:
+    print("hangs", flush=True)
+    threading.Event().wait()
+
+
+def obey(folder: Path, net: Net, step_s: float) -> None:
     """Carry out the order that the test has left for this process, at the beginning of a step."""
     path = folder / f"order-{os.getpid()}"
     if not path.exists():
@@ -71,6 +76,9 @@ def obey(folder: Path, step_s: float) -> None:
             signal.setitimer(signal.ITIMER_REAL, 1e-6 + float(share_of_step) * step_s)
         case ["break"]:
             fakegpu.break_connections()
+        case ["hang"]:
+            # The others are within their backward passes by the time this one is in its own.
+            net.layers[0].weight.register_hook(hang)
 
 
 def digest_of(net: Net, optimizer: torch.optim.Optimizer) -> str:
@@ -100,11 +108,13 @@ def main() -> None:
         optimizer = es.Optimizer(manager, torch.optim.AdamW(model.parameters()))
         sampler = es.DistributedSampler(manager, dataset, batch_size=8)
         loader = DataLoader(dataset, batch_sampler=sampler)
+        if os.environ.get("CHECKPOINTS"):
+            es.Checkpointer(manager, args.folder / "checkpoints")
         step_s = 0.0
         for _ in sampler.epochs(1_000_000):
             for x, y in sampler.batches(loader):
                 x, y = x.cuda(), y.cuda()
-                obey(args.folder, step_s)
+                obey(args.folder, net, step_s)
                 began_at, connected = time.monotonic(), fakegpu.algorithms_connected()
                 with fakegpu.host_waits() as waits:
                     optimizer.zero_grad()

@@ -179,6 +179,17 @@ def test_the_only_group_saves_before_its_agent_kills_it_as_hung(run, tmp_path, r
 # ---- waits that are no hang
 
 
+@pytest.mark.soak
+def test_a_signal_saves_and_ends_a_job_whose_script_never_comes_to_rest(run, tmp_path):
+    agent = run("--replica-groups 1")
+    trains(agent, groups=1)
+    (tmp_path / "hang").touch()
+    agent.expect_line("hang", PATIENCE_S)
+    agent.kill(signal.SIGTERM)
+    assert agent.wait(2 * SHUTDOWN_TIMEOUT_S) == ExitCode.DRAINED
+    assert saved_steps(tmp_path) == [last_step(agent)]
+
+
 @pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_a_group_that_waits_for_another_is_not_killed_by_any_limit(run, ranks):
     limits = (

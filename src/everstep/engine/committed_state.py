@@ -12,8 +12,9 @@ which torch does not count.
 """
 
 import collections
+import contextlib
 import dataclasses
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import torch
 from torch import Tensor
@@ -90,6 +91,16 @@ class CommittedState:
         if mark.gpu is not None:
             torch.cuda.set_device(mark.gpu)
         return "" if mark.fingerprint.is_unchanged() else WEIGHTS_CHANGED
+
+    @contextlib.contextmanager
+    def reading(self) -> Iterator[dict[str, object]]:
+        """Give the state as `read` does. Raises NotCommitted if it changes within the block.
+
+        A script that seems to hang is not held, and may wake up while its state is copied.
+        """
+        yield self.read()
+        if obstacle := self.obstacle():
+            raise NotCommitted(obstacle)
 
     def read(self) -> dict[str, object]:
         """Return the state of `step`, without a copy. Raises NotCommitted if it is not at hand."""

@@ -32,6 +32,7 @@ class DrainOnSigterm:
         self._pid = 0
         # When each SIGTERM came, without those that belong to the same shutdown as an earlier one.
         self._sigterms_at: list[float] = []
+        self._has_asked_for_agent = False
 
     def install(self) -> None:
         """Install the handlers. Only the main thread may do so, and on others this does nothing."""
@@ -41,6 +42,7 @@ class DrainOnSigterm:
             ]
             self._pid = os.getpid()
             self._sigterms_at = []
+            self._has_asked_for_agent = False
             for signum in self._installed:
                 signal.signal(signum, self._on_signal)
 
@@ -51,6 +53,18 @@ class DrainOnSigterm:
                 signum = self._installed.pop()
                 if signal.getsignal(signum) == self._on_signal:
                     signal.signal(signum, signal.SIG_DFL)
+
+    def poll(self) -> None:
+        """Act on the agent's SIGTERM if its handler has not run yet. Any thread may call this.
+
+        Python runs handlers on the main thread only. During a backward pass on a GPU, that thread
+        stays inside of torch, also while the pass waits for groups that are gone.
+        """
+        is_unhandled = saves.has_agent_signalled() and not self._sigterms_at
+        is_ours = signal.getsignal(signal.SIGTERM) == self._on_signal
+        if is_unhandled and is_ours and not self._has_asked_for_agent:
+            self._has_asked_for_agent = True
+            self._request_leave()
 
     def _on_signal(self, signum: int, _frame: FrameType | None) -> None:
         if signum not in self._installed:

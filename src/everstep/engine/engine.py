@@ -138,7 +138,7 @@ class Engine:
         self.modules = WrappedModules()
         self.holdings = Holdings(comparison)
         self.samples = SampleSources()
-        self.rescuing = Rescuing(self.live_state, comparison)
+        self.rescuing = Rescuing(self.live_state, comparison, self._poll_signals)
         # These run before this group joins. There is one for each registered optimizer.
         self._preparations: list[Callable[[], object]] = []
 
@@ -308,6 +308,10 @@ class Engine:
     def drain(self) -> None:
         """Ask to leave the job at a step boundary. Any thread may call this."""
         self.presence.ask_to_leave(self._arguments["drain_grace_s"])
+
+    def _poll_signals(self) -> None:
+        if self._sigterm is not None:
+            self._sigterm.poll()
 
     def _on_sigterm(self) -> None:
         # Without a presence the group has left already. It may be writing the last checkpoint, so

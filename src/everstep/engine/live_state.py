@@ -8,6 +8,7 @@ state of other groups into it.
 import enum
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import AbstractContextManager
 from typing import Protocol
 
 from everstep.core.types import Lineage, OrderedSet
@@ -46,6 +47,10 @@ class Election(enum.Enum):
     SAVED = enum.auto()
 
 
+# This gives a state within its block, and raises at the block's end if the state has changed.
+Reading = AbstractContextManager[Mapping[str, object]]
+
+
 class Rescuer(Protocol):
     """Writes a checkpoint in an emergency. The rescue thread calls it (rescue.py).
 
@@ -55,7 +60,7 @@ class Rescuer(Protocol):
     def elect(self, step: int, position: int) -> Election:
         """Find out whether this group saves `step`. The group with the lowest `position` wins."""
 
-    def begin_rescue(self, step: int, state: Callable[[], Mapping[str, object]]) -> None:
+    def begin_rescue(self, step: int, reading: Reading) -> None:
         """Copy the state and begin to write it. Any error becomes a failure of the save."""
 
     def wait_for_save(self) -> bool:

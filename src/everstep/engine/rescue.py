@@ -21,6 +21,7 @@ import enum
 import logging
 import threading
 import time
+from collections.abc import Callable
 
 import msgspec
 
@@ -42,6 +43,9 @@ _FINISH_POLL_S = 0.01
 # host memory. That is enough for 100 GB on each rank.
 BEGINNING_S = 20.0
 COPYING_S = 120.0
+# If the training thread of a group that must leave does not come to rest within this time, it is
+# treated as if it hung. A scheduler often allows only 30 s, however long the steps are.
+LEAVING_PATIENCE_S = 10.0
 
 log = logging.getLogger("everstep")
 
@@ -74,12 +78,14 @@ class Rescue:
         state: CommittedState,
         modules: WrappedModules,
         rescuer: Rescuer,
+        poll_signals: Callable[[], None],
     ) -> None:
         self._presence = presence
         self._need = need
         self._state = state
         self._modules = modules
         self._rescuer = rescuer
+        self._poll_signals = poll_signals
         self._is_leader = presence.group_rank == 0
         self._ranks = RescueRanks(presence)
         self._thread = threading.Thread(target=self._run, name="everstep-rescue", daemon=True)
@@ -96,6 +102,8 @@ class Rescue:
         self._retry_at = 0.0
         # A group that leaves needs one rescue, although it may train on for a while.
         self._has_rescued_for_leaving = False
+        # When the group first wanted that rescue.
+        self._leaving_since: float | None = None
         self._logged_obstacle = ""
 
     # ---- the training thread
@@ -132,6 +140,7 @@ class Rescue:
             with contextlib.closing(self._ranks):
                 self._ranks.connect()
                 while not self._is_closed.wait(POLL_S):
+                    self._poll_signals()
                     with self._at_work:
                         self._rescue_if_needed()
         except EverstepError as error:
@@ -166,8 +175,18 @@ class Rescue:
         if cause is not _Cause.NONE:
             # Two copies of the state might not fit into memory, and would share the bandwidth.
             self._rescuer.wait_for_save()
-            saves.ask_for_time(BEGINNING_S)
+            if self._may_ask_for_time(cause):
+                saves.ask_for_time(BEGINNING_S)
         return cause
+
+    def _may_ask_for_time(self, cause: _Cause) -> bool:
+        """Return whether to put off the agent's kill. Tries that fail must not do so for ever."""
+        return cause is _Cause.FAILING or (cause is _Cause.LEAVING and not self._is_patience_over)
+
+    @property
+    def _is_patience_over(self) -> bool:
+        since = self._leaving_since
+        return since is not None and time.monotonic() >= since + LEAVING_PATIENCE_S
 
     def _find_cause(self, *, is_failing: bool) -> _Cause:
         if self._saved_step is not None and self._saved_step == self._state.step:
@@ -177,6 +196,12 @@ class Rescue:
         if self._has_script_ended:
             return _Cause.NONE
         if not self._has_rescued_for_leaving and self._need.may_leave_last():
+            if self._leaving_since is None:
+                self._leaving_since = time.monotonic()
+            # A script that is between two steps may yet begin the next, so those tries go on.
+            if self._is_patience_over and self._state.step is not None:
+                self._has_rescued_for_leaving = True
+                return _Cause.FAILING
             return _Cause.LEAVING
         if time.monotonic() >= self._retry_at and self._need.has_stood_still():
             self._retry_at = time.monotonic() + STANDSTILL_S
@@ -197,7 +222,7 @@ class Rescue:
             if election is Election.WON:
                 self._say(f"saving step {step}: {cause.value}")
                 saves.ask_for_time(COPYING_S)
-                self._rescuer.begin_rescue(step, self._state.read)
+                self._rescuer.begin_rescue(step, self._state.reading())
         if election is Election.BUSY:
             return
         is_saved = election is Election.SAVED or self._rescuer.wait_for_save()

@@ -4,6 +4,8 @@ It notes where the script's state is that of a committed step, lets the rescue t
 which of the script's exceptions deserve a rescue. Without a Checkpointer it does nothing.
 """
 
+from collections.abc import Callable
+
 from everstep.engine.committed_state import WEIGHTS_CHANGED, CommittedState
 from everstep.engine.comparison import Comparison
 from everstep.engine.live_state import LiveState
@@ -19,7 +21,10 @@ from everstep.errors import EverstepError
 class Rescuing:
     """Lives as long as the Engine. Rescues are possible from `start` to `close`."""
 
-    def __init__(self, live_state: LiveState, comparison: Comparison) -> None:
+    def __init__(
+        self, live_state: LiveState, comparison: Comparison, poll_signals: Callable[[], None]
+    ) -> None:
+        self._poll_signals = poll_signals
         self._live_state = live_state
         self.state = CommittedState(live_state, comparison)
         self._worker_deaths = QuietWorkerDeaths()
@@ -34,7 +39,7 @@ class Rescuing:
         if rescuer is not None:
             need = RescueNeed(presence, main_rank)
             self._presence = presence
-            self._rescue = Rescue(presence, need, self.state, modules, rescuer)
+            self._rescue = Rescue(presence, need, self.state, modules, rescuer, self._poll_signals)
             self._rescue.start()
 
     def between_steps(self) -> None:

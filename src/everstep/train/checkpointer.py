@@ -23,7 +23,7 @@ import msgspec
 
 from everstep.core.types import Lineage
 from everstep.engine.committed_state import NotCommitted
-from everstep.engine.live_state import Checkpoints, Election
+from everstep.engine.live_state import Checkpoints, Election, Reading
 from everstep.engine.recovering import WAIT_SLICE_S
 from everstep.errors import ConfigError
 from everstep.monitor import saves
@@ -380,18 +380,16 @@ class Checkpointer(Checkpoints):
     def _begin_regular_save(self, state: Mapping[str, object], *, is_last: bool) -> None:
         assert self._step_to_save is not None
         assert self._writer is not None
-        self._begin_save(self._writer, self._step_to_save, state, is_last=is_last)
+        copy = StateCopy(state, self._rank, is_last=is_last)
+        self._begin_save(self._writer, self._step_to_save, copy, is_last=is_last)
 
-    def _begin_save(
-        self, writer: Writer, step: int, state: Mapping[str, object], *, is_last: bool
-    ) -> None:
+    def _begin_save(self, writer: Writer, step: int, copy: StateCopy, *, is_last: bool) -> None:
         # The previous save may still run, for example when the job ends. The new save then gets the
         # running save as `previous`, and waits for it.
         previous = self._latest_save
         if previous is not None and previous.is_over:
             self._timeouts_in_a_row = self._timeouts_in_a_row + 1 if previous.has_timed_out else 0
             previous = None
-        copy = StateCopy(state, self._rank, is_last=is_last)
         default_s = TIMEOUT_BASE_S + copy.size / TIMEOUT_BYTES_PER_S
         default_s *= 2 ** min(self._timeouts_in_a_row, TIMEOUT_DOUBLINGS_MAX)
         self._last_save_begun_step = step
@@ -421,7 +419,7 @@ class Checkpointer(Checkpoints):
         assert self._elections is not None
         return self._elections.run(step, position)
 
-    def begin_rescue(self, step: int, state: Callable[[], Mapping[str, object]]) -> None:
+    def begin_rescue(self, step: int, reading: Reading) -> None:
         assert self._writer is not None
         # Rank 0 has waited for its previous save, so nobody needs another rank's part of that.
         if self._latest_save is not None:
@@ -432,7 +430,9 @@ class Checkpointer(Checkpoints):
         name = files.digest_of(f"{self._writer.name} {self._rescues_begun}".encode())
         writer = dataclasses.replace(self._writer, name=name, pruner=None)
         try:
-            self._begin_save(writer, step, state(), is_last=False)
+            with reading as state:
+                copy = StateCopy(state, self._rank, is_last=False)
+            self._begin_save(writer, step, copy, is_last=False)
         except Exception as error:
             # The script's own `state_dict` functions run here, and may raise anything.
             log.exception("the checkpoint of step %d was not written", step)
