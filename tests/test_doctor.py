@@ -45,11 +45,17 @@ def test_a_taken_port_is_named() -> None:
     assert "start yours with --port" in found.remedy
 
 
+OLD_DRIVER = "case $1 in *recovery*) echo 'Field is not a valid field to query.'; exit 2;; esac"
+ASKS_FOR_REBOOT = "case $1 in *recovery*) echo '3, Reboot'; exit;; esac"
+
+
 @pytest.mark.parametrize(
     ("program", "said", "is_fatal"),
     [
-        ("echo '3, NVIDIA H200, 2, Not Active'", "2 memory errors", True),
-        ("echo '3, NVIDIA H200, 0, Active'", "NVIDIA H200", False),
+        ("echo '3, NVIDIA H200, 2, Not Active, P0'", "2 memory errors", True),
+        ("echo '3, NVIDIA H200, 0, Active, P0'", "NVIDIA H200", False),
+        (f"{OLD_DRIVER}; echo '3, H200, [N/A], [N/A], [GPU requires reset]'", "a reset", True),
+        (f"{ASKS_FOR_REBOOT}; echo '3, H200, 0, Not Active, P0'", "requires a reset", True),
         ("echo 'Unable to determine the device handle' >&2; exit 15", "Unable to determine", True),
     ],
 )

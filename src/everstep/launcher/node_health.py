@@ -40,7 +40,14 @@ CLOCK_REQUEST_TIMEOUT_S = 10.0
 
 # Without persistence mode nvidia-smi must start the driver first.
 NVIDIA_SMI_TIMEOUT_S = 60.0
-GPU_FIELDS = "index,name,ecc.errors.uncorrected.volatile.total,clocks_throttle_reasons.hw_slowdown"
+GPU_FIELDS = (
+    "index,name,ecc.errors.uncorrected.volatile.total,clocks_throttle_reasons.hw_slowdown,pstate"
+)
+# After its firmware has crashed, a GPU has this in place of some values. nvidia-smi still succeeds.
+REQUIRES_RESET = "[GPU requires reset]"
+# Only newer drivers know this field. With these two values the GPU can do no more work.
+RECOVERY_FIELDS = "index,gpu_recovery_action"
+FATAL_RECOVERY_ACTIONS = ("Reset", "Reboot")
 
 
 class Subject(enum.Enum):
@@ -155,14 +162,9 @@ def clock(target: LinkTarget) -> Finding | None:
 
 def gpus(devices: Sequence[str] = ()) -> Iterator[Finding]:
     """Check GPUs with nvidia-smi. `devices` are as in CUDA_VISIBLE_DEVICES, and () means all."""
-    query = ["nvidia-smi", f"--query-gpu={GPU_FIELDS}", "--format=csv,noheader"]
-    # An id that begins with "MIG" names a part of a GPU. With such ids, all GPUs are checked.
-    if devices and not devices[0].startswith("MIG"):
-        query.append(f"--id={','.join(devices)}")
     try:
-        answer = subprocess.run(
-            query, capture_output=True, text=True, timeout=NVIDIA_SMI_TIMEOUT_S, check=False
-        )
+        answer = _ask_nvidia_smi(GPU_FIELDS, devices)
+        recovery = _ask_nvidia_smi(RECOVERY_FIELDS, devices)
     except OSError:
         # This machine has no nvidia-smi.
         return
@@ -176,15 +178,35 @@ def gpus(devices: Sequence[str] = ()) -> Iterator[Finding]:
         remedy = "restart this machine, or its driver"
         yield Finding("GPUs", f"nvidia-smi fails: {why}", remedy, is_fatal=True)
         return
-    for row in answer.stdout.splitlines():
-        # A line with a different number of fields is a warning from the driver.
-        if row.count(",") == GPU_FIELDS.count(","):
-            yield _one_gpu(row)
+    # A driver that does not know the field fails that query, and prints no row.
+    actions = {row[0]: row[1] for row in _rows_of(recovery.stdout, RECOVERY_FIELDS)}
+    for row in _rows_of(answer.stdout, GPU_FIELDS):
+        yield _one_gpu(row, recovery_action=actions.get(row[0], ""))
 
 
-def _one_gpu(row: str) -> Finding:
-    """Return the finding for one line of nvidia-smi, which has the GPU_FIELDS."""
-    index, name, errors, slowdown = (cell.strip() for cell in row.split(","))
+def _ask_nvidia_smi(fields: str, devices: Sequence[str]) -> subprocess.CompletedProcess[str]:
+    query = ["nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader"]
+    # An id that begins with "MIG" names a part of a GPU. With such ids, all GPUs are checked.
+    if devices and not devices[0].startswith("MIG"):
+        query.append(f"--id={','.join(devices)}")
+    return subprocess.run(
+        query, capture_output=True, text=True, timeout=NVIDIA_SMI_TIMEOUT_S, check=False
+    )
+
+
+def _rows_of(output: str, fields: str) -> list[list[str]]:
+    """Return each GPU's values. A line with another number of fields is a warning of the driver."""
+    lines = (line for line in output.splitlines() if line.count(",") == fields.count(","))
+    return [[cell.strip() for cell in line.split(",")] for line in lines]
+
+
+def _one_gpu(row: list[str], recovery_action: str) -> Finding:
+    """Return the finding for one GPU's values of the GPU_FIELDS."""
+    index, name, errors, slowdown, _ = row
+    if REQUIRES_RESET in row or recovery_action in FATAL_RECOVERY_ACTIONS:
+        # This is no old error that an agent could tolerate, so the subject is not ONE_GPU.
+        remedy = f"restart this machine, or run `nvidia-smi --gpu-reset --id={index}`"
+        return Finding(f"GPU {index}", f"{name} requires a reset", remedy, is_fatal=True)
     # A GPU without error-correcting memory reports "[N/A]" in place of a count.
     is_broken = errors.isdigit() and int(errors) > 0
     detail = name
