@@ -192,6 +192,7 @@ gpu-emulated: $(EMULATED_TORCHES:%=.venv-gpu/%/.installed) ## the GPU tests and 
 	for version in $(EMULATED_TORCHES); do \
 	  emulated=".venv-gpu/$$version/bin/python -m tests.fakegpu"; \
 	  $$emulated -m pytest -m gpu -o faulthandler_timeout=900 tests/gpu tests/collectives/test_nccl.py; \
+	  $$emulated -m pytest tests/collectives/test_torch_private.py; \
 	  $$emulated bench/gpu.py --slow --report build/gpu-report-$$version.json; \
 	done
 
