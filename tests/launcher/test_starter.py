@@ -108,6 +108,19 @@ def test_a_standby_with_other_variables_is_not_taken(scripts: Scripts) -> None:
     starter.close()
 
 
+@pytest.mark.parametrize("has_users_modules", [False, True])
+def test_a_standby_that_may_have_started_cuda_is_not_taken_for_other_gpus(
+    scripts, has_users_modules
+):
+    settings = Standbys(count=1, preload=(), has_users_modules=has_users_modules, after_s=3600.0)
+    starter = Starter(standbys=settings)
+    starter.prepare_standby(environment(CUDA_VISIBLE_DEVICES="0"))
+    (standby,) = starter.standby_pids
+    with Worker(starter, scripts.script("print(1)", CUDA_VISIBLE_DEVICES="1")) as worker:
+        assert (worker.pid == standby) != has_users_modules
+    starter.close()
+
+
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 def test_a_standby_that_a_signal_ended_or_stopped_is_no_workers_failure(
     scripts: Scripts, number: int

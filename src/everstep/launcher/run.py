@@ -197,6 +197,7 @@ def _make_starter(settings: JobSettings) -> Starter:
     standbys = Standbys(
         count=min(STANDBYS_MAX, workers) if settings.use_standbys else 0,
         preload=(*preload, *settings.options.preload),
+        has_users_modules=bool(settings.options.preload),
         search_path=search_path,
     )
     return Starter(settings.python, standbys)

@@ -73,6 +73,8 @@ class Standbys:
     # The maximum number of standbys. Each costs as much memory as a Python with `preload` imported.
     count: int = 0
     preload: tuple[str, ...] = ("torch",)
+    # The user's modules are among them. Such a module may start CUDA, which fixes the visible GPUs.
+    has_users_modules: bool = False
     # This folder stands first in `sys.path` while the modules are imported.
     search_path: str = ""
     # After a worker has imported torch, we wait this long before loading its standby, so as not to
@@ -181,7 +183,7 @@ class Starter:
             return None
         with self._lock:
             for standby in self._standbys:
-                if _fits(standby.environment, launch.environment):
+                if self._fits(standby.environment, launch.environment):
                     self._standbys.remove(standby)
                     return standby
         return None
@@ -225,8 +227,9 @@ class Starter:
         finally:
             self._loader_slots.release()
 
-
-def _fits(standby: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
-    """Return whether two environments differ only in variables that no import reads."""
-    differing = (name for name in {*standby, *wanted} if standby.get(name) != wanted.get(name))
-    return all(name.startswith(LATE_READ_PREFIXES) for name in differing)
+    def _fits(self, standby: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
+        """Return whether two environments differ only in variables that no import reads."""
+        differing = {name for name in {*standby, *wanted} if standby.get(name) != wanted.get(name)}
+        if self._settings.has_users_modules and "CUDA_VISIBLE_DEVICES" in differing:
+            return False
+        return all(name.startswith(LATE_READ_PREFIXES) for name in differing)
