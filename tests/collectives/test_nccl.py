@@ -153,11 +153,13 @@ class Party:
         self.stand_ins: list[StandIn] = []
         # It is called when an operation has been started, and its group has not noted it yet.
         self.after_start: Callable[[], object] = nothing
+        self.is_cache_full = False
         gpu = Gpu(
             device=torch.device("cpu"),
             new_nccl=self._make,
             new_stream=torch.Stream,
             end_of=self._end_of,
+            free_cache=self._free_cache,
         )
         self.groups = [
             RebuiltProcessGroup(lambda m: NcclGroup(m, gpu), nccl.HELPER_NAME) for _ in range(count)
@@ -165,9 +167,14 @@ class Party:
         self._threads = [ThreadPoolExecutor(1) for _ in range(count)]
 
     def _make(self, rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Any]:
+        if self.is_cache_full:
+            raise RuntimeError("NCCL error: Cuda failure 2 'out of memory'")
         stand_in = StandIn(rank, size, self._id_key)
         self.stand_ins.append(stand_in)
         return stand_in, stand_in.store
+
+    def _free_cache(self, _device: torch.device) -> None:
+        self.is_cache_full = False
 
     def _end_of(self, work: Any, _stream: object) -> Callable[[], bool]:
         self.after_start()
@@ -248,6 +255,16 @@ def test_members_pass_the_id_on_then_sum_and_gather(
     members = party(3, id_key)
     members.configure(1, [0, 1, 2])
     assert members.do_all(reduced) == [[3.0, 3.0]] * 3
+
+
+def test_a_build_that_lacks_memory_says_so_and_frees_torchs_cache_for_the_next(party, caplog):
+    members = party(2)
+    members.is_cache_full = True
+    with pytest.raises(PeerLost):
+        members.do(0, RebuiltProcessGroup.configure, members.membership(1, rank=0, size=2))
+    assert "NCCL could not connect: NCCL error: Cuda failure 2 'out of memory'" in caplog.text
+    members.configure(2, [0, 1])
+    assert members.do_all(reduced) == [[2.0, 2.0]] * 2
 
 
 def test_after_an_abort_in_the_middle_of_an_allreduce_the_survivors_form_a_group(

@@ -59,6 +59,12 @@ def break_connections() -> None:
     _library().fakegpu_break_connections()
 
 
+def contexts() -> list[int]:
+    """Return the GPUs on which this process has a CUDA context."""
+    bits = _library().fakegpu_contexts()
+    return [device for device in range(bits.bit_length()) if bits >> device & 1]
+
+
 def algorithms_connected() -> int:
     """Return how often a communicator has had its first small message, or its first large one."""
     return _library().fakegpu_algorithms_connected()

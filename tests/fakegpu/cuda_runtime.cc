@@ -3,6 +3,7 @@
 // Objects that threads share are never freed: torch calls the runtime until the process ends.
 
 #include <algorithm>
+#include <atomic>
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
@@ -21,6 +22,9 @@ constexpr size_t kAlignment = 512;
 constexpr int kHighestPriority = -5;
 
 thread_local int current_device = 0;
+// One bit for each device on which this process has a context. CUDA makes one when a thread selects
+// the device, or allocates on it.
+std::atomic<int> contexts{0};
 thread_local cudaError_t last_error = cudaSuccess;
 
 cudaError_t fail(cudaError_t error) { return last_error = error; }
@@ -53,6 +57,7 @@ class Memory {
       return fail(cudaErrorMemoryAllocation);
     }
     std::lock_guard lock(mutex_);
+    if (type == cudaMemoryTypeDevice) contexts |= 1 << current_device;
     blocks_[static_cast<const char*>(*address)] = {bytes, type, current_device};
     return cudaSuccess;
   }
@@ -176,6 +181,8 @@ extern "C" {
 
 void fakegpu_listen_to_waits(void (*listener)(const char*)) { wait_listener = listener; }
 
+int fakegpu_contexts() { return contexts; }
+
 // An operation is about to be computed by the calling thread, after all that the stream has queued.
 void fakegpu_begin_operation(cudaStream_t handle) {
   Stream& stream = stream_of(handle);
@@ -206,6 +213,7 @@ cudaError_t cudaGetDevice(int* device) {
 cudaError_t cudaSetDevice(int device) {
   if (device < 0 || device >= device_count()) return fail(cudaErrorInvalidDevice);
   current_device = device;
+  contexts |= 1 << device;
   return cudaSuccess;
 }
 

@@ -17,9 +17,11 @@ int cuCtxSetCurrent() { return SUCCESS; }
 
 int cuDevicePrimaryCtxRetain(void** context) { return cuCtxGetCurrent(context); }
 
+int fakegpu_contexts(void);
+
 int cuDevicePrimaryCtxGetState(int device, unsigned* flags, int* is_active) {
   *flags = 0;
-  *is_active = 1;
+  *is_active = fakegpu_contexts() >> device & 1;
   return SUCCESS;
 }
 

@@ -40,6 +40,8 @@ class Report:
     digest: str
     # How many of NCCL's algorithms were connected between `zero_grad()` and the end of `step()`.
     connections: int
+    # The other workers' GPUs on which this one has a CUDA context.
+    foreign_contexts: list[int]
     waits: list[str]
 
 
@@ -106,6 +108,7 @@ class Job:
             self._check_that_no_step_was_lost()
             self._check_that_replicas_are_equal()
             self._check_the_averages()
+            assert [report for report in self.reports if report.foreign_contexts] == []
 
     def _pid_of(self, group: int, rank: int) -> int:
         return next(r.pid for r in reversed(self.reports) if (r.group, r.rank) == (group, rank))

@@ -132,6 +132,7 @@ def main() -> None:
                     "probe": local_part(net.probe.grad)[0].item() if result.committed else 0.0,
                     "digest": digest_of(net, optimizer),
                     "connections": fakegpu.algorithms_connected() - connected,
+                    "foreign_contexts": sorted({*fakegpu.contexts()} - {x.device.index}),
                     "waits": [wait.place for wait in waits],
                 }
                 # A group that runs along has neither the others' weights nor a part in their steps.

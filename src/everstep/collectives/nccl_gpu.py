@@ -48,10 +48,17 @@ def end_on_gpu(work: TorchWork, stream: torch.cuda.Stream) -> Callable[[], bool]
     make `stream` wait for the work, and record a CUDA event behind it. The returned function
     queries that event. The script does not use `stream`, so the wait holds up none of its work.
     """
-    with torch.cuda.stream(stream):
+    # A helper thread begins on GPU 0. The stream's block alone would make a CUDA context there.
+    with torch.cuda.device(stream.device), torch.cuda.stream(stream):
         work.wait()  # blocks that stream, not this thread
         end: torch.cuda.Event = stream.record_event()
     return end.query
+
+
+def free_cache(device: torch.device) -> None:
+    """Give the driver the memory that torch's allocator holds and does not use."""
+    with torch.cuda.device(device):
+        torch.cuda.empty_cache()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,7 +66,7 @@ class Gpu:
     """This process's own GPU, and the functions that use it.
 
     With `uses_nccl_when_alone`, a single member gets a communicator too. Tests without a GPU pass
-    stand-ins for the three functions.
+    stand-ins for the functions.
     """
 
     device: torch.device
@@ -67,6 +74,7 @@ class Gpu:
     new_nccl: Callable[[int, int, float], tuple[TorchNccl, Store]] = backends.new_nccl
     new_stream: Callable[[torch.device], torch.cuda.Stream] = new_stream
     end_of: Callable[[TorchWork, torch.cuda.Stream], Callable[[], bool]] = end_on_gpu
+    free_cache: Callable[[torch.device], None] = free_cache
 
 
 def check_tensor(tensor: Tensor, device: torch.device) -> None:

@@ -262,6 +262,19 @@ class NcclGroup(QuorumGroup[NcclWork]):
             backends.leak_group(self._nccl)
 
     def _build(self) -> None:
+        try:
+            self._connect()
+        except RuntimeError as error:
+            # The error of a condemned build follows from a failure that the job reports already.
+            if not self.is_condemned:
+                quorum_id = self.membership.quorum_id
+                _log.warning("quorum %s: NCCL could not connect: %s", quorum_id, error)
+            # NCCL takes its memory from the driver, and torch's cache may hold all that is free.
+            # The next quorum tries again.
+            self._gpu.free_cache(self._gpu.device)
+            raise
+
+    def _connect(self) -> None:
         """Make the communicator, and check it with a first reduction.
 
         This runs on a helper thread. If a member stops answering while NCCL connects, the thread
