@@ -57,6 +57,11 @@ WAIT_SLICE_S = 0.5
 # No quorum has a higher id, so an abort up to this one aborts them all.
 EVERY_QUORUM = QuorumId((1 << 31) - 1, (1 << 32) - 1)
 
+_ABANDONED = (
+    "the script has ended on another rank of this replica group, and this rank has waited "
+    f"{ABANDONED_S:g} s for it: let all ranks make the same steps"
+)
+
 log = logging.getLogger("everstep")
 
 
@@ -143,14 +148,14 @@ class RankPresence(Presence):
             self._wait_until(lambda: self._has_everyone_left, math.inf)
 
     def check_not_abandoned(self) -> None:
+        if self._is_abandoned():
+            raise GroupFailed(_ABANDONED)
+
+    def _is_abandoned(self) -> bool:
         if not self.replica.has_some_script_ended:
-            return
+            return False
         activity, seconds = self.replica.stopwatch.activity_at(time.monotonic())
-        if activity is Activity.WAITING and seconds >= ABANDONED_S:
-            raise GroupFailed(
-                "the script has ended on another rank of this replica group, and this rank has "
-                f"waited {ABANDONED_S:g} s for it: let all ranks make the same steps"
-            )
+        return activity is Activity.WAITING and seconds >= ABANDONED_S
 
     def ask_to_leave(self, grace_s: float) -> None:
         """Note the request to leave. Any thread may call this, and so may a signal handler.
@@ -170,6 +175,9 @@ class RankPresence(Presence):
                 self.feed(self._requests_to_leave.popleft())
             if message is not None:
                 self._driver.receive(message)
+            # A training thread that is blocked in a collective of the ranks cannot check this.
+            if self.siblings is not None and self.siblings.is_waiting and self._is_abandoned():
+                self._fail_group(_ABANDONED)
         except Exception as error:
             # A bug must reach the training thread, which would otherwise wait for an answer.
             self.on_failed(error)

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING
 from everstep.collectives.process_group import Membership, Work, nothing
 from everstep.collectives.store import StoreClient, connect_store
 from everstep.collectives.within_group import WithinGroup
-from everstep.core.messages import Activity
 from everstep.core.types import QuorumId, host_and_port
 from everstep.errors import (
     ConfigError,
@@ -88,6 +87,8 @@ class Siblings:
         self._group = WithinGroup(self._membership, host, environ)
         self._is_connected = False
         self.is_closed = False
+        # Whether the training thread waits for another rank. Any thread may read this.
+        self.is_waiting = False
         self._gather_numbers = itertools.count()
 
     def gather(
@@ -109,7 +110,6 @@ class Siblings:
                 poll.register(client.fileno(), select.POLLIN)
                 while not poll.poll(_POLL_INTERVAL_MS):
                     self._presence.check()
-                    self._presence.check_not_abandoned()
                     meanwhile()
                 return client.take(key, self.size, _STORE_TIMEOUT_S)
 
@@ -126,11 +126,13 @@ class Siblings:
 
     @contextlib.contextmanager
     def collectives(self) -> Iterator[WithinGroup]:
-        """Use the ranks' process group. Its errors become GroupFailed and ConfigError."""
-        with self._translating_errors():
+        """Use the ranks' process group. Its errors become GroupFailed and ConfigError.
+
+        The block counts as a wait, since an operation may block until all ranks have come to it.
+        """
+        with self._translating_errors(), self._marked_as_waiting():
             if not self._is_connected:
-                with self._marked_as_waiting():
-                    self._group.connect()
+                self._group.connect()
                 self._is_connected = True
             yield self._group
 
@@ -154,7 +156,6 @@ class Siblings:
     def _raise_if_waiting_in_vain(self) -> None:
         """Raise if the group has failed, or if it has left the job and a sibling has ended."""
         self._presence.check()
-        self._presence.check_not_abandoned()
         # Having left the job is not enough. The scripts may still evaluate after their last step,
         # and a rank that gave up here would leave the others waiting in their next collective.
         replica = self._presence.replica
@@ -164,11 +165,12 @@ class Siblings:
     @contextlib.contextmanager
     def _marked_as_waiting(self) -> Iterator[None]:
         """Mark this rank as waiting, so that it is not mistaken for the one that is stuck."""
-        self._presence.timekeeper.mark(Activity.WAITING)
-        try:
-            yield
-        finally:
-            self._presence.timekeeper.mark(Activity.COMPUTING)
+        with self._presence.timekeeper.waiting():
+            self.is_waiting = True
+            try:
+                yield
+            finally:
+                self.is_waiting = False
 
     @contextlib.contextmanager
     def _translating_errors(self) -> Iterator[None]:
