@@ -29,6 +29,8 @@ def run(seeds: str, jobs: str) -> int:
         [*of(RANKED_PART), "--outages", "--agents"],
         [*of(AGENTS_PART), "--agents", "--runs-along"],
         [*of(RANKED_PART), *ranked, "--runs-along"],
+        [*of(AGENTS_PART), "--gpus", "--runs-along"],
+        [*of(RANKED_PART), *ranked, "--gpus"],
         [*of(RANKED_PART), *ranked],
         [*of(RANKED_PART), *ranked, "--agents"],
     )

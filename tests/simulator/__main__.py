@@ -35,6 +35,7 @@ class Size:
     agents: bool = False
     outages: bool = False
     runs_along: bool = False
+    has_gpus: bool = False
 
     def world(self, seed: int, replica_type: type[Replica]) -> World:
         (fewest, most), (few, many) = self.groups, self.ranks
@@ -53,6 +54,7 @@ class Size:
             ranks=ranks,
             agents=self.agents,
             runs_along=self.runs_along,
+            has_gpus=self.has_gpus,
         )
 
 
@@ -84,6 +86,9 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
     )
     parser.add_argument("--runs-along", action="store_true", help="groups that return run along")
     parser.add_argument(
+        "--gpus", action="store_true", help="an abort may spoil the reductions of other members"
+    )
+    parser.add_argument(
         "--rendezvous", action="store_true", help="nodes that agree on rounds, in place of members"
     )
     parser.add_argument(
@@ -95,7 +100,7 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
     groups, ranks = _span(args.groups), _span(args.ranks)
     if groups[0] >= SCALE_GROUPS_MIN:
         return _run_at_scale(groups[0])
-    size = Size(groups, ranks, args.steps, args.agents, args.outages, args.runs_along)
+    size = Size(groups, ranks, args.steps, args.agents, args.outages, args.runs_along, args.gpus)
     if args.seed is not None:
         return 0 if _run(args.seed, size, args.trace, replica_type).is_ok else 1
     run_chunk = functools.partial(
@@ -141,6 +146,8 @@ def _how_to_reproduce(world: World) -> str:
     size = f"--groups {world.groups}{ranks} --steps {world.steps}{agents}{outages}"
     if world.runs_along:
         size += " --runs-along"
+    if world.has_gpus:
+        size += " --gpus"
     return f"reproduce: python -m tests.simulator --seed {world.seed} {size} --trace"
 
 

@@ -2,6 +2,8 @@
 
 Links are FIFO with random delays, reordered only across links. A collective completes for each member by itself, some
 time after the last one issued it; a member that dies or severs before that leaves the others with an error, or hanging.
+
+A *kernel* is a collective on GPUs. A member that aborts one may make it end normally, with rubbish, on other members.
 """
 
 import dataclasses
@@ -100,6 +102,8 @@ class NoAnswer:
 
 
 Outcome = Sequence[object] | NoAnswer | None  # None: it failed, and names nobody
+# What an aborted kernel gives its neighbours in place of the values.
+RUBBISH = ("rubbish", 0)
 
 
 @dataclasses.dataclass
@@ -111,6 +115,7 @@ class Operation:
     kind: str
     values: dict[MemberId, object]
     waiting: dict[MemberId, Callable[[Outcome], None]]
+    is_kernel: bool = False
     result: tuple[object, ...] | None = None
     has_failed: bool = False
     # the result will not reach them
@@ -151,12 +156,42 @@ class Collectives:
         kind: str,
         value: object,
         done: Callable[[Outcome], None],
-    ) -> None:
-        meeting, members = quorum
+        *,
+        is_kernel: bool = False,
+    ) -> int:
+        """Return the operation's position among those of its quorum."""
+        meeting, _ = quorum
         position = self._position.get((meeting, member), 0) + 1
         self._position[meeting, member] = position
-        operations = self._operations.setdefault(meeting, {})
-        operation = operations.setdefault(position, Operation(meeting, position, kind, {}, {}))
+        operation = Operation(meeting, position, kind, {}, {}, is_kernel)
+        self._take_part(operation, quorum[1], member, value, done)
+        return position
+
+    def confirm(
+        self,
+        quorum: tuple[Meeting, tuple[MemberId, ...]],
+        member: MemberId,
+        position: int,
+        done: Callable[[Outcome], None],
+    ) -> None:
+        """Say that a kernel has ended here. This has its own connections, and so no order with the operations."""
+        meeting, members = quorum
+        if member in self._gone.get(meeting, {}):
+            done(None)
+        else:
+            operation = Operation(meeting, -position, "confirmation", {}, {})
+            self._take_part(operation, members, member, None, done)
+
+    def _take_part(
+        self,
+        own: Operation,
+        members: tuple[MemberId, ...],
+        member: MemberId,
+        value: object,
+        done: Callable[[Outcome], None],
+    ) -> None:
+        meeting, position, kind = own.meeting, own.position, own.kind
+        operation = self._operations.setdefault(meeting, {}).setdefault(position, own)
         if operation.kind != kind:
             self.mixed = (
                 f"{member} issues {kind} as operation {position} of {meeting}, "
@@ -236,13 +271,23 @@ class Collectives:
         if done is not None:
             done(error)
 
+    def _spoil(self, operation: Operation) -> None:
+        """An aborted kernel goes on signalling its neighbours, whose kernels end as if all were well."""
+        for member in [m for m in operation.waiting if self._rng.random() < 0.5]:
+            done = operation.waiting.pop(member)
+            self._clock.after(
+                self._rng.uniform(*self._delays.collective), lambda d=done: d((RUBBISH,))
+            )
+
     def leave(self, meeting: Meeting, member: MemberId) -> None:
         """`member` died, or severed this quorum: what it has not completed ends; the others may or may not notice."""
         self._gone.setdefault(meeting, {})[member] = None
         for operation in list(self._operations.get(meeting, {}).values()):
             # A result that is there already may still reach the thread that waits for it, after the freeze (L7).
             if operation.result is None or self._rng.random() < 0.5:
-                operation.waiting.pop(member, None)
+                was_under_way = operation.waiting.pop(member, None) is not None
+                if was_under_way and operation.is_kernel:
+                    self._spoil(operation)
             if operation.result is None:
                 self._fail(operation, list(operation.waiting))
             elif self._rng.random() < 0.5:

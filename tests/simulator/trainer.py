@@ -21,7 +21,7 @@ from everstep.core.recovery import Claim
 from everstep.core.types import NO_ROUND, Lineage, MemberId, Quorum, QuorumId
 from tests.simulator.catching_up import CatchUp, Trouble
 from tests.simulator.checkers import TORN, Batch, Loan, Memory, Unit, Violation, Weights
-from tests.simulator.network import NoAnswer, Outcome
+from tests.simulator.network import RUBBISH, NoAnswer, Outcome
 from tests.simulator.party import Party
 
 if TYPE_CHECKING:
@@ -31,6 +31,8 @@ COLLECTIVE_TIMEOUT_S = 30.0  # where no notice ends them: longer than anybody co
 
 
 def _batches(quorum: Quorum, values: Sequence[object]) -> tuple[Batch, ...]:
+    if RUBBISH in values:
+        return (RUBBISH,)
     parts = [v for v in values if isinstance(v, tuple)]
     if len({part[:3] for part in parts}) > 1:
         raise Violation(
@@ -133,10 +135,28 @@ class Trainer(Party):
             self._world.after(COLLECTIVE_TIMEOUT_S, time_out)
         self._world.joined(self, quorum)
         collectives = self._world.collectives_of(self.rank)
-        meeting = (quorum.id, quorum.store)
-        collectives.issue((meeting, quorum.member_ids), self.replica.member, kind, value, ended)
+        among = ((quorum.id, quorum.store), quorum.member_ids)
+        member = self.replica.member
+        is_kernel = self._world.has_gpus and kind.startswith(("reduce", "results"))
+
+        def ended_here(values: Outcome) -> None:
+            if isinstance(values, Sequence) and is_kernel and self._confirms(kind):
+                collectives.confirm(
+                    among,
+                    member,
+                    position,
+                    lambda outcome: ended(values if isinstance(outcome, Sequence) else outcome),
+                )
+            else:
+                ended(values)
+
+        position = collectives.issue(among, member, kind, value, ended_here, is_kernel=is_kernel)
         if collectives.mixed:
             raise Violation(collectives.mixed)
+
+    def _confirms(self, kind: str) -> bool:
+        """T2a: a kernel's result counts once it has ended on every member (collectives/confirmation.py)."""
+        return True
 
     def _report_failure(self, quorum: Quorum, kind: str, outcome: NoAnswer | None) -> None:
         if outcome is None:
@@ -179,6 +199,9 @@ class Trainer(Party):
             ):
                 longest = max(values, key=lambda v: len(v) if isinstance(v, tuple) else 0)
                 assert isinstance(longest, tuple)
+                if RUBBISH in values:
+                    missing = [Unit(quorum.id, (RUBBISH,))] * (max(units) - own)
+                    longest = (*self._results[:own], *missing)
                 # whatever still completes there is too late
                 self._results, self._reducing_in = list(longest), None
             self._settle(quorum, claims)
@@ -238,6 +261,8 @@ class Trainer(Party):
                 raise Violation(
                     f"F1 {self.name} has to hand over unit {unit}, which it does not hold"
                 )
+            if RUBBISH in self._results[unit].batches:
+                raise Violation(f"F4 {self.name} is given what an aborted kernel has left")
             if unit == len(self._seen):
                 self._seen.append(self._results[unit])
             elif self._seen[unit] != self._results[unit]:

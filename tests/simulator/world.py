@@ -98,6 +98,7 @@ class World:
         allows_within_s: float = 0.0,
         trouble: Trouble = Trouble.NONE,
         catch_up_type: type[CatchUp] = CatchUp,
+        has_gpus: bool = False,
     ) -> None:
         """What is not given is drawn from the seed. Sabotaged types of machines prove that the checkers can fail."""
         self.seed = seed
@@ -123,6 +124,8 @@ class World:
         self.process_type = process_type
         self.transfer_type = transfer_type
         self.runs_along = runs_along
+        # Reductions are kernels, whose abort may spoil the results of other members (network.py).
+        self.has_gpus = has_gpus
         # Each process allows running along only after it has joined, at most this much later.
         self.allows_within_s = allows_within_s
         self.trouble = trouble

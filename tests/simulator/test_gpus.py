@@ -1,0 +1,54 @@
+"""On GPUs, one member's abort may end the others' reductions normally, with rubbish (rule T2a)."""
+
+import pytest
+
+from tests.simulator.budgets import Faults
+from tests.simulator.process import Process
+from tests.simulator.schedules import FAILS_AS_IT_REDUCES, SLOW_RESULTS
+from tests.simulator.world import World
+
+
+class TrustsItsOwnKernel(Process):
+    """A result counts if this member has not aborted it, as up to release 0.3."""
+
+    def _confirms(self, kind):
+        return False
+
+
+class TrustsResultsThatItIsSent(Process):
+    """Reductions are confirmed, but not the copies of results that a member lacks after a failure."""
+
+    def _confirms(self, kind):
+        return kind != "results"
+
+
+@pytest.mark.parametrize(("ranks", "runs_along"), [(1, False), (1, True), (2, False), (2, True)])
+def test_no_script_is_given_what_an_aborted_kernel_has_left(ranks, runs_along):
+    for seed in range(16 // ranks):
+        world = World(
+            seed, groups=2 + seed % 4, steps=10, ranks=ranks, runs_along=runs_along, has_gpus=True
+        )
+        outcome = world.run()
+        assert outcome.is_ok, str(outcome)
+
+
+@pytest.mark.parametrize(
+    ("process", "first_seed"), [(TrustsItsOwnKernel, 0), (TrustsResultsThatItIsSent, 157)]
+)
+def test_a_member_that_does_not_wait_for_the_confirmation_is_caught(process, first_seed):
+    def run(seed, process_type):
+        return World(
+            seed,
+            groups=4,
+            steps=8,
+            climate=SLOW_RESULTS,
+            faults=Faults(kill=2, error=6),
+            triggers=FAILS_AS_IT_REDUCES,
+            process_type=process_type,
+            has_gpus=True,
+        ).run()
+
+    outcomes = (run(seed, process) for seed in range(first_seed, 1000))
+    caught = next(outcome for outcome in outcomes if not outcome.is_ok)
+    assert "F4" in caught.verdict
+    assert run(caught.seed, Process).is_ok
