@@ -10,10 +10,15 @@ COPY . /source
 RUN /opt/venv/bin/pip install --no-cache-dir /source
 
 FROM python:${PYTHON}-slim
+# Without these, NCCL cannot use InfiniBand or RoCE, and silently falls back to TCP.
+RUN apt-get update && apt-get install -y --no-install-recommends libibverbs1 ibverbs-providers \
+    && rm -rf /var/lib/apt/lists/*
 COPY --from=build /opt/venv /opt/venv
 COPY examples/train.py /app/train.py
 # The user number has no name and no home. Libraries ask for both.
 ENV PATH=/opt/venv/bin:$PATH USER=everstep HOME=/tmp
+# GKE mounts the GPUs' driver and nvidia-smi here, and expects the image to look for them.
+ENV PATH=$PATH:/usr/local/nvidia/bin LD_LIBRARY_PATH=/usr/local/nvidia/lib:/usr/local/nvidia/lib64
 USER 65532:65532
 # Mount a volume here, or choose another working folder, to keep the checkpoints.
 WORKDIR /tmp

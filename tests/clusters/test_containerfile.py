@@ -58,6 +58,13 @@ class Stage:
         )
         run(words, self.variables | of_pip)
 
+    def unpack(self, packages: list[str]) -> None:
+        """Stand in for `apt-get install`, since /usr is this machine's own."""
+        self.root.mkdir(parents=True, exist_ok=True)
+        subprocess.run(["apt-get", "download", *packages], cwd=self.root, check=True)
+        for package in self.root.glob("*.deb"):
+            subprocess.run(["dpkg-deb", "--extract", package, self.root], check=True)
+
     def start(self, command: list[str], tmp: Path) -> str:
         """Run the finished image without a network, as a user without a name, and read-only."""
         read_only = {place: self.path(place) for place in ("/opt/venv", "/app")}
@@ -102,7 +109,7 @@ def context_in(folder: Path) -> Path:
 def build(folder: Path, arguments: dict[str, str]) -> Stage:
     """Carry out the file's steps, and return its last stage. Fail for a step of another kind."""
     context = context_in(folder / "context")
-    text = (ROOT / "Containerfile").read_text()
+    text = (ROOT / "Containerfile").read_text().replace("\\\n", "")
     steps = re.findall(r"^([A-Z]+) (.*)", text[text.index("\nFROM ") :], flags=re.MULTILINE)
     stages: dict[str, Stage] = {}
     for kind, rest in steps:
@@ -114,6 +121,8 @@ def build(folder: Path, arguments: dict[str, str]) -> Stage:
             case "ARG", [setting]:
                 name, _, default = setting.partition("=")
                 stage.variables[name] = arguments.get(name, default)
+            case "RUN", ["apt-get", *_]:
+                stage.unpack(re.search(r"--no-install-recommends ([^&]*)", rest)[1].split())
             case "RUN", _:
                 stage.build(rest)
             case "COPY", [source, target]:
@@ -139,6 +148,11 @@ def test_the_image_trains_with_a_read_only_root_as_any_user(tmp_path: Path) -> N
     image = build(tmp_path, {"TORCH": torch})
     assert image.user != 0
     assert not image.path("/source").exists()
+    # NCCL loads the first of these, which needs the second for NVIDIA's network cards.
+    for library in ("libibverbs.so.1", "libmlx5.so.1"):
+        assert any(image.path("/usr/lib").glob(f"*/{library}"))
+    assert "/usr/local/nvidia/lib64" in image.variables["LD_LIBRARY_PATH"].split(":")
+    assert "/usr/local/nvidia/bin" in image.variables["PATH"].split(":")
     tmp = tmp_path / "tmp"
     tmp.mkdir()
     assert "usage: everstep" in image.start(image.default_command, tmp)
