@@ -37,6 +37,10 @@ def test_a_group_that_computes_longer_than_the_others_for_a_minute_is_named_once
     assert stragglers.status() == {"c": why}
 
 
+def test_a_slow_group_is_named_when_a_step_takes_a_minute():
+    assert run(Stragglers(), 60_000, 60_000, 75_000, 60_000, minutes=15) == ["c"]
+
+
 def test_of_a_group_of_several_ranks_the_one_that_holds_the_others_up_is_named() -> None:
     stragglers = Stragglers()
     run(stragglers, 100, 101, 130, 99, rank=5)

@@ -37,9 +37,8 @@ DURATIONS_MAX = 200
 # No heartbeat has reported a step yet.
 _NO_STEP = -1
 
-# A member's computing time is averaged over a window of this length.
+# A member's computing time is averaged over a window of at least this length and this many steps.
 WINDOW_S = 60.0
-# A window with fewer steps than this is ignored.
 WINDOW_STEPS_MIN = 10
 # A group is slow if the others wait for it for at least this fraction of a step's time.
 SLOW_SHARE = 0.1
@@ -287,21 +286,19 @@ class Stragglers:
         if window is None:
             self._windows[member] = _Window(now, beat.steps, beat.computed_ms, beat.slowest_rank)
             return []
-        if now < window.began_at + WINDOW_S:
-            return []
         steps = beat.steps - window.steps
+        if now < window.began_at + WINDOW_S or steps < WINDOW_STEPS_MIN:
+            return []
         # `step_ms` is the whole duration of a step. `per_step_ms` is only the computing in it.
-        step_ms = (now - window.began_at) * 1e3 / max(steps, 1)
+        step_ms = (now - window.began_at) * 1e3 / steps
         if window.per_step_ms is not None:
             del self._sorted_ms[bisect.bisect_left(self._sorted_ms, window.per_step_ms)]
-        window.per_step_ms = None
-        if steps >= WINDOW_STEPS_MIN:
-            window.section_ms = {
-                name: (ms - window.computed_ms.get(name, 0)) / steps
-                for name, ms in beat.computed_ms.items()
-            }
-            window.per_step_ms = sum(window.section_ms.values())
-            bisect.insort(self._sorted_ms, window.per_step_ms)
+        window.section_ms = {
+            name: (ms - window.computed_ms.get(name, 0)) / steps
+            for name, ms in beat.computed_ms.items()
+        }
+        window.per_step_ms = sum(window.section_ms.values())
+        bisect.insort(self._sorted_ms, window.per_step_ms)
         window.began_at = now
         window.steps = beat.steps
         window.computed_ms = beat.computed_ms
