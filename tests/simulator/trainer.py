@@ -160,7 +160,7 @@ class Trainer(Party):
 
     def _report_failure(self, quorum: Quorum, kind: str, outcome: NoAnswer | None) -> None:
         if outcome is None:
-            self._report(CollectiveFailed(quorum.id, None, kind))
+            self._report(CollectiveFailed(quorum.id, None, kind, is_of_build=kind == "barrier"))
         else:
             rank = quorum.rank_of(outcome.peer)
             self._report(
@@ -180,6 +180,10 @@ class Trainer(Party):
         if self.replica.round != self._round:
             self._round = self.replica.round
             self._world.leave_quorums(self, QuorumId(quorum.id.epoch, quorum.id.seq - 1))
+        if len(quorum.members) > 1 and self.replica_id in self._world.cannot_build:
+            # The others wait for this member until the Notice, as they do in NCCL.
+            self._report_failure(quorum, "barrier", None)
+            return
         self._issue(quorum, "barrier", claim, lambda values: self._built(quorum, values))
 
     def _built(self, quorum: Quorum, values: Sequence[object]) -> None:

@@ -126,6 +126,8 @@ class World:
         self.runs_along = runs_along
         # Reductions are kernels, whose abort may spoil the results of other members (network.py).
         self.has_gpus = has_gpus
+        # These groups fail to build a process group with any other, though their hosts answer.
+        self.cannot_build: set[str] = set()
         # Each process allows running along only after it has joined, at most this much later.
         self.allows_within_s = allows_within_s
         self.trouble = trouble

@@ -71,7 +71,7 @@ class Cause(str, enum.Enum):
     COLLECTIVE_FAILED = "collective-failed"
     # The member did not answer a Notice with Ready within the heartbeat timeout.
     NO_READY = "no-ready"
-    # Two members cannot reach each other, though both reach the lighthouse.
+    # Members cannot connect to each other, though they reach the lighthouse.
     BROKEN_PATH = "broken-path"
     # The member's training thread makes no progress while the others wait for it.
     STUCK = "stuck"
@@ -217,6 +217,8 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     # joiner that was let into the quorum, but has not taken over the state. The joiner asks for a
     # round that leaves it out (member/partial.py).
     steps_aside: bool = False
+    # The quorum's process group could not be built.
+    is_of_build: bool = False
 
 
 class Diverged(msgspec.Struct, frozen=True, tag="diverged"):

@@ -28,20 +28,12 @@ Pair = tuple[str, str]
 
 
 class Pause(msgspec.Struct):
-    """Keeps a group from joining for a while, as it and `other` could not reach each other."""
+    """Keeps a group from joining for a while. `why` is a text for people."""
 
-    other: str
+    why: str
     until: float
     pause_s: float
     is_over: bool = False
-
-    @property
-    def why(self) -> str:
-        return (
-            f"it and {self.other} could not reach each other, though both reach the lighthouse; "
-            f"it is let in again {self.pause_s:g} s after it was left out: "
-            "check the network between them"
-        )
 
 
 class BrokenPaths:
@@ -108,6 +100,12 @@ class BrokenPaths:
             confirmed = [ends for ends in confirmed if member not in ends]
         return left_out
 
+    def begin_pause(self, replica_id: str, pause_s: float, why: str, now: float) -> None:
+        """Keep this group out for that long. failed_builds.py finds other reasons for that."""
+        # A full BoundedDict drops its oldest key. Removing the key first makes it the newest.
+        self._pauses.pop(replica_id, None)
+        self._pauses[replica_id] = Pause(why, now + pause_s, pause_s)
+
     def pause_of(self, replica_id: str) -> Pause | None:
         """Return the pause that keeps this group out now, if there is one."""
         pause = self._pauses.get(replica_id)
@@ -160,9 +158,12 @@ class BrokenPaths:
         pause_s = self._pause_s
         if self._is_on_probation(member, now):
             pause_s = min(2 * self._pauses[name].pause_s, PAUSE_MAX_S)
-        # A full BoundedDict drops its oldest key. Removing the key first makes it the newest.
-        self._pauses.pop(name, None)
-        self._pauses[name] = Pause(other.replica_id, now + pause_s, pause_s)
+        why = (
+            f"it and {other.replica_id} could not reach each other, though both reach the "
+            f"lighthouse; it is let in again {pause_s:g} s after it was left out: "
+            "check the network between them"
+        )
+        self.begin_pause(name, pause_s, why, now)
         self._reported_at_step = {
             pair: step for pair, step in self._reported_at_step.items() if name not in pair
         }

@@ -18,6 +18,7 @@ from collections.abc import Iterable
 from everstep.core.lighthouse import way_out
 from everstep.core.lighthouse.decision import Lost, Pending, RoundView, Won, count_round
 from everstep.core.lighthouse.eviction import evict
+from everstep.core.lighthouse.failed_builds import FailedBuild, FailedBuilds
 from everstep.core.lighthouse.founding import SIGNS_OF_DEATH
 from everstep.core.lighthouse.grant import abandon_founding, close_round
 from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState, OpenRound
@@ -38,7 +39,7 @@ NOBODY_HOLDS = "every group that held the state is dead; the next group to conne
 class FailureRounds:
     """Acts on the evidence and the answers that the other parts of the lighthouse pass on.
 
-    It has no state of its own: the open round and the suspects are in the shared JobState.
+    The open round and the suspects are in the shared JobState.
     """
 
     def __init__(self, state: JobState, proposer: Proposer) -> None:
@@ -46,6 +47,7 @@ class FailureRounds:
         self._roster = state.roster
         self._joiners = state.joiners
         self._proposer = proposer
+        self._builds = FailedBuilds(state.config.path_pause_s)
 
     # ---- evidence of a failure (G1)
 
@@ -122,7 +124,12 @@ class FailureRounds:
     # ---- the Notice and its answers (G1, G2)
 
     def open_round(
-        self, victims: tuple[MemberId, ...], cause: Cause, detail: str, now: float
+        self,
+        victims: tuple[MemberId, ...],
+        cause: Cause,
+        detail: str,
+        now: float,
+        failed_build: FailedBuild | None = None,
     ) -> list[Effect]:
         """Open a failure round, and send every known member the Notice that freezes it.
 
@@ -138,6 +145,7 @@ class FailureRounds:
             deadline=now + state.config.heartbeat_timeout_s,
             opened_at=now,
             unanswered=unanswered,
+            failed_build=failed_build,
         )
         out: list[Effect] = [*self._notice(state.known_members, cause, detail, victims)]
         opened = JobEvent(
@@ -318,7 +326,7 @@ class FailureRounds:
                 # Wait. Within `link_grace_s` the survivors connect again, or become suspects too.
                 return []
             case Won(survivors):
-                out = self._judge_paths(survivors, now)
+                out = self._judge_paths(survivors, now) + self._judge_build(now)
                 remaining = tuple(m for m in survivors if m not in state.suspects)
                 return out + self._grant(remaining, now)
         raise AssertionError("unreachable")
@@ -357,6 +365,26 @@ class FailureRounds:
         out: list[Effect] = []
         for member, why in state.paths.judge(answered, step, now, dispensability).items():
             out += note_suspect(state, member, Cause.BROKEN_PATH, why)
+        return out
+
+    def _judge_build(self, now: float) -> list[Effect]:
+        """Suspect the members with which no process group can be built (failed_builds.py)."""
+        state = self._state
+        assert state.round is not None
+        assert state.current is not None
+        failed_build = state.round.failed_build
+        if failed_build is None:
+            return []
+        members = state.current.member_ids
+        answers = state.round.reports
+        if any(m not in answers or m in state.suspects or m in state.departed for m in members):
+            # A member that has died or left explains the failure.
+            return []
+        out: list[Effect] = []
+        reports = [answers[member] for member in members]
+        for verdict in self._builds.judge(failed_build, reports, state.leaving, now):
+            state.paths.begin_pause(verdict.member.replica_id, verdict.pause_s, verdict.why, now)
+            out += note_suspect(state, verdict.member, Cause.BROKEN_PATH, verdict.why)
         return out
 
     def _tell_why_undecided(self, why: str, *, is_advice_withheld: bool = False) -> list[Effect]:

@@ -37,7 +37,8 @@ class JobConfig:
     # Two proposals are at least `proposal_pause_s * number of members` apart. Groups that arrive in
     # between share the next proposal.
     proposal_pause_s: float = 1e-4
-    # How long a member that cannot reach another is kept out the first time (broken_paths.py).
+    # How long a member that cannot connect to the others is kept out the first time
+    # (broken_paths.py, failed_builds.py).
     path_pause_s: float = 10.0
     # The seconds since a fixed date, by the wall clock. A restarted lighthouse takes an epoch above
     # this number, so that its ids are new even if its record is old or lost.

@@ -26,6 +26,7 @@ from everstep.core.lighthouse import donors, leaving, way_out
 from everstep.core.lighthouse.admission import Admission
 from everstep.core.lighthouse.agents import Agents
 from everstep.core.lighthouse.drains import Drains
+from everstep.core.lighthouse.failed_builds import FailedBuild
 from everstep.core.lighthouse.failure_detector import Doubt, Suspicion
 from everstep.core.lighthouse.failure_rounds import FailureRounds
 from everstep.core.lighthouse.fencing import fence_left_out
@@ -395,7 +396,9 @@ class LighthouseMachine:
         if state.round is not None:
             return []
         named = f" (peer {message.peer})" if message.peer else ""
-        return self._rounds.open_round((), cause, f"{peer.member}: {message.detail}{named}", now)
+        failed_build = FailedBuild(peer.member, message.detail) if message.is_of_build else None
+        detail = f"{peer.member}: {message.detail}{named}"
+        return self._rounds.open_round((), cause, detail, now, failed_build)
 
     def _is_blamed(self, member: MemberId) -> bool:
         """Return whether a peer has blamed the member for a failure of the current quorum.

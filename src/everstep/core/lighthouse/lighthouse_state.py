@@ -20,6 +20,7 @@ import msgspec
 from everstep.core.branches import Branch, Gap, with_gap
 from everstep.core.lighthouse.broken_paths import BrokenPaths
 from everstep.core.lighthouse.ending import Ending
+from everstep.core.lighthouse.failed_builds import FailedBuild
 from everstep.core.lighthouse.failure_detector import FailureDetector
 from everstep.core.lighthouse.job_config import JobConfig
 from everstep.core.lighthouse.roster import Peer, Roster
@@ -62,6 +63,8 @@ class OpenRound(msgspec.Struct):
     # `why_undecided` usually includes advice on how the operator can end the wait (way_out.py).
     # Just after the lighthouse's start the advice is withheld, since groups may yet connect.
     is_advice_withheld: bool = False
+    # This is set if the round was opened because a process group could not be built.
+    failed_build: FailedBuild | None = None
 
 
 class Stranger(msgspec.Struct, frozen=True):

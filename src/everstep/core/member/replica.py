@@ -767,7 +767,9 @@ class Replica(ReplicaState):
         if event.peer is not None and 0 <= event.peer < len(self.quorum.members):
             peer = self.quorum.members[event.peer].id
             self._suspects.add(peer)
-        failed = Failed(event.quorum_id, peer, event.detail, event.is_unreachable)
+        failed = Failed(
+            event.quorum_id, peer, event.detail, event.is_unreachable, is_of_build=event.is_of_build
+        )
         return [replica_log.collective_failed(event, peer), *self._link.send(failed)]
 
     # ---- joiners that run along while they copy the state (P1 to P6)

@@ -127,6 +127,8 @@ class CollectiveFailed(msgspec.Struct, frozen=True, array_like=True, tag="failed
     detail: str = ""
     # The peer's host did not answer at all. This is False if the peer closed the connection.
     is_unreachable: bool = False
+    # The failure came while the process group was being built.
+    is_of_build: bool = False
 
 
 class Difference(enum.IntEnum):

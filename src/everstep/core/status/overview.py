@@ -12,6 +12,7 @@ from collections.abc import Collection
 
 import msgspec
 
+from everstep.core.lighthouse.broken_paths import Pause
 from everstep.core.lighthouse.lighthouse_state import JobState
 from everstep.core.lighthouse.roster import Peer, Roster
 from everstep.core.messages import Effect, Publish
@@ -130,7 +131,8 @@ def overview(
     peers = list(roster.peers())
     rows = []
     for peer in peers:
-        row = _row(peer, _peer_state(peer, state, joiners), now)
+        pause = state.paths.pause_of(peer.member.replica_id)
+        row = _row(peer, _peer_state(peer, state, joiners), pause, now)
         row["recovery"] = recoveries.status(peer.member)
         rows.append(row)
     return {
@@ -147,7 +149,7 @@ def overview(
     }
 
 
-def _row(peer: Peer, peer_state: str, now: float) -> dict[str, object]:
+def _row(peer: Peer, peer_state: str, pause: Pause | None, now: float) -> dict[str, object]:
     beat = peer.heartbeat
     return {
         "replica_id": peer.member.replica_id,
@@ -169,7 +171,7 @@ def _row(peer: Peer, peer_state: str, now: float) -> dict[str, object]:
         "last_step": beat.last_step,
         "releases": list(peer.hello.releases),
         # Why the lighthouse keeps the group out, or why the group has stopped trying to join.
-        "kept_out_for": peer.kept_out_for or beat.stays_out_for,
+        "kept_out_for": peer.kept_out_for or beat.stays_out_for or (pause.why if pause else ""),
         "runs_along": beat.is_partial,
         "spent_ms": msgspec.structs.asdict(beat.spent),
     }
