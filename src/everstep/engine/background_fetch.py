@@ -2,6 +2,8 @@
 
 import threading
 
+import torch
+
 from everstep.errors import EverstepError, RemoteProtocolError, StepInterrupted
 from everstep.recovery import Fetching
 
@@ -12,11 +14,14 @@ class BackgroundFetch:
     def __init__(self, fetch: Fetching) -> None:
         self._fetch = fetch
         self._thread = threading.Thread(target=self._run, name="everstep-fetch", daemon=True)
+        self._gpu = 0
         # After `stop`, `state` is set if the fetch has completed, and `error` if it has failed.
         self.state: dict[str, object] | None = None
         self.error: Exception | None = None
 
     def start(self) -> "BackgroundFetch":
+        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            self._gpu = torch.cuda.current_device()
         self._thread.start()
         return self
 
@@ -36,6 +41,9 @@ class BackgroundFetch:
 
     def _run(self) -> None:
         try:
+            # A new thread is on GPU 0, and torch puts a DTensor's part on the thread's GPU.
+            if self._gpu != 0:
+                torch.cuda.set_device(self._gpu)
             self.state = self._fetch.run()
         except StepInterrupted:
             # An interrupted fetch has neither completed nor failed, so both fields stay None.
