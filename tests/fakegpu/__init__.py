@@ -59,6 +59,26 @@ def break_connections() -> None:
     _library().fakegpu_break_connections()
 
 
+def lose_packets() -> None:
+    """Make this process's newest communicator meet an error of which its peers notice nothing."""
+    _library().fakegpu_lose_packets()
+
+
+def take_network_down(is_down: bool = True) -> None:
+    """Make every new communicator of this process fail, as on a node whose InfiniBand is down."""
+    _library().fakegpu_take_network_down(is_down)
+
+
+def fail_gpu() -> None:
+    """Have a kernel of this process meet an illegal address. The error sticks."""
+    _library().fakegpu_fail()
+
+
+def spoiled_kernels() -> int:
+    """Return how many kernels of this process have ended with rubbish because a peer aborted."""
+    return _library().fakegpu_spoiled_kernels()
+
+
 def contexts() -> list[int]:
     """Return the GPUs on which this process has a CUDA context."""
     bits = _library().fakegpu_contexts()

@@ -20,12 +20,19 @@ constexpr int kDevicesMax = 8;
 constexpr size_t kDeviceBytes = size_t{8} << 30;
 constexpr size_t kAlignment = 512;
 constexpr int kHighestPriority = -5;
+// CUDA queues about this many launches before the host blocks.
+constexpr size_t kQueuedMax = 1024;
+// An operation on an idle stream is computed at once, which is much cheaper than to queue it. So the
+// host gives a short copy this long to end.
+constexpr std::chrono::microseconds kCatchUp{200};
 
 thread_local int current_device = 0;
 // One bit for each device on which this process has a context. CUDA makes one when a thread selects
 // the device, or allocates on it.
 std::atomic<int> contexts{0};
 thread_local cudaError_t last_error = cudaSuccess;
+
+std::atomic<cudaError_t> sticky{cudaSuccess};
 
 cudaError_t fail(cudaError_t error) { return last_error = error; }
 
@@ -50,6 +57,7 @@ struct Block {
 class Memory {
  public:
   cudaError_t allocate(void** address, size_t bytes, cudaMemoryType type) {
+    if (sticky) return sticky;
     if (type == cudaMemoryTypeDevice && bytes > free_bytes(current_device)) {
       return fail(cudaErrorMemoryAllocation);
     }
@@ -150,6 +158,12 @@ std::shared_ptr<Mark>* slot_of(cudaEvent_t event) {
 
 std::shared_ptr<Mark> mark_of(cudaEvent_t event) { return std::atomic_load(slot_of(event)); }
 
+// ---- Operations that wait in a queue
+
+// Computes the operation with this number. It is Python's, and so must not run once Python ends.
+std::atomic<void (*)(long)> compute_operation{nullptr};
+std::atomic<int> operations_running{0};
+
 // ---- Waits of the host
 
 std::atomic<void (*)(const char*)> wait_listener{nullptr};
@@ -175,6 +189,8 @@ Stream& stream_of(cudaStream_t handle) {
   return *reinterpret_cast<Stream*>(handle);
 }
 
+cudaError_t sticky_error() { return sticky; }
+
 extern "C" {
 
 // ---- What the emulation's Python calls
@@ -183,12 +199,33 @@ void fakegpu_listen_to_waits(void (*listener)(const char*)) { wait_listener = li
 
 int fakegpu_contexts() { return contexts; }
 
-// An operation is about to be computed by the calling thread, after all that the stream has queued.
-void fakegpu_begin_operation(cudaStream_t handle) {
+void fakegpu_fail() { sticky = cudaErrorIllegalAddress; }
+
+int fakegpu_has_failed() { return sticky != cudaSuccess; }
+
+void fakegpu_compute_with(void (*compute)(long)) {
+  compute_operation = compute;
+  while (compute == nullptr && operations_running > 0) pause_us(50);
+}
+
+// Returns whether the stream is idle, so that the calling thread may compute the operation now.
+int fakegpu_begin_operation(cudaStream_t handle) {
   Stream& stream = stream_of(handle);
   stream.issued++;
-  stream.finish();
+  return stream.finish_within(kCatchUp);
 }
+
+void fakegpu_queue_operation(cudaStream_t handle, long number) {
+  Stream& stream = stream_of(handle);
+  stream.await_room(kQueuedMax);
+  stream.queue([=] {
+    operations_running++;
+    if (auto compute = compute_operation.load()) compute(number);
+    operations_running--;
+  });
+}
+
+void fakegpu_finish(cudaStream_t handle) { stream_of(handle).finish(); }
 
 void fakegpu_wait(cudaStream_t handle, const char* cause) { wait_for(stream_of(handle), cause); }
 
@@ -227,10 +264,10 @@ cudaError_t cudaRuntimeGetVersion(int* version) {
 cudaError_t cudaGetLastError() {
   cudaError_t error = last_error;
   last_error = cudaSuccess;
-  return error;
+  return sticky ? sticky.load() : error;
 }
 
-cudaError_t cudaPeekAtLastError() { return last_error; }
+cudaError_t cudaPeekAtLastError() { return sticky ? sticky.load() : last_error; }
 
 cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int) {
   *properties = {};
@@ -259,7 +296,7 @@ cudaError_t cudaDeviceSynchronize() {
   for (Stream* stream : streams.of_device(current_device)) {
     wait_for(*stream, "cudaDeviceSynchronize");
   }
-  return cudaSuccess;
+  return sticky;
 }
 
 cudaError_t cudaGetDriverEntryPointByVersion(const char*, void** function, unsigned,
@@ -311,6 +348,7 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const vo
 // CUDA promises an asynchronous copy only for pinned memory. With any other the host waits.
 cudaError_t cudaMemcpyAsync(void* target, const void* source, size_t bytes, cudaMemcpyKind,
                             cudaStream_t handle) {
+  if (sticky) return sticky;
   Stream& stream = stream_of(handle);
   stream.issued++;
   stream.queue([=] { memmove(target, source, bytes); });
@@ -367,12 +405,13 @@ cudaError_t cudaStreamGetPriority(cudaStream_t handle, int* priority) {
 cudaError_t cudaStreamDestroy(cudaStream_t) { return cudaSuccess; }
 
 cudaError_t cudaStreamQuery(cudaStream_t handle) {
+  if (sticky) return sticky;
   return stream_of(handle).is_idle() ? cudaSuccess : cudaErrorNotReady;
 }
 
 cudaError_t cudaStreamSynchronize(cudaStream_t handle) {
   wait_for(stream_of(handle), "cudaStreamSynchronize");
-  return cudaSuccess;
+  return sticky;
 }
 
 cudaError_t cudaStreamWaitEvent(cudaStream_t handle, cudaEvent_t event, unsigned) {
@@ -431,6 +470,7 @@ cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t handle, uns
 }
 
 cudaError_t cudaEventQuery(cudaEvent_t event) {
+  if (sticky) return sticky;
   auto mark = mark_of(event);
   return mark == nullptr || mark->is_reached ? cudaSuccess : cudaErrorNotReady;
 }
@@ -440,7 +480,7 @@ cudaError_t cudaEventSynchronize(cudaEvent_t event) {
     note_wait(*mark->stream, mark->position, "cudaEventSynchronize");
     mark->await();
   }
-  return cudaSuccess;
+  return sticky;
 }
 
 cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t first, cudaEvent_t second) {

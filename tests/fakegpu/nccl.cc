@@ -1,7 +1,8 @@
 // The part of NCCL that torch uses, over Unix sockets between the processes of one machine.
 //
 // It fails as NCCL does. An operation is a kernel on a stream. When a peer is gone the communicator
-// reports an error, and the kernel waits on. Only an abort ends it, with rubbish in its output.
+// reports an error, and the kernel waits on. Only an abort ends it, with rubbish in its output. An
+// aborted kernel still signals its peers, whose kernels then end with rubbish too, and see no error.
 
 #include <nccl.h>
 #include <poll.h>
@@ -13,6 +14,7 @@
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
+#include <set>
 #include <string>
 #include <vector>
 
@@ -23,10 +25,20 @@ namespace {
 using Bytes = std::vector<char>;
 
 constexpr int kLookMs = 2;
+// An abort ends the kernels at once, but returns much later.
+constexpr int kAbortMs = 200;
+// Lost packets become an error after this long.
+constexpr int kRetransmitMs = 300;
 constexpr int kRubbish = 0xAB;
 // NCCL has one algorithm for small messages and one for large ones. It connects each at first use.
 constexpr size_t kLargeBytes = 1 << 20;
 
+// A communicator takes its buffers from the driver, and not from torch's cache.
+constexpr size_t kBufferBytes = 256 << 20;
+
+std::atomic<bool> is_network_down{false};
+std::atomic<const char*> last_error{""};
+std::atomic<int> spoiled_kernels{0};
 std::atomic<int> algorithms_connected{0};
 std::atomic<bool> are_aborts_held{false};
 std::atomic<int> aborts_waiting{0};
@@ -118,7 +130,7 @@ sockaddr_un address_of(const std::string& id, int rank) {
   return address;
 }
 
-int new_socket() { return socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0); }
+int new_socket(int type = SOCK_STREAM) { return socket(AF_UNIX, type | SOCK_CLOEXEC, 0); }
 
 }  // namespace
 
@@ -127,6 +139,8 @@ struct ncclComm {
 
   // Connects to every lower rank, and lets every higher one connect, unless it is aborted first.
   void connect_all() {
+    sockaddr_un mailbox = address_of(id + "-signals", rank);
+    bind(signals, reinterpret_cast<sockaddr*>(&mailbox), sizeof mailbox);
     int listener = new_socket();
     sockaddr_un own = address_of(id, rank);
     if (bind(listener, reinterpret_cast<sockaddr*>(&own), sizeof own) || listen(listener, size)) {
@@ -161,13 +175,39 @@ struct ncclComm {
     return true;
   }
 
-  // Returns every rank's bytes, or nothing after an abort.
+  void signal_peers() {
+    for (int peer = 0; peer < size; ++peer) {
+      sockaddr_un mailbox = address_of(id + "-signals", peer);
+      long number = ended;
+      if (peer == rank) continue;
+      sendto(signals, &number, sizeof number, MSG_DONTWAIT, reinterpret_cast<sockaddr*>(&mailbox),
+             sizeof mailbox);
+    }
+  }
+
+  // Returns whether a peer has aborted the kernel that is running here.
+  bool is_signalled() {
+    long number;
+    while (recv(signals, &number, sizeof number, MSG_DONTWAIT) == sizeof number) {
+      signalled.insert(number);
+    }
+    return signalled.count(ended) > 0;
+  }
+
+  // Returns every rank's bytes, or nothing after an abort here or on a peer.
   std::vector<Bytes> exchange(const void* input, size_t bytes) {
     std::vector<Bytes> all(size, Bytes(bytes));
     memcpy(all[rank].data(), input, bytes);
     std::vector<size_t> sent(size), received(size);
     sent[rank] = received[rank] = bytes;
-    while (!is_aborted) {
+    int looks = 0;
+    while (!is_aborted && !is_signalled()) {
+      if (loses_packets && ++looks * kLookMs > kRetransmitMs) state = ncclRemoteError;
+      // After a fault of its GPU, or a kernel that was cut short, a rank sends nothing sound.
+      if (sticky_error() || is_out_of_step || loses_packets) {
+        pause_us(kLookMs * 1000);
+        continue;
+      }
       std::vector<pollfd> waits;
       for (int peer = 0; peer < size; ++peer) {
         if (sent[peer] < bytes) {
@@ -184,6 +224,7 @@ struct ncclComm {
       if (waits.empty()) return all;
       poll(waits.data(), state == ncclRemoteError ? 0 : waits.size(), kLookMs);
     }
+    is_out_of_step = true;
     return {};
   }
 
@@ -217,6 +258,11 @@ struct ncclComm {
       std::vector<Bytes> inputs = exchange(input, input_bytes);
       if (inputs.empty()) {
         memset(output, kRubbish, output_bytes);
+        if (is_aborted) {
+          signal_peers();
+        } else {
+          spoiled_kernels++;
+        }
       } else {
         finish(inputs);
       }
@@ -233,14 +279,23 @@ struct ncclComm {
     for (int peer : peers) {
       if (peer >= 0) close(peer);
     }
+    close(signals);
+    // cudaFree would wait for all kernels of the device.
+    cudaFreeHost(buffers);
   }
 
   const std::string id;
   const int rank;
   const int size;
   std::vector<int> peers;  // sockets, by rank
+  const int signals = new_socket(SOCK_DGRAM);
+  // The numbers of the kernels that a peer has aborted. Only the running kernel uses these two.
+  std::set<long> signalled;
+  bool is_out_of_step = false;
+  void* buffers = nullptr;
   std::atomic<ncclResult_t> state{ncclInProgress};
   std::atomic<bool> is_aborted{false};
+  std::atomic<bool> loses_packets{false};
   std::atomic<bool> is_connected[2]{};  // by algorithm
   std::atomic<long> launched{0};
   std::atomic<long> ended{0};
@@ -258,6 +313,12 @@ void fakegpu_hold_aborts(int are_held) { are_aborts_held = are_held; }
 
 int fakegpu_aborts_waiting() { return aborts_waiting; }
 
+int fakegpu_spoiled_kernels() { return spoiled_kernels; }
+
+void fakegpu_take_network_down(int is_down) { is_network_down = is_down; }
+
+void fakegpu_lose_packets() { newest.load()->loses_packets = true; }
+
 void fakegpu_break_connections() {
   for (int peer : newest.load()->peers) {
     if (peer >= 0) shutdown(peer, SHUT_RDWR);
@@ -271,7 +332,7 @@ ncclResult_t ncclGetVersion(int* version) {
   return ncclSuccess;
 }
 
-const char* ncclGetLastError(ncclComm_t) { return ""; }
+const char* ncclGetLastError(ncclComm_t) { return last_error; }
 
 ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
   *id = {};
@@ -282,7 +343,19 @@ ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
 
 ncclResult_t ncclCommInitRankConfig(ncclComm_t* made, int size, ncclUniqueId id, int rank,
                                     ncclConfig_t* config) {
+  *made = nullptr;
+  if (is_network_down) {
+    last_error = "NET/IB : No device found";
+    return ncclSystemError;
+  }
+  void* buffers;
+  if (cudaMalloc(&buffers, kBufferBytes) != cudaSuccess) {
+    bool is_full = cudaGetLastError() == cudaErrorMemoryAllocation;
+    last_error = is_full ? "Cuda failure 2 'out of memory'" : "Cuda failure 700 'illegal address'";
+    return ncclUnhandledCudaError;
+  }
   ncclComm_t comm = *made = new ncclComm(id.internal, rank, size);
+  comm->buffers = buffers;
   newest = comm;
   comm->running++;
   std::thread connecting([comm] {
@@ -322,7 +395,9 @@ ncclResult_t ncclCommAbort(ncclComm_t comm) {
   aborts_waiting++;
   while (are_aborts_held) pause_us(kLookMs * 1000);
   aborts_waiting--;
+  bool had_kernels = comm->ended < comm->launched;
   comm->take_down();
+  if (had_kernels) pause_us(kAbortMs * 1000);
   return ncclSuccess;
 }
 

@@ -32,6 +32,17 @@ class Stream {
     return tasks_.empty();
   }
 
+  // Returns whether the stream has become idle within that time.
+  bool finish_within(std::chrono::microseconds limit) {
+    std::unique_lock lock(mutex_);
+    return changed_.wait_for(lock, limit, [this] { return tasks_.empty(); });
+  }
+
+  void await_room(size_t tasks_max) {
+    std::unique_lock lock(mutex_);
+    changed_.wait(lock, [=] { return tasks_.size() < tasks_max; });
+  }
+
   void finish() {
     std::unique_lock lock(mutex_);
     changed_.wait(lock, [this] { return tasks_.empty(); });
@@ -68,6 +79,9 @@ class Stream {
 
 // The stream that a handle of CUDA's means. The null handle means the current device's default.
 Stream& stream_of(cudaStream_t handle);
+
+// The error that has ended this process's use of its GPUs, or cudaSuccess. It never goes away.
+cudaError_t sticky_error();
 
 inline void pause_us(long microseconds) {
   std::this_thread::sleep_for(std::chrono::microseconds(microseconds));

@@ -1,15 +1,21 @@
 """torch's operations on CUDA tensors, computed by its CPU kernels on the same memory.
 
-The calling thread computes each one, once its stream has finished what was queued before. Plain
-copies stay torch's own: they go through the emulated runtime, and are as asynchronous as on a GPU.
+If the stream is idle, the calling thread computes the operation at once. Otherwise the operation is
+queued, and the host goes on with outputs that are not written yet, as it does on a GPU. Plain copies
+stay torch's own, and go through the emulated runtime.
 """
 
+import atexit
+import contextlib
 import ctypes
 import functools
+import itertools
 import os
+import traceback
 import warnings
 
 import torch
+from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 # These launch no kernel, or have none for the CPU that does the same.
 LEFT_TO_TORCH = (
@@ -18,14 +24,20 @@ LEFT_TO_TORCH = (
     *("record_stream", "_pin_memory", "is_pinned", "_cudnn", "cudnn_", "_thnn"),
 )
 CPU = torch.device("cpu")
+META = torch.device("meta")
 CYCLES_PER_MICROSECOND = 1000
 MICROSECONDS_MAX = 1 << 40
 
 _runtime = ctypes.CDLL(os.environ["FAKEGPU_LIBRARY"])
 _runtime.fakegpu_begin_operation.argtypes = [ctypes.c_void_p]
+_runtime.fakegpu_queue_operation.argtypes = [ctypes.c_void_p, ctypes.c_long]
+_runtime.fakegpu_finish.argtypes = [ctypes.c_void_p]
 _runtime.fakegpu_wait.argtypes = [ctypes.c_void_p, ctypes.c_char_p]
 _runtime.fakegpu_occupy.argtypes = [ctypes.c_void_p, ctypes.c_long]
 _kernels = torch.library.Library("aten", "IMPL", "CUDA")
+# The operations that wait in a stream, by number.
+_queued = {}
+_numbers = itertools.count()
 
 
 def install():
@@ -39,6 +51,8 @@ def install():
         getattr(torch.backends.cuda, f"enable_{kind}_sdp")(False)
     torch.backends.cudnn.enabled = False
     torch.cuda._sleep = _occupy
+    _runtime.fakegpu_compute_with(_compute_queued)
+    atexit.register(_runtime.fakegpu_compute_with, None)
 
 
 def _is_replaced(name):
@@ -69,12 +83,46 @@ def _compute(name, *args, **kwargs):
     call = _Call(name)
     host_args = call.to_host(args)
     host_kwargs = {key: call.to_host(value) for key, value in kwargs.items()}
+    operation = _taking(name, args)
     with torch.cuda.device(call.device):
-        _runtime.fakegpu_begin_operation(_current_stream())
+        is_idle = _begin_operation()
         if _needs_values(name, args, kwargs):
             _runtime.fakegpu_wait(_current_stream(), name.encode())
-        result = _taking(name, args)(*host_args, **host_kwargs)
-        return call.to_device(result)
+        elif not is_idle:
+            # Random numbers are drawn in the host's order, from the CPU's generator.
+            if torch.Tag.nondeterministic_seeded not in _operation(name).tags:
+                with contextlib.suppress(_UnknownShapes):
+                    return call.queue(operation, host_args, host_kwargs)
+            _runtime.fakegpu_finish(_current_stream())
+        return call.to_device(operation(*host_args, **host_kwargs))
+
+
+def _begin_operation():
+    """Return whether the current stream is idle."""
+    if _runtime.fakegpu_has_failed():
+        raise torch.AcceleratorError("CUDA error: an illegal memory access was encountered")
+    return _runtime.fakegpu_begin_operation(_current_stream())
+
+
+def _queue(compute):
+    number = next(_numbers)
+    _queued[number] = compute
+    _runtime.fakegpu_queue_operation(_current_stream(), number)
+
+
+@ctypes.CFUNCTYPE(None, ctypes.c_long)
+def _compute_queued(number):
+    try:
+        with torch.inference_mode():
+            _queued.pop(number)()
+    except Exception:
+        # On a GPU, this would be a failed assertion in the kernel.
+        traceback.print_exc()
+        _runtime.fakegpu_fail()
+
+
+class _UnknownShapes(Exception):
+    """torch cannot tell an operation's outputs without computing it."""
 
 
 def _needs_values(name, args, kwargs):
@@ -112,6 +160,54 @@ class _Call:
         # Random numbers come from the CPU's generator.
         return None if isinstance(value, torch.Generator) else value
 
+    def queue(self, operation, args, kwargs):
+        """Queue the operation, and return its outputs.
+
+        As with a real kernel, nothing keeps its tensors alive: the queue has only their addresses.
+        """
+        originals = {}
+
+        def to_meta(value):
+            if isinstance(value, torch.device):
+                return META
+            if id(value) not in self._tensors:
+                return value
+            meta = torch.empty_strided(value.shape, value.stride(), dtype=value.dtype, device=META)
+            originals[id(meta)] = (self._tensors[id(value)][0], meta)
+            return meta
+
+        try:
+            shapes = operation(*tree_map(to_meta, args), **tree_map(to_meta, kwargs))
+        except (RuntimeError, TypeError) as error:
+            raise _UnknownShapes from error
+        if any(tensor.shape != meta.shape for tensor, meta in originals.values()):
+            raise _UnknownShapes  # An `out` argument is resized.
+
+        def to_output(meta):
+            return originals[id(meta)][0] if id(meta) in originals else _empty_on_device(meta)
+
+        outputs = tree_map_only(torch.Tensor, to_output, shapes)
+        new = {
+            position: _on_host(output)
+            for position, (meta, output) in enumerate(
+                zip(tree_leaves(shapes), tree_leaves(outputs), strict=True)
+            )
+            if isinstance(meta, torch.Tensor) and id(meta) not in originals
+        }
+        # A kernel gets the values of the host's tensors at its launch.
+        args, kwargs = tree_map_only(
+            torch.Tensor, lambda it: it if id(it) in self._tensors else it.clone(), (args, kwargs)
+        )
+
+        def compute():
+            results = tree_leaves(operation(*args, **kwargs))
+            for position, output in new.items():
+                if results[position] is not None:
+                    output.copy_(results[position])
+
+        _queue(compute)
+        return outputs
+
     def to_device(self, value):
         if isinstance(value, list | tuple):
             items = [self.to_device(item) for item in value]
@@ -119,9 +215,7 @@ class _Call:
         if not isinstance(value, torch.Tensor):
             return value
         if id(value) not in self._tensors:
-            tensor = torch.empty_strided(
-                value.shape, value.stride(), dtype=value.dtype, device="cuda"
-            )
+            tensor = _empty_on_device(value)
             _on_host(tensor).copy_(value)
             return tensor
         tensor, view = self._tensors[id(value)]
@@ -129,6 +223,10 @@ class _Call:
         if tensor.shape != view.shape:
             _on_host(tensor.resize_(view.shape)).copy_(view)
         return tensor
+
+
+def _empty_on_device(like):
+    return torch.empty_strided(like.shape, like.stride(), dtype=like.dtype, device="cuda")
 
 
 def _on_host(tensor):
@@ -155,11 +253,16 @@ def _copy(target, source, non_blocking=False):
         keys = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
         return torch.ops.aten.copy_.default.redispatch(keys, target, source, non_blocking)
     with torch.cuda.device(target.device if target.is_cuda else source.device):
-        _runtime.fakegpu_begin_operation(_current_stream())
+        is_idle = _begin_operation()
+        compute = functools.partial(_on_host(target).copy_, _on_host(source))
         on_host = [tensor for tensor in (target, source) if not tensor.is_cuda]
         if on_host and not (non_blocking and on_host[0].is_pinned()):
             _runtime.fakegpu_wait(_current_stream(), b"a copy between host and device")
-    _on_host(target).copy_(_on_host(source))
+            is_idle = True
+        if is_idle:
+            compute()
+        else:
+            _queue(compute)
     return target
 
 
