@@ -124,6 +124,10 @@ class PeerLost(StepInterrupted):
         self.peer = peer
 
 
+class BuildFailed(PeerLost):
+    """The replica groups of a new quorum could not connect to each other."""
+
+
 class OperationsDiffer(StepInterrupted):
     """The replica groups are about to reduce different things.
 

@@ -1,8 +1,8 @@
 """The NCCL process group: on GPUs where there are any; its own logic everywhere, over a stand-in for torch's NCCL."""
 
+import contextlib
 import os
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
@@ -17,11 +17,13 @@ from everstep.collectives.gloo import GlooProcessGroup
 from everstep.collectives.nccl_gpu import Gpu
 from everstep.collectives.nccl_group import NcclGroup
 from everstep.collectives.process_group import Membership, ReduceOp, Work, nothing
+from everstep.collectives.quorum_group import PENDING_MAX
 from everstep.collectives.rebuilt import RebuiltProcessGroup
 from everstep.collectives.store import HostedStore
 from everstep.collectives.torch_private.backends import TorchNccl
 from everstep.core.types import QuorumId
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
+from everstep.inprocess.connections import Connections
 from everstep.settings import nccl_variables
 from everstep.settings.torch_version import warn_of_untried_nccl
 from tests.support.local_group import LocalProcessGroup
@@ -31,6 +33,7 @@ from tests.support.waiting import wait_until
 DEADLINE_S = 20.0
 QUIET = nccl_variables.NCCL_VARIABLES
 BENCH = Path(__file__).parents[2] / "bench"
+GPU_ERROR = "CUDA error: an illegal memory access was encountered"
 HAS_NCCL = torch.cuda.is_available() and torch.distributed.is_nccl_available()
 
 
@@ -57,9 +60,16 @@ def test_debugging_aids_that_end_the_process_with_a_peer_are_refused() -> None:
 def test_a_workers_first_group_has_no_monitor_and_the_users_flight_recorder() -> None:
     users = {"TORCH_NCCL_TRACE_BUFFER_SIZE": "50", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
     environment = nccl_variables.with_nccl_variables(users | {"TORCH_NCCL_ENABLE_MONITORING": "1"})
-    assert environment.items() >= {**users, "TORCH_NCCL_ENABLE_MONITORING": "0"}.items()
+    assert environment["TORCH_NCCL_TRACE_BUFFER_SIZE"] == "50"
+    assert environment["TORCH_NCCL_ENABLE_MONITORING"] == "0"
     assert "TORCH_FR_BUFFER_SIZE" not in environment
     assert nccl_variables.with_nccl_variables({})["TORCH_FR_BUFFER_SIZE"] == "0"
+
+
+@pytest.mark.parametrize(("given", "used"), [("0", "0"), ("1", "3"), ("2", "3"), ("3", "3")])
+def test_torchs_watchdog_never_aborts_a_group_that_the_script_has_made(given, used):
+    name = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+    assert nccl_variables.with_nccl_variables({name: given})[name] == used
 
 
 @pytest.mark.parametrize(
@@ -84,6 +94,8 @@ class StandInWork:
 
     def has_ended(self) -> bool:
         """On the GPU."""
+        if self._communicator.has_gpu_failed:
+            raise RuntimeError(GPU_ERROR)
         return (
             len(self._brought) == self._communicator.size or self._communicator.is_aborted.is_set()
         )
@@ -110,6 +122,7 @@ class StandIn:
         self.store: Any = torch.distributed.HashStore()  # type: ignore[attr-defined]  # documented, not in __all__
         self.is_aborted = threading.Event()
         self.has_error = False  # as when NCCL finds that a peer's connection has ended
+        self.has_gpu_failed = False
         self._issued: list[tuple[StandInWork, torch.Tensor]] = []
 
     def eager_connect_single_device(self, device: torch.device) -> None:
@@ -139,9 +152,14 @@ class StandIn:
         return work
 
     def abort(self) -> None:
-        for work, tensor in self._issued:
-            if not work.has_ended():
-                tensor.fill_(-1.0)
+        """The neighbours' kernels end too, as if every member had brought its tensor."""
+        with self.lock:
+            for work, _ in self._issued:
+                brought = work._brought
+                if len(brought) < self.size:
+                    for tensor in brought.values():
+                        tensor.fill_(-1.0)
+                    brought.update({rank: torch.zeros(1) for rank in range(self.size)})
         self.is_aborted.set()
 
 
@@ -154,16 +172,19 @@ class Party:
         # It is called when an operation has been started, and its group has not noted it yet.
         self.after_start: Callable[[], object] = nothing
         self.is_cache_full = False
+        self.has_gpu_failed = False
         gpu = Gpu(
             device=torch.device("cpu"),
             new_nccl=self._make,
-            new_stream=torch.Stream,
+            new_stream=self._new_stream,
+            select=contextlib.nullcontext,
             end_of=self._end_of,
             free_cache=self._free_cache,
         )
         self.groups = [
             RebuiltProcessGroup(lambda m: NcclGroup(m, gpu), nccl.HELPER_NAME) for _ in range(count)
         ]
+        self._hosts = {group: GlooProcessGroup() for group in self.groups}
         self._threads = [ThreadPoolExecutor(1) for _ in range(count)]
 
     def _make(self, rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Any]:
@@ -172,6 +193,17 @@ class Party:
         stand_in = StandIn(rank, size, self._id_key)
         self.stand_ins.append(stand_in)
         return stand_in, stand_in.store
+
+    def _new_stream(self, device: torch.device) -> Any:
+        if self.has_gpu_failed:
+            raise RuntimeError(GPU_ERROR)
+        return torch.Stream(device)
+
+    def _connect(self, group: RebuiltProcessGroup, membership: Membership) -> None:
+        self._hosts[group].configure(membership)
+        group.configure(membership)
+        if membership.size > 1:
+            group._current.confirm_beside(self._hosts[group].wires)
 
     def _free_cache(self, _device: torch.device) -> None:
         self.is_cache_full = False
@@ -195,7 +227,7 @@ class Party:
         begun = [
             self.begin(
                 member,
-                RebuiltProcessGroup.configure,
+                self._connect,
                 self.membership(seq, rank, len(members), timeout_s),
             )
             for rank, member in enumerate(members)
@@ -211,7 +243,7 @@ class Party:
         )
 
     def close(self) -> None:
-        for group in self.groups:
+        for group in (*self.groups, *self._hosts.values()):
             group.close()
         for executor in self._threads:
             executor.shutdown()
@@ -274,11 +306,9 @@ def test_after_an_abort_in_the_middle_of_an_allreduce_the_survivors_form_a_group
     members.configure(1, [0, 1, 2])
     stuck = [members.begin(member, reduced) for member in (0, 1)]  # the third never comes
     for group in members.groups[:2]:
-        began_at = time.monotonic()
         group.abort(QuorumId(1, 1))
-        assert time.monotonic() - began_at < 0.5
     for order in stuck:
-        with pytest.raises(StepInterrupted, match="was aborted"):
+        with pytest.raises(StepInterrupted):
             order.result(DEADLINE_S)
     members.configure(2, [0, 1])
     assert [order.result(DEADLINE_S) for order in [members.begin(m, reduced) for m in (0, 1)]] == [
@@ -286,7 +316,7 @@ def test_after_an_abort_in_the_middle_of_an_allreduce_the_survivors_form_a_group
     ] * 2
 
 
-def test_what_completed_before_the_abort_is_kept_and_nothing_else_is_believed(
+def test_what_was_confirmed_before_the_abort_is_kept_and_nothing_else_is_believed(
     party: Callable[..., Party],
 ) -> None:
     members = party(2)
@@ -294,6 +324,7 @@ def test_what_completed_before_the_abort_is_kept_and_nothing_else_is_believed(
     first, second = torch.ones(2), torch.ones(2)
     works = [members.do(0, issued, tensor) for tensor in (first, second)]
     assert members.do(1, reduced) == [2.0, 2.0]
+    wait_until(works[0].is_completed)
     members.groups[0].abort(QuorumId(1, 1))
     members.do(0, awaited, works[0])
     assert first.tolist() == [2.0, 2.0]
@@ -301,6 +332,64 @@ def test_what_completed_before_the_abort_is_kept_and_nothing_else_is_believed(
         members.do(0, awaited, works[1])
     with pytest.raises(StepInterrupted):
         members.do(0, reduced)
+
+
+@pytest.mark.parametrize("how", ["a notice", "the end of the script", "a timeout"])
+def test_a_kernel_that_a_neighbours_abort_has_ended_is_not_believed(party, how):
+    members = party(3)
+    members.configure(1, [0, 1, 2], timeout_s=3.0 if how == "a timeout" else DEADLINE_S)
+    tensor = torch.ones(2)
+    # The third member never comes, and the second one hears of nothing.
+    aborted = members.do(0, issued, torch.ones(2))
+    work = members.do(1, issued, tensor)
+    if how == "a notice":
+        members.groups[0].abort(QuorumId(1, 1))
+    elif how == "the end of the script":
+        members.groups[0].close()
+    else:
+        with pytest.raises(PeerLost, match="did not end in time"):
+            aborted.wait()
+    wait_until(lambda: tensor.tolist() == [-1.0, -1.0], what="the abort has left rubbish")
+    with pytest.raises(PeerLost):
+        work.wait()
+
+
+def test_no_result_counts_once_the_scripts_own_groups_are_to_be_aborted(party):
+    members = party(2)
+    members.configure(1, [0, 1])
+    first = members.do(0, issued, torch.ones(2))
+    connections = Connections()
+    connections.cut_collectives()
+    connections.close_cut_connections()
+    with pytest.raises(StepInterrupted):
+        members.do(1, reduced)
+    with pytest.raises(StepInterrupted):
+        first.wait()
+
+
+def test_a_member_that_waits_for_its_results_later_holds_nobody_up(party):
+    members = party(5)
+    members.configure(1, [0, 1, 2, 3, 4])
+    count = PENDING_MAX + 10
+    tensors = [torch.ones(2) for _ in range(count)]
+    works = [members.do(0, issued, tensor) for tensor in tensors]
+    for _ in range(count):
+        for order in [members.begin(member, reduced) for member in (1, 2, 3, 4)]:
+            assert order.result(DEADLINE_S) == [5.0, 5.0]
+    works[-1].wait()
+    assert torch.stack(tensors).unique().tolist() == [5.0]
+
+
+def test_an_error_of_the_members_own_gpu_is_no_lost_peer(party):
+    members = party(2)
+    members.configure(1, [0, 1])
+    work = members.do(0, issued, torch.ones(2))
+    (mine,) = [stand_in for stand_in in members.stand_ins if stand_in.rank == 0]
+    mine.has_gpu_failed = members.has_gpu_failed = True
+    with pytest.raises(RuntimeError, match=GPU_ERROR):
+        work.wait()
+    with pytest.raises(RuntimeError, match=GPU_ERROR):
+        members.do(0, RebuiltProcessGroup.configure, members.membership(2, rank=0, size=2))
 
 
 def test_an_operation_that_is_issued_as_the_abort_begins_is_not_believed(

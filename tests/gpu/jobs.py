@@ -4,8 +4,11 @@ import dataclasses
 import itertools
 import json
 import os
+import re
 import signal
 import statistics
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -42,6 +45,8 @@ class Report:
     connections: int
     # The other workers' GPUs on which this one has a CUDA context.
     foreign_contexts: list[int]
+    # How many of its kernels a peer's abort has ended with rubbish.
+    spoiled_kernels: int
     waits: list[str]
 
 
@@ -55,20 +60,27 @@ class Job:
         self._ranks = ranks
         # The processes of the groups that were killed.
         self._victims: set[int] = set()
+        # These processes have lost their state, and have lived on.
+        self._evicted: set[int] = set()
         options = ["--replica-groups", str(groups), "--nproc-per-node", str(ranks)]
         options += ["--max-restarts", "100", "--no-standby"]
         worker = [str(ROOT / "tests/gpu/worker.py"), str(folder), model]
         self.agent = everstep_run(spawn, folder, *options, *worker, **environment)
 
     def until(self, is_wanted: Callable[[Report], bool]) -> Report:
-        def note(line: str) -> bool:
-            if not line.startswith("{"):
-                return False
-            self.reports.append(Report(**json.loads(line)))
-            return is_wanted(self.reports[-1])
-
-        self.agent.expect_line(note, DEADLINE_S)
+        self.agent.expect_line(
+            lambda line: self._note(line) and is_wanted(self.reports[-1]), DEADLINE_S
+        )
         return self.reports[-1]
+
+    def until_printed(self, text: str) -> None:
+        self.agent.expect_line(lambda line: not self._note(line) and text in line, DEADLINE_S)
+
+    def _note(self, line: str) -> bool:
+        """Keep the line, and return True, if it is a report."""
+        if line.startswith("{"):
+            self.reports.append(Report(**json.loads(line)))
+        return line.startswith("{")
 
     def until_whole(self, steps: int = 3) -> None:
         """Read on until every rank of every group has made that many more steps with all others."""
@@ -94,8 +106,29 @@ class Job:
         draft.rename(self._folder / f"order-{self._pid_of(group, rank)}")
 
     def kill(self, group: int, rank: int = 0, share_of_step: float = 0.5) -> None:
-        self.order(group, rank, f"die {share_of_step}")
+        self.doom(group, rank, f"die {share_of_step}")
+
+    def doom(self, group: int, rank: int, order: str) -> None:
+        """Give an order after which the group's processes must end."""
+        self.order(group, rank, order)
         self._victims |= {self._pid_of(group, each) for each in range(self._ranks)}
+
+    def excuse(self, group: int) -> None:
+        """Allow that the others go on without this group's present process for a while."""
+        self._evicted.add(self._pid_of(group, 0))
+
+    def take_network_down(self, group: int, is_down: bool = True) -> None:
+        """Make NCCL fail to connect in this group, also in its later processes."""
+        path = self._folder / f"network-down-{group}"
+        path.touch() if is_down else path.unlink()
+
+    def why(self) -> str:
+        """Return what `everstep why` says."""
+        address = re.search(r"--lighthouse (\S+:\d+)", self.agent.stderr_path.read_text())[1]
+        command = [sys.executable, "-m", "everstep.cli", "why", "--lighthouse", address]
+        environment = {**os.environ, "TMPDIR": str(self._folder)}
+        answer = subprocess.run(command, env=environment, capture_output=True, text=True)
+        return answer.stdout + answer.stderr
 
     def __enter__(self) -> "Job":
         return self
@@ -118,10 +151,11 @@ class Job:
         assert len(survivors) == self._groups * self._ranks, self.agent.output()
 
     def _check_that_no_step_was_lost(self) -> None:
-        for pid in {report.pid for report in self.reports}:
+        for pid in {report.pid for report in self.reports} - self._evicted:
             steps = [r.step for r in self.reports if r.pid == pid and r.committed]
             assert steps == list(range(steps[0], steps[-1] + 1))
-        lost = [r for r in self.reports if not r.committed and r.pid not in self._victims]
+        excused = self._victims | self._evicted
+        lost = [r for r in self.reports if not r.committed and r.pid not in excused]
         assert lost == [], self.agent.output()
 
     def _check_that_replicas_are_equal(self) -> None:

@@ -41,7 +41,7 @@ def test_no_step_is_lost_wherever_in_it_a_group_is_killed(spawn: Spawner, tmp_pa
             job.until_whole()
 
 
-@pytest.mark.parametrize(("model", "ranks"), [("buffers", 1), ("fsdp", 2)])
+@pytest.mark.parametrize(("model", "ranks"), [("buffers", 1), ("buffers", 2), ("fsdp", 2)])
 def test_a_group_that_returns_runs_along(
     spawn: Spawner, tmp_path: Path, model: str, ranks: int
 ) -> None:
@@ -50,6 +50,15 @@ def test_a_group_that_returns_runs_along(
         job.kill(group=1)
         job.until_whole()
     assert job.has_run_along
+
+
+def test_a_compiled_model_trains_through_a_kill_and_the_return(spawn, tmp_path):
+    with Job(spawn, tmp_path, "compiled", groups=2) as job:
+        job.until_whole()
+        job.kill(group=1)
+        job.until_whole()
+        # The other group does not wait while this one compiles (rule G3b).
+        job.excuse(group=1)
 
 
 @pytest.mark.parametrize("model", ["plain", "fsdp"])

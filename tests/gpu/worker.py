@@ -27,6 +27,7 @@ GROUP = int(os.environ["REPLICA_GROUP_ID"])
 GROUPS = int(os.environ["NUM_REPLICA_GROUPS"])
 RANK = int(os.environ["RANK"])
 PAUSE_S = 0.5
+CYCLES_PER_S = 10**9
 
 
 class Net(nn.Module):
@@ -63,6 +64,19 @@ def hang(_gradient) -> None:
     threading.Event().wait()
 
 
+def fill_cache() -> None:
+    """Leave all free memory in torch's cache, as batches of varying length do."""
+    free_bytes, _ = torch.cuda.mem_get_info()
+    torch.empty(free_bytes - (32 << 20), dtype=torch.uint8, device="cuda")
+
+
+def follow_network(folder: Path) -> None:
+    """Take the network down whenever the test says so. A joiner makes no steps to take orders in."""
+    while True:
+        fakegpu.take_network_down((folder / f"network-down-{GROUP}").exists())
+        threading.Event().wait(0.02)
+
+
 def obey(folder: Path, net: Net, step_s: float) -> None:
     """Carry out the order that the test has left for this process, at the beginning of a step."""
     path = folder / f"order-{os.getpid()}"
@@ -76,6 +90,21 @@ def obey(folder: Path, net: Net, step_s: float) -> None:
             signal.setitimer(signal.ITIMER_REAL, 1e-6 + float(share_of_step) * step_s)
         case ["break"]:
             fakegpu.break_connections()
+        case ["lose-packets"]:
+            print("loses packets", flush=True)
+            fakegpu.lose_packets()
+        case ["fill-cache"]:
+            fill_cache()
+        case ["fail-gpu"]:
+            net.layers[0].weight.register_hook(lambda _: fakegpu.fail_gpu())
+        case ["slow-gpu", seconds]:
+            cycles = int(float(seconds) * CYCLES_PER_S)
+            net.register_forward_hook(lambda *_: torch.cuda._sleep(cycles))
+        case ["hang-gpu", launches]:
+            torch.cuda._sleep(CYCLES_PER_S * 10**6)
+            scratch = torch.empty(1, device="cuda")
+            for _ in range(int(launches)):
+                scratch.zero_()
         case ["hang"]:
             # The others are within their backward passes by the time this one is in its own.
             net.layers[0].weight.register_hook(hang)
@@ -92,7 +121,7 @@ def digest_of(net: Net, optimizer: torch.optim.Optimizer) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("folder", type=Path)
-    parser.add_argument("model", choices=["plain", "buffers", "bfloat16", "fsdp"])
+    parser.add_argument("model", choices=["plain", "buffers", "bfloat16", "fsdp", "compiled"])
     args = parser.parse_args()
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     dtype = torch.bfloat16 if args.model == "bfloat16" else torch.float32
@@ -102,6 +131,10 @@ def main() -> None:
     net = Net(has_buffers=args.model == "buffers").to("cuda", dtype)
     if args.model == "fsdp":
         shard(net)
+    if args.model == "compiled":
+        # The emulation cannot run the kernels of torch's default backend.
+        net.compile(backend="aot_eager")
+    threading.Thread(target=follow_network, args=(args.folder,), daemon=True).start()
 
     with es.Manager(backend="nccl") as manager:
         model = es.DistributedDataParallel(manager, net)
@@ -133,6 +166,7 @@ def main() -> None:
                     "digest": digest_of(net, optimizer),
                     "connections": fakegpu.algorithms_connected() - connected,
                     "foreign_contexts": sorted({*fakegpu.contexts()} - {x.device.index}),
+                    "spoiled_kernels": fakegpu.spoiled_kernels(),
                     "waits": [wait.place for wait in waits],
                 }
                 # A group that runs along has neither the others' weights nor a part in their steps.

@@ -120,6 +120,9 @@ class FaultyGroup(ProcessGroupWithVotes):
         self._real.abort(up_to)
         self.aborted.set()
 
+    def confirm_results(self) -> None:
+        self._real.confirm_results()
+
     def warm_up(self) -> None:
         self._real.warm_up()
 

@@ -5,6 +5,7 @@ engine/presence.py makes it from a Gloo and an NCCL process group.
 
 from torch import Tensor
 
+from everstep.collectives.nccl import NcclProcessGroup
 from everstep.collectives.process_group import (
     Membership,
     ReconfigurableProcessGroup,
@@ -22,7 +23,7 @@ class ProcessGroupByDevice(ReconfigurableProcessGroup):
     operation on `cpu` and one on `cuda`.
     """
 
-    def __init__(self, cpu: ReconfigurableProcessGroup, cuda: ReconfigurableProcessGroup) -> None:
+    def __init__(self, cpu: ReconfigurableProcessGroup, cuda: NcclProcessGroup) -> None:
         self._cpu = cpu
         self._cuda = cuda
 
@@ -32,6 +33,10 @@ class ProcessGroupByDevice(ReconfigurableProcessGroup):
         # shown that all members are present.
         self._cuda.configure(membership)
         return payloads
+
+    def confirm_results(self) -> None:
+        if self.size > 1:
+            self._cuda.confirm_beside(self._cpu.wires)
 
     def warm_up(self) -> None:
         self._cuda.warm_up()

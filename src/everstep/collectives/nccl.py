@@ -17,6 +17,7 @@ import torch
 from everstep.collectives.nccl_gpu import Gpu
 from everstep.collectives.nccl_group import HELPER_NAME, NcclGroup
 from everstep.collectives.rebuilt import RebuiltProcessGroup
+from everstep.collectives.wires import Wires
 from everstep.errors import ConfigError
 from everstep.settings.torch_version import release_of, warn_of_untried_nccl
 
@@ -44,8 +45,8 @@ class NcclProcessGroup(RebuiltProcessGroup):
     dies. For that check, `environ` has the process's original TORCH_* variables. (The Manager sets
     some of them itself: see `check_nccl`.)
 
-    `abort` returns at once. The `wait` of an aborted operation raises later, when the kernels have
-    stopped writing to its tensor.
+    `abort` returns at once, and the `wait` of an aborted operation raises at once. Its kernel may
+    write to the tensor until the next `configure` returns.
     """
 
     def __init__(
@@ -59,6 +60,11 @@ class NcclProcessGroup(RebuiltProcessGroup):
         gpu = Gpu(device=device, uses_nccl_when_alone=uses_nccl_when_alone)
         super().__init__(lambda membership: NcclGroup(membership, gpu), HELPER_NAME)
         self._device = device
+
+    def confirm_beside(self, votes: Wires) -> None:
+        """Do what `confirm_results` says, between the members that `votes` connects."""
+        assert isinstance(self._current, NcclGroup), "an operation before the first configure"
+        self._current.confirm_beside(votes)
 
     def warm_up(self) -> None:
         if self.size > 1:

@@ -5,6 +5,7 @@ operation has ended. So its logic can be tested on a machine without a GPU.
 """
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 import torch
@@ -35,10 +36,25 @@ _DTYPES = frozenset(
 # torch hands out streams round-robin from a pool of 32 for each priority. Scripts use priority 0
 # and FSDP uses -1, so with -2 we share no stream with them.
 _STREAM_PRIORITY = -2
+_SHORTEST_PAUSE_S = 30e-6
+_LONGEST_PAUSE_S = 500e-6
+
+
+def pause_after(waited_s: float) -> float:
+    """Return how long to pause before the next poll of the GPU, after a wait of that length.
+
+    We poll because nothing could interrupt a wait that blocks in CUDA.
+    """
+    return min(max(waited_s / 10, _SHORTEST_PAUSE_S), _LONGEST_PAUSE_S)
 
 
 def new_stream(device: torch.device) -> torch.cuda.Stream:
     return torch.cuda.Stream(device, _STREAM_PRIORITY)  # type: ignore[no-untyped-call]
+
+
+def select(device: torch.device) -> AbstractContextManager[object]:
+    """Make `device` this thread's current GPU during a block."""
+    return torch.cuda.device(device)
 
 
 def end_on_gpu(work: TorchWork, stream: torch.cuda.Stream) -> Callable[[], bool]:
@@ -73,6 +89,8 @@ class Gpu:
     uses_nccl_when_alone: bool = False
     new_nccl: Callable[[int, int, float], tuple[TorchNccl, Store]] = backends.new_nccl
     new_stream: Callable[[torch.device], torch.cuda.Stream] = new_stream
+    # A helper thread begins on GPU 0, where a call of CUDA would make a context.
+    select: Callable[[torch.device], AbstractContextManager[object]] = select
     end_of: Callable[[TorchWork, torch.cuda.Stream], Callable[[], bool]] = end_on_gpu
     free_cache: Callable[[torch.device], None] = free_cache
 

@@ -2,7 +2,7 @@
 
 NCCL waits in kernels on the GPU, and `ncclCommAbort` is the only way to end them. That call may
 take some hundreds of milliseconds, so a helper thread makes it. The aborted kernels leave garbage
-in their output. So a result counts only if its operation had ended before the abort.
+in their output, and in that of other members. confirmation.py decides which results count.
 
 A *group* here is a communicator, not a replica group. quorum_group.py describes the stages in which
 it ends: condemn, cut, drain and take down.
@@ -10,23 +10,24 @@ it ends: condemn, cut, drain and take down.
 This has run on emulated GPUs only (docs/gpu.md).
 """
 
-import itertools
+import dataclasses
 import logging
-import math
 import threading
 import time
+import weakref
 from collections.abc import Callable
-from typing import NoReturn
 
 import torch
 from torch import Tensor
 
 from everstep.collectives.alone import Alone
+from everstep.collectives.confirmation import Confirmations
 from everstep.collectives.nccl_gpu import Gpu, check_tensor
-from everstep.collectives.process_group import Membership, ReduceOp, nothing
+from everstep.collectives.process_group import Ended, Membership, ReduceOp, Work, nothing
 from everstep.collectives.quorum_group import QuorumGroup
 from everstep.collectives.torch_private import backends
 from everstep.collectives.torch_private.backends import Store, TorchNccl, TorchWork
+from everstep.collectives.wires import Wires
 from everstep.core.types import LocalProtocolError
 from everstep.errors import PeerLost, StepInterrupted
 
@@ -36,93 +37,88 @@ ABORT_TIMEOUT_S = 10.0
 # end microseconds later. If NCCL has met an error, the kernel goes on waiting. So if the GPU has
 # not confirmed the end after this time, there was an error.
 ERROR_AFTER_S = 1.0
-# The pauses between polls of the GPU. We poll because an abort could not interrupt a wait that
-# blocks in CUDA.
-_FIRST_PAUSES_S = (30e-6,) * 20 + (100e-6,) * 50
-_LONGEST_PAUSE_S = 500e-6
+# NCCL forbids an abort while another thread is issuing an operation. But that thread may be waiting
+# for a dead peer to connect, which only the abort ends. So the abort waits at most this long.
+_ISSUE_GRACE_S = 1.0
+_DRAIN_PAUSE_S = 500e-6
 _ERROR_CHARS_MAX = 500
 _OPTIONS = {op: backends.allreduce_options(op) for op in ReduceOp}
 
 _log = logging.getLogger("everstep.collectives.nccl")
+_groups: "weakref.WeakSet[NcclGroup]" = weakref.WeakSet()
+_groups_lock = threading.Lock()
+
+
+def condemn_all_groups() -> None:
+    """Let no further result of this process count. Call this before you abort the script's groups.
+
+    Their aborted kernels leave garbage in the gradients, which our next kernels would reduce.
+    """
+    with _groups_lock:
+        groups = list(_groups)
+    for group in groups:
+        group.condemn()
 
 
 class NcclWork:
     """An operation of an NcclGroup.
 
-    Its `wait`, unlike torch's, blocks the calling thread until the GPU has finished. That is
-    needed because a member's vote for a step promises that its reductions have completed.
+    Its `wait`, unlike torch's, blocks the calling thread until the GPUs of all members have
+    finished. That is needed because a member's vote for a step promises that its results are right.
     """
 
     def __init__(self, group: "NcclGroup", work: TorchWork, has_ended: Callable[[], bool]) -> None:
         self._group = group
         self._work: TorchWork | None = work  # holds the tensor
         self._has_ended_on_gpu = has_ended
-        # An abort ends kernels too. So the result is valid only if the operation was seen to have
-        # ended before the abort began.
-        self._is_valid = False
         # When torch first reported completion although the GPU had not finished, or 0.
         self._reported_complete_at = 0.0
+        self._number = group.confirmations.add(self._has_kernel_ended)
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
-        if not self.wait_until(time.monotonic() + self._group.membership.timeout_s, meanwhile):
-            # Abort the group, and then wait until the abort has ended the kernel.
-            self._group.fail_with("a collective did not end in time")
-            if not self.wait_until(time.monotonic() + ABORT_TIMEOUT_S):
-                self._group.give_up()
-        if not self._is_valid:
-            raise self._group.failure()
+        group = self._group
+        if not group.confirmations.wait(self._number, group.membership.timeout_s, meanwhile):
+            # If the group has failed already, it keeps that failure. The kernel may still be
+            # running: the failure is reported first, and the next `configure` waits for the abort.
+            group.fail_with("a collective did not end in time")
+            raise group.failure()
+        group.forget(self)
 
-    def wait_until(self, deadline: float, meanwhile: Callable[[], object] = nothing) -> bool:
-        """Wait, and return False if the operation has not ended by `deadline`.
-
-        Once the group is cut, the wait also ends at the group's `abort_deadline`.
-
-        `meanwhile` is called repeatedly during a long wait. This raises only if `meanwhile` does.
-        """
-        for pause_s in itertools.chain(_FIRST_PAUSES_S, itertools.repeat(_LONGEST_PAUSE_S)):
-            if self.is_completed():
-                return True
-            if time.monotonic() >= min(deadline, self._group.abort_deadline):
+    def wait_until(self, deadline: float) -> bool:
+        """Wait, and return False if the operation has not ended by `deadline`."""
+        while not self.is_completed():
+            if time.monotonic() >= deadline:
                 return False
-            if pause_s == _LONGEST_PAUSE_S:
-                meanwhile()
-            time.sleep(pause_s)
-        raise AssertionError("the pauses have no end")
+            time.sleep(_DRAIN_PAUSE_S)
+        return True
 
     def is_completed(self) -> bool:
-        """Return True once the GPU has finished and the result is known to be valid or invalid.
+        if self._number <= self._group.confirmations.confirmed:
+            return True
+        return self._group.is_condemned and self._has_kernel_ended()
 
-        This also aborts the group if NCCL has met an error (see ERROR_AFTER_S).
-        """
+    def _has_kernel_ended(self) -> bool:
+        """Ask the GPU. This also aborts the group if NCCL or the GPU has met an error."""
         group = self._group
         work = self._work
         if work is None:
             return True
-        # `_abort` runs on another thread. It may set `_is_valid`, and afterwards sets `abort_done`.
-        # So read `abort_done` before `_is_valid`: if `abort_done` is set, `_is_valid` is final.
-        abort_was_over = group.abort_done.is_set()
-        if self._has_ended_on_gpu():
-            # A group is condemned before it is aborted. If it is still not condemned now, after the
-            # GPU has finished, then no abort can have spoiled the result.
-            if not group.is_condemned:
-                self._is_valid = True
-            # In a condemned group, the operation may still have ended before NCCL's abort began.
-            # `_abort` then marks it valid. So until the abort is over, the outcome is unknown.
-            if self._is_valid or abort_was_over:
-                self._work = None
-                group.forget(self)
-                return True
-        # torch also calls an operation completed after an error, while its kernel goes on waiting.
-        if not group.is_condemned and work.is_completed():
+        try:
+            with group.gpu.select(group.gpu.device):
+                if self._has_ended_on_gpu():
+                    self._work = None
+                    return True
+                # torch also says this after an error of NCCL's, while the kernel goes on waiting.
+                is_reported_complete = not group.is_condemned and work.is_completed()
+        except RuntimeError as error:
+            # This GPU has failed, and runs no kernel any more. The script gets CUDA's error.
+            group.abort_with(error)
+            return True
+        if is_reported_complete:
             self._reported_complete_at = self._reported_complete_at or time.monotonic()
             if time.monotonic() > self._reported_complete_at + ERROR_AFTER_S:
                 group.fail_with("NCCL has met an error, which torch has written to its log")
         return False
-
-    def mark_valid_if_ended(self) -> None:
-        """Mark the result as valid if the GPU has finished. Call this just before NCCL's abort."""
-        if self._has_ended_on_gpu():
-            self._is_valid = True
 
 
 class NcclGroup(QuorumGroup[NcclWork]):
@@ -130,11 +126,10 @@ class NcclGroup(QuorumGroup[NcclWork]):
 
     def __init__(self, membership: Membership, gpu: Gpu) -> None:
         super().__init__(membership)
-        # This is set when `_abort` has ended. From then on, no result becomes valid any more.
-        self.abort_done = threading.Event()
-        # An operation that has not ended by this time never will. `cut` sets it.
-        self.abort_deadline = math.inf
-        self._gpu = gpu
+        self.confirmations = Confirmations()
+        self._confirmer: threading.Thread | None = None
+        self._abort_done = threading.Event()
+        self.gpu = gpu
         # `_build` sets `_nccl` early, so that `cut` can abort it while it connects. It sets
         # `_is_connected` only when a first reduction has succeeded. `Alone` stands in for NCCL in a
         # group of one member.
@@ -144,6 +139,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         # own, because the events of an aborted group would hold up those of the next.
         self._stream: torch.cuda.Stream | None = None
         self._abort_lock = threading.Lock()
+        self._issue_lock = threading.Lock()
         # On rank 0 this thread sends the communicator's id to the other ranks.
         self._id_sender: threading.Thread | None = None
 
@@ -155,18 +151,20 @@ class NcclGroup(QuorumGroup[NcclWork]):
     def torch_group(self) -> object:
         return self._nccl
 
-    def allreduce(self, tensor: Tensor, op: ReduceOp) -> NcclWork:
+    def allreduce(self, tensor: Tensor, op: ReduceOp) -> Work:
         nccl = self._nccl
         if nccl is None or self._failure is not None:
             raise self.failure()
         if isinstance(nccl, Alone):
-            local_work = nccl.allreduce([tensor], _OPTIONS[op])
-            return self._add_pending(NcclWork(self, local_work, has_ended=local_work.is_completed))
-        check_tensor(tensor, self._gpu.device)
+            return Ended()
+        check_tensor(tensor, self.gpu.device)
         assert self._stream is not None
         try:
-            work = nccl.allreduce([tensor], _OPTIONS[op])
-            return self._add_pending(NcclWork(self, work, self._gpu.end_of(work, self._stream)))
+            with self._issue_lock:
+                if self.is_condemned:
+                    raise self.failure()
+                work = nccl.allreduce([tensor], _OPTIONS[op])
+            return self._add_pending(NcclWork(self, work, self.gpu.end_of(work, self._stream)))
         except RuntimeError as error:
             # Not every release of torch has an exception type for a communicator's errors.
             if "NCCL" not in str(error) and not self.is_condemned:
@@ -174,15 +172,41 @@ class NcclGroup(QuorumGroup[NcclWork]):
             self.fail_with(str(error))
             raise self.failure() from None
 
+    def confirm_beside(self, votes: Wires) -> None:
+        """From now on, confirm each operation with the members that `votes` connects."""
+        me = self.membership
+        wires = self.wires = Wires(dataclasses.replace(me, prefix=f"{me.prefix}/confirmations"))
+        # A `cut` before the line above has missed the new wires.
+        self._raise_if_condemned()
+        wires.connect_beside(votes)
+        self.confirmations.wires = wires
+
+    def _confirm(self) -> None:
+        try:
+            self.confirmations.run()
+        except Exception as error:
+            # Nothing may escape the helper thread. Whoever waits for an operation raises the error.
+            self.abort_with(error)
+
+    def condemn(self, failure: Exception | None = None) -> None:
+        super().condemn(failure)
+        self.confirmations.stop()
+
+    def abort_with(self, failure: Exception) -> None:
+        self.condemn(failure)
+        self.cut()
+
     def fail_with(self, error: str) -> None:
         """Abort the group, so that its operations raise PeerLost with this text."""
-        self.condemn(self._to_peer_lost(error))
-        self.cut()
+        self.abort_with(self._to_peer_lost(error))
 
     def _to_peer_lost(self, error: str) -> PeerLost:
         """Return PeerLost. It names the peer only in a group of two, since NCCL names none."""
         me = self.membership
-        one_line = " ".join(error.split())[:_ERROR_CHARS_MAX]
+        # torch's text ends with NCCL's own words, which say most. Readers cut a long line short.
+        text, _, _stack = error.partition("\nException raised from")
+        lines = [line.strip() for line in text.replace("Last error:", "").splitlines()]
+        one_line = " | ".join(filter(None, reversed(lines)))[:_ERROR_CHARS_MAX]
         other_rank = 1 - me.rank if me.size == 2 else None
         return PeerLost(f"quorum {me.quorum_id}: {one_line}", other_rank)
 
@@ -190,56 +214,58 @@ class NcclGroup(QuorumGroup[NcclWork]):
         if self._store_client is not None:
             # A build may be waiting for the store.
             self._store_client.sever()
-        self.abort_deadline = min(self.abort_deadline, time.monotonic() + ABORT_TIMEOUT_S)
+        if self.wires is not None:
+            self.wires.sever()
         # NCCL's abort is slow, and `cut` must not wait. So start a thread for it, unless there is
         # nothing to abort yet, or the abort is over or under way.
-        if self._nccl is None or self.abort_done.is_set() or self._abort_lock.locked():
+        if self._nccl is None or self._abort_done.is_set() or self._abort_lock.locked():
             return
         threading.Thread(target=self._abort, name=HELPER_NAME, daemon=True).start()
 
     def _abort(self) -> None:
-        """Keep the results that are complete, and then have NCCL end all kernels of the group."""
+        """Have NCCL end all kernels of the group."""
         with self._abort_lock:
-            if self.abort_done.is_set():
-                return
-            for work in tuple(self._pending):
-                work.mark_valid_if_ended()
-            began_at = time.monotonic()
             nccl = self._nccl
-            if nccl is not None and not isinstance(nccl, Alone):
-                try:
-                    nccl.abort()
-                except RuntimeError as error:
-                    # torch's own deadline for the abort has passed, or the GPU is gone.
-                    _log.warning(
-                        "quorum %s: NCCL's abort failed: %s", self.membership.quorum_id, error
-                    )
-                took_ms = (time.monotonic() - began_at) * 1e3
-                _log.info(
-                    "quorum %s: communicator aborted in %.1f ms", self.membership.quorum_id, took_ms
-                )
-            self.abort_done.set()
+            if not self._abort_done.is_set() and nccl is not None and not isinstance(nccl, Alone):
+                # Another thread may have condemned the group, and not have come this far yet.
+                self.confirmations.stop()
+                self._abort_between_operations(nccl)
+            self._abort_done.set()
+
+    def _abort_between_operations(self, nccl: TorchNccl) -> None:
+        quorum_id = self.membership.quorum_id
+        began_at = time.monotonic()
+        if self._issue_lock.acquire(timeout=_ISSUE_GRACE_S):
+            self._issue_lock.release()
+        try:
+            nccl.abort()
+        except RuntimeError as error:
+            # torch's own deadline for the abort has passed, or the GPU is gone.
+            _log.warning("quorum %s: NCCL's abort failed: %s", quorum_id, error)
+        took_ms = (time.monotonic() - began_at) * 1e3
+        _log.info("quorum %s: communicator aborted in %.1f ms", quorum_id, took_ms)
 
     def drain(self, deadline: float) -> bool:
-        if not super().drain(deadline):
-            self.give_up()
-        return True
-
-    def give_up(self) -> NoReturn:
-        """Raise LocalProtocolError, because an operation on a GPU cannot be abandoned.
+        """Raise LocalProtocolError if an operation is stuck, since a GPU cannot give one up.
 
         A kernel that never ends blocks the GPU, and with it all of the script's later work.
         """
-        raise LocalProtocolError(
-            "an operation of an aborted quorum still holds its tensor; only a restart frees it"
-        )
+        if not super().drain(deadline):
+            raise LocalProtocolError(
+                "an operation of an aborted quorum still holds its tensor; only a restart frees it"
+            )
+        return True
 
     def take_down(self) -> None:
         self.condemn()
         self.cut()
         self.clean_up_build()
+        if self._confirmer is not None:
+            self._confirmer.join(ABORT_TIMEOUT_S)
+        if self.wires is not None:
+            self.wires.close()
         if self._nccl is not None:
-            self.abort_done.wait(ABORT_TIMEOUT_S)
+            self._abort_done.wait(ABORT_TIMEOUT_S)
             # Use the base class's `drain`, because `self.drain` raises if an operation is stuck.
             super().drain(time.monotonic() + ABORT_TIMEOUT_S)
             # Another thread drops the last reference, because freeing the group joins torch's
@@ -249,12 +275,14 @@ class NcclGroup(QuorumGroup[NcclWork]):
             threading.Thread(target=last_reference.clear, name=HELPER_NAME, daemon=True).start()
 
     def fds(self) -> list[int]:
-        """List only the connection to the store.
+        """List the connection to the store, and the wires.
 
         NCCL does not tell which sockets are its own, so a forked child keeps those open.
         """
-        fd = -1 if self._store_client is None else self._store_client.fileno()
-        return [] if fd < 0 else [fd]
+        fds = [] if self.wires is None else self.wires.fds()
+        if self._store_client is not None:
+            fds.append(self._store_client.fileno())
+        return [fd for fd in fds if fd >= 0]
 
     def leak_in_child(self) -> None:
         """Leak torch's group in a forked child. Freeing it would wait for the parent's threads."""
@@ -262,6 +290,20 @@ class NcclGroup(QuorumGroup[NcclWork]):
             backends.leak_group(self._nccl)
 
     def _build(self) -> None:
+        # A single member needs no NCCL. `uses_nccl_when_alone` asks for it anyway, to try NCCL on
+        # one GPU.
+        if self.membership.size == 1 and not self.gpu.uses_nccl_when_alone:
+            self._nccl = Alone()
+            self._is_connected = True
+            return
+        try:
+            with self.gpu.select(self.gpu.device):
+                self._stream = self.gpu.new_stream(self.gpu.device)
+                self._stream.query()
+        except RuntimeError as error:
+            # This is no lost peer. An error of CUDA's sticks, so only a new process can mend it.
+            self.condemn(error)
+            return
         try:
             self._connect()
         except RuntimeError as error:
@@ -271,7 +313,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
                 _log.warning("quorum %s: NCCL could not connect: %s", quorum_id, error)
             # NCCL takes its memory from the driver, and torch's cache may hold all that is free.
             # The next quorum tries again.
-            self._gpu.free_cache(self._gpu.device)
+            self.gpu.free_cache(self.gpu.device)
             raise
 
     def _connect(self) -> None:
@@ -282,16 +324,14 @@ class NcclGroup(QuorumGroup[NcclWork]):
         (before torch 2.15, for TORCH_NCCL_NONBLOCKING_TIMEOUT).
         """
         me = self.membership
-        gpu = self._gpu
-        # A single member needs no NCCL. `uses_nccl_when_alone` asks for it anyway, to try NCCL on
-        # one GPU.
-        if me.size == 1 and not gpu.uses_nccl_when_alone:
-            self._nccl = Alone()
-            self._is_connected = True
-            return
-        self._stream = gpu.new_stream(gpu.device)
+        gpu = self.gpu
         nccl, store = gpu.new_nccl(me.rank, me.size, me.timeout_s)
         self._nccl = nccl
+        with _groups_lock:
+            _groups.add(self)
+        confirmer = threading.Thread(target=self._confirm, name=HELPER_NAME, daemon=True)
+        confirmer.start()
+        self._confirmer = confirmer
         if me.size > 1:
             self._connect_to_store()
             self._share_id(store)
@@ -332,8 +372,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
             try:
                 self._gather("nccl", nccl_id)
             except StepInterrupted as error:
-                self.condemn(error)
-                self.cut()
+                self.abort_with(error)
 
     def clean_up_build(self) -> None:
         if self._id_sender is not None:

@@ -78,12 +78,12 @@ class Work(Protocol):
         """Block until the operation has ended on this member.
 
         Raise StepInterrupted if the group was aborted, and PeerLost if a member is gone. An
-        operation that had completed before the abort returns as usual.
+        operation that `is_completed` before the abort returns as usual.
 
         After an error the tensor's content is undefined. Usually nothing writes to the tensor once
-        this has returned or raised. But the backend may be unable to stop a failed operation. That
-        operation is then *given up*: this raises, `is_completed` stays False, and the backend may
-        still write to the tensor. Use another tensor then.
+        this has returned or raised. But NCCL needs a while to stop a failed operation, and Gloo may
+        be unable to, which *gives it up*. Then this raises, `is_completed` is False, and the backend
+        may still write to the tensor. Use another tensor then.
 
         During a long wait `meanwhile` is called every few milliseconds. It may raise to end the
         wait.
@@ -94,6 +94,16 @@ class Work(Protocol):
 
         If so, `wait` will not block, and nothing writes to the tensor any more.
         """
+
+
+class Ended:
+    """An operation that has ended already."""
+
+    def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
+        pass
+
+    def is_completed(self) -> bool:
+        return True
 
 
 class ReconfigurableProcessGroup(ABC):
@@ -119,6 +129,13 @@ class ReconfigurableProcessGroup(ABC):
         - PeerLost if the store or a member is gone.
         - LocalProtocolError if the quorum id is not above the previous one, or if an aborted
           operation can be neither ended nor given up.
+        """
+
+    def confirm_results(self) -> None:  # noqa: B027
+        """Count a result of this quorum only when it is complete on every member.
+
+        Only NCCL needs that (confirmation.py), so by default this does nothing. Either all members
+        call this after `configure`, or none does. It raises the same errors as an operation.
         """
 
     def warm_up(self) -> None:  # noqa: B027

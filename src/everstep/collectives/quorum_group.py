@@ -53,7 +53,8 @@ class QuorumGroup(ABC, Generic[WorkT]):
         # A *payload* is the bytes that a member passes to `configure`, to tell the other members.
         # Before the build, this list holds only our own. After Gloo's build it holds all, by rank.
         self.payloads = [b""]
-        # Plain TCP connections between the members, for the vote on whether a step commits.
+        # Plain TCP connections between the members. Beside Gloo they carry the vote on whether a
+        # step commits, and beside NCCL the confirmations of its results.
         self.wires: Wires | None = None
         # This is set whether or not the build has succeeded.
         self.build_ended = threading.Event()
@@ -72,7 +73,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
     def is_usable(self) -> bool: ...
 
     @abstractmethod
-    def allreduce(self, tensor: Tensor, op: ReduceOp) -> WorkT: ...
+    def allreduce(self, tensor: Tensor, op: ReduceOp) -> Work: ...
 
     def failure(self) -> BaseException:
         """Return the exception that says why the group cannot be used.
@@ -89,7 +90,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
             )
         return failure
 
-    def condemn(self, failure: StepInterrupted | None = None) -> None:
+    def condemn(self, failure: Exception | None = None) -> None:
         """Refuse new operations, and make a build stop at its next check of `is_condemned`.
 
         Operations that are under way go on until `cut`. The group keeps its first failure, so
@@ -140,7 +141,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
     def _add_pending(self, work: WorkT) -> WorkT:
         """Remember an operation until it is known to have ended."""
         if len(self._pending) >= PENDING_MAX:
-            self._pending = {other for other in self._pending if not other.is_completed()}
+            self._pending = {other for other in tuple(self._pending) if not other.is_completed()}
         self._pending.add(work)
         return work
 

@@ -9,6 +9,7 @@ mismatch would make Gloo hang, add up nonsense, or end the process that receives
 A large reduction that comes in the same order as last time skips the comparison (`_PredictedWork`).
 """
 
+import contextlib
 import ctypes
 import functools
 from collections.abc import Callable, Sequence
@@ -17,6 +18,7 @@ import torch
 from torch import Tensor
 
 from everstep.collectives.process_group import (
+    Ended,
     Membership,
     ReconfigurableProcessGroup,
     ReduceOp,
@@ -33,16 +35,6 @@ _COMBINE: dict[ReduceOp, Callable[[Tensor, Tensor], Tensor]] = {
     ReduceOp.MIN: torch.minimum,
     ReduceOp.MAX: torch.maximum,
 }
-
-
-class Ended:
-    """An operation that has ended already."""
-
-    def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
-        pass
-
-    def is_completed(self) -> bool:
-        return True
 
 
 class _PredictedWork:
@@ -82,8 +74,14 @@ class _PredictedWork:
 class ProcessGroupWithVotes(ReconfigurableProcessGroup):
     """Adds votes and comparisons to `inner`, which does the large reductions and has the wires."""
 
-    def __init__(self, inner: ReconfigurableProcessGroup) -> None:
+    def __init__(
+        self,
+        inner: ReconfigurableProcessGroup,
+        waiting: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,
+    ) -> None:
+        """`allreduce` is within a block of `waiting()` while it waits for the other members."""
         self._inner = inner
+        self._waiting = waiting
         # Maps the name of each large operation to the name that last followed it in this quorum.
         self._successor_of: dict[str, str] = {}
         self._last_operation = ""
@@ -97,6 +95,9 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
 
     def abort(self, up_to: QuorumId) -> None:
         self._inner.abort(up_to)
+
+    def confirm_results(self) -> None:
+        self._inner.confirm_results()
 
     def warm_up(self) -> None:
         self._inner.warm_up()
@@ -122,14 +123,17 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
             return self._inner.allreduce(tensor, op)
         what = f"{what} of {tensor.numel()} numbers ({tensor.dtype}, {op.value})"
         if is_small:
-            tensor.copy_(functools.reduce(_COMBINE[op], self._gather(tensor, what)))
+            with self._waiting():
+                tensors = self._gather(tensor, what)
+            tensor.copy_(functools.reduce(_COMBINE[op], tensors))
             return Ended()
         previous = self._last_operation
         self._last_operation = what
         is_predicted = self._successor_of.get(previous) == what
         if is_predicted:
             return _PredictedWork(self._inner.allreduce(tensor, op), self._inner.wires, what)
-        self._inner.wires.exchange(what, ())
+        with self._waiting():
+            self._inner.wires.exchange(what, ())
         if len(self._successor_of) >= _SUCCESSORS_MAX:
             self._successor_of.clear()
         self._successor_of[previous] = what

@@ -58,6 +58,7 @@ _NUMBERS = 7
 _FRAME = struct.Struct(f"<{_STAMPS + _NUMBERS + 1}q")
 _STAMP = struct.Struct("<q")
 _COUNT_SHIFT = 32
+_PORT = struct.Struct("<H")
 # The maximum bytes of content in one exchange, over all members. A socket's buffer holds more than
 # that, so a send never blocks.
 CONTENT_MAX = 1 << 14
@@ -89,6 +90,7 @@ class Wires:
         # it can predict the reduction, votes.py skips that exchange and adds the 1 itself.
         self.operations = 0
         self._own_port = VotePort()
+        self._ports: Sequence[VotePort] = ()
         # The listener and the pending connections, from `open` until the end of `connect`.
         self._connecting: list[socket.socket | Gate | Call] = []
 
@@ -143,13 +145,13 @@ class Wires:
         if self.is_severed:
             raise StepInterrupted(f"quorum {self.membership.quorum_id} was aborted")
 
-    def open(self, host: str) -> VotePort:
+    def open(self, host: str, secret: bytes = b"") -> VotePort:
         """Listen on a free port. The caller must send the result to all members, then `connect`."""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host, 0), family=family, backlog=_BACKLOG)
         self._connecting = [listener]
         _, port, *_ = listener.getsockname()
-        self._own_port = VotePort(host, port, secret=secrets.token_bytes(16))
+        self._own_port = VotePort(host, port, secret or secrets.token_bytes(16))
         return self._own_port
 
     def connect(self, members: Sequence[VotePort]) -> None:
@@ -158,6 +160,7 @@ class Wires:
         `members` has each rank's result of `open`. Raise StepInterrupted if the wires are severed,
         and PeerLost if a connection fails or is not made within CONNECT_TIMEOUT_S.
         """
+        self._ports = members
         (listener,) = self._connecting
         assert isinstance(listener, socket.socket)
         me = self.membership
@@ -193,6 +196,21 @@ class Wires:
         self._connecting = []
         for sock in self.outgoing:
             _set_blocking_with_timeout(sock, me.timeout_s)
+
+    def connect_beside(self, other: "Wires") -> None:
+        """Open and connect, between the members that `other` connects already.
+
+        The members keep their hosts and secrets, so that one exchange has room for all their ports.
+        """
+        me = self.membership
+        own = self.open(other._own_port.host, other._own_port.secret)
+        _, content = other.exchange("the ports of new wires", (), _PORT.pack(own.port))
+        ports = [port for (port,) in _PORT.iter_unpack(content)]
+        members = [
+            msgspec.structs.replace(member, port=ports[(me.rank - rank) % me.size])
+            for rank, member in enumerate(other._ports)
+        ]
+        self.connect(members)
 
     def _timeout_error(self, unanswered_hops: Iterable[int]) -> PeerLost:
         """Return an error that names the ranks we could not reach, or that never called us."""

@@ -5,7 +5,8 @@ These ranks start and fail together. So their process group is built once, not f
 On a GPU an operation is ordered with the current stream, as torch's own are, and the host does not
 wait for it. Suppose a rank dies and we abort the NCCL communicator. The aborted kernels would leave
 garbage in their output, and the next reduction on the stream would send it to the other groups. So
-the communicator is not aborted until `close`.
+the communicator is not aborted until `close`, which must come after the abort of the communicator
+between the groups.
 """
 
 from collections.abc import Callable, Mapping
@@ -16,9 +17,9 @@ from torch import Tensor
 
 from everstep.collectives.gloo import GlooProcessGroup
 from everstep.collectives.nccl import NcclProcessGroup
-from everstep.collectives.process_group import Membership, ReduceOp, Work, nothing
+from everstep.collectives.process_group import Ended, Membership, ReduceOp, Work, nothing
 from everstep.collectives.torch_private.backends import allreduce_options, broadcast_options
-from everstep.collectives.votes import Ended, ProcessGroupWithVotes
+from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.collectives.wires import CONTENT_MAX
 
 
@@ -51,7 +52,7 @@ class WithinGroup:
     def allreduce(self, tensor: Tensor, op: ReduceOp, what: str) -> Work:
         """Combine the ranks' tensors. On the CPU they also compare `what`, the operation's name."""
         if tensor.is_cuda:
-            return _GpuWork(self._nccl_group(tensor).allreduce([tensor], allreduce_options(op)))
+            return GpuWork(self._nccl_group(tensor).allreduce([tensor], allreduce_options(op)))
         return self.on_cpu.allreduce(tensor, op, what)
 
     def reduce_scatter(self, rows: Tensor, what: str) -> Work:
@@ -60,7 +61,7 @@ class WithinGroup:
             nccl = self._nccl_group(rows)
             # torch before 2.13 has only the second name. The same holds in `all_gather`.
             start = getattr(nccl, "reduce_scatter_single", None) or nccl._reduce_scatter_base
-            return _GpuWork(start(rows[self._membership.rank].view(-1), rows.view(-1)))
+            return GpuWork(start(rows[self._membership.rank].view(-1), rows.view(-1)))
         # Gloo's own reduce-scatter would be no cheaper: it does an allreduce on a copy.
         return self.on_cpu.allreduce(rows, ReduceOp.SUM, what)
 
@@ -70,7 +71,7 @@ class WithinGroup:
         if rows.is_cuda:
             nccl = self._nccl_group(rows)
             start = getattr(nccl, "all_gather_single", None) or nccl._allgather_base
-            return _GpuWork(start(rows.view(-1), own_row.view(-1)))
+            return GpuWork(start(rows.view(-1), own_row.view(-1)))
         # Small rows fit into one exchange over the direct connections. That call blocks, so the
         # returned Work has already ended.
         if rows.nbytes <= CONTENT_MAX:
@@ -81,7 +82,7 @@ class WithinGroup:
     def broadcast(self, tensor: Tensor) -> Work:
         """Give every rank the tensor of rank 0."""
         if tensor.is_cuda:
-            return _GpuWork(self._nccl_group(tensor).broadcast([tensor], broadcast_options(0)))
+            return GpuWork(self._nccl_group(tensor).broadcast([tensor], broadcast_options(0)))
         return self._gloo.broadcast(tensor, 0)
 
     def abort(self) -> None:
@@ -101,7 +102,7 @@ class WithinGroup:
         return self._nccl.torch_group
 
 
-class _GpuWork:
+class GpuWork:
     """An operation on a GPU. `wait` makes the current stream wait for it, and returns at once."""
 
     def __init__(self, work: torch.distributed.Work) -> None:

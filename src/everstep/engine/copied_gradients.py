@@ -52,7 +52,7 @@ class CopiedGradients:
         if rows is None or not rows.is_up_to_date():
             rows = self._rows_of[bucket] = _Rows(bucket, self._siblings.rank, self._siblings.size)
         rows.fill()
-        with self._siblings.collectives() as group:
+        with self._siblings.collectives(is_on_gpu=rows.as_real.is_cuda) as group:
             # `what` labels the reduction. Only the first bucket of a pass has a label of its own.
             work = group.reduce_scatter(rows.as_real, what=bucket.what or "more gradients")
         self.flush_last_bucket()

@@ -8,6 +8,7 @@ the new quorum, from their saved inputs.
 """
 
 import dataclasses
+from collections.abc import Callable
 from typing import Protocol
 
 import torch
@@ -125,7 +126,8 @@ class Unit:
 class StepJournal:
     """The reductions of the current step. Only the training thread uses it."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_issued: Callable[[Work], None] | None = None) -> None:
+        self._on_issued = on_issued
         self.units: list[Unit] = []
         # The number of units, from the first on, whose results were handed to the script.
         self.given = 0
@@ -192,6 +194,8 @@ class StepJournal:
             while len(unit.works) < len(unit.reductions):
                 reduction = unit.reductions[len(unit.works)]
                 unit.works.append(reduction.issue(group, quorum))
+                if self._on_issued is not None:
+                    self._on_issued(unit.works[-1])
 
     def wait_next(self) -> None:
         """Wait for the next unit's results. Raises StepInterrupted."""

@@ -62,6 +62,7 @@ from everstep.core.types import MemberId, QuorumId, RefusalCode, host_and_port
 from everstep.engine.fetch_watch import first_line
 from everstep.engine.news_log import NewsLog
 from everstep.engine.own_address import address_towards
+from everstep.engine.own_gpu import OwnGpu
 from everstep.engine.parking import Parking
 from everstep.engine.siblings import Siblings
 from everstep.engine.stuck_exit import end_stuck_script
@@ -69,6 +70,7 @@ from everstep.engine.timekeeper import Timekeeper
 from everstep.engine.transports import open_transport, transport_for
 from everstep.engine.whereabouts import with_whereabouts
 from everstep.errors import (
+    BuildFailed,
     EverstepError,
     LighthouseRefused,
     LighthouseUnreachable,
@@ -153,6 +155,9 @@ class Presence:
         # and from joiners.
         self.process_group = ProcessGroupWithVotes(GlooProcessGroup())
         self.transport = transport_for(settings.recovery_transport)
+        # These are None unless the groups reduce on GPUs.
+        self._device: torch.device | None = None
+        self.gpu: OwnGpu | None = None
         # Each member hosts a store. A quorum's members find each other in one of those.
         self._store: HostedStore | None = None
         # The address of a follower's recovery transport. The leader's address is in the quorum.
@@ -239,13 +244,18 @@ class Presence:
             device = torch.device("cuda", index)
             nccl = NcclProcessGroup(device, environ=self._settings.nccl_environment)
             group = ProcessGroupByDevice(group, nccl)
-        self.process_group = ProcessGroupWithVotes(group)
+            self._device = device
+        self.process_group = ProcessGroupWithVotes(group, self._waiting)
         place = Place(
             host=host,
             token=self._settings.token or b"",
             timeout_s=self._settings.collective_timeout_s,
         )
         return open_transport(self.transport, place)
+
+    def _waiting(self) -> contextlib.AbstractContextManager[None]:
+        """The process group is made before the timekeeper, and reaches it through this."""
+        return self.timekeeper.waiting()
 
     def _make_machine(self, config: ReplicaConfig) -> Replica | Follower:
         return Replica(config)
@@ -254,6 +264,8 @@ class Presence:
         """Make the machine, and start its clock."""
         self._replica = self._make_machine(config)
         self.timekeeper = Timekeeper(self._replica)
+        if self._device is not None:
+            self.gpu = OwnGpu(self._device, self.timekeeper)
         self.timekeeper.begin()
         self.parking = Parking(self.timekeeper)
         self.steps_file.open()
@@ -411,7 +423,8 @@ class Presence:
             yield
         except StepInterrupted as error:
             peer = error.peer if isinstance(error, PeerLost) else None
-            self.feed(CollectiveFailed(quorum_id, peer, first_line(error)))
+            is_of_build = isinstance(error, BuildFailed)
+            self.feed(CollectiveFailed(quorum_id, peer, first_line(error), is_of_build=is_of_build))
 
     def log_if_back(self, step: int, contributors: Collection[MemberId]) -> None:
         """Log that this group is back, at its first committed contribution after rejoining."""

@@ -29,6 +29,8 @@ class RankClaim(msgspec.Struct, frozen=True, array_like=True):
     # Whether this rank can call `warm_up`, which opens NCCL's connections in advance. All members
     # must call that or none, and a member of release 0.2 never does.
     warms_up: bool = False
+    # The same for `confirm_results`, which release 0.3 lacks.
+    confirms_results: bool = False
 
 
 pack_claim = msgspec.msgpack.Encoder().encode

@@ -14,7 +14,7 @@ The member's state machine (`presence.replica`) decides what is due, and the Ste
 
 import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from everstep.collectives.process_group import Membership
 from everstep.core.member.replica_events import BarrierEnded
@@ -31,6 +31,7 @@ from everstep.engine.quorum_transfers import QuorumTransfers, ms_since
 from everstep.engine.rank_claim import RankClaim, check_same_setup, pack_claim, unpack_claim
 from everstep.engine.rank_exchange import RankExchange
 from everstep.engine.taking_over import TakeOver
+from everstep.errors import BuildFailed, PeerLost
 from everstep.recovery import Snapshot
 
 # A long wait is cut into slices, so that Python runs signal handlers in between.
@@ -143,16 +144,20 @@ class Recovery:
             saves_to=self.checkpoints.saves_to,
             saved_job=self.checkpoints.saved_job,
             warms_up=True,
+            confirms_results=True,
         )
-        with presence.parking:
+        with presence.parking, _building():
             claims = tuple(map(unpack_claim, group.configure(membership, pack_claim(own))))
         check_same_setup(claims, quorum_rank)
         self._tell_checkpoints(quorum, claims)
         self.transfers.enter(quorum, quorum_rank, claims)
-        # `warm_up` opens NCCL's connections ahead of the first large reduction. All members must
-        # call it together, so it is skipped if one of them runs release 0.2, which lacks it.
-        if all(each.warms_up for each in claims):
-            group.warm_up()
+        # All members must make these two calls together, so each is skipped if a member runs a
+        # release that lacks it.
+        with _building():
+            if all(each.confirms_results for each in claims):
+                group.confirm_results()
+            if all(each.warms_up for each in claims):
+                group.warm_up()
         # `units` counts the reduction results that a member's script has received in this step.
         units = [each.claim.units for each in claims]
         if min(units) < max(units):
@@ -262,3 +267,12 @@ class Recovery:
             return Snapshot.lend(self._state.save())
         # `LiveState.lend` turns an error into a refusal, so that this rank trains on.
         return self._state.lend()
+
+
+@contextlib.contextmanager
+def _building() -> Iterator[None]:
+    """Mark a failure within the block as one of building the process group."""
+    try:
+        yield
+    except PeerLost as error:
+        raise BuildFailed(str(error), error.peer) from None

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from everstep.collectives.process_group import Membership, Work, nothing
 from everstep.collectives.store import StoreClient, connect_store
-from everstep.collectives.within_group import WithinGroup
+from everstep.collectives.within_group import GpuWork, WithinGroup
 from everstep.core.types import QuorumId, host_and_port
 from everstep.errors import (
     ConfigError,
@@ -125,21 +125,24 @@ class Siblings:
         )
 
     @contextlib.contextmanager
-    def collectives(self) -> Iterator[WithinGroup]:
+    def collectives(self, *, is_on_gpu: bool = False) -> Iterator[WithinGroup]:
         """Use the ranks' process group. Its errors become GroupFailed and ConfigError.
 
         The block counts as a wait, since an operation may block until all ranks have come to it.
+        But an operation on a GPU is only queued. If that blocks, this rank's own GPU is behind.
         """
-        with self._translating_errors(), self._marked_as_waiting():
+        with self._translating_errors():
             if not self._is_connected:
-                self._group.connect()
+                with self._marked_as_waiting():
+                    self._group.connect()
                 self._is_connected = True
-            yield self._group
+            with contextlib.nullcontext() if is_on_gpu else self._marked_as_waiting():
+                yield self._group
 
     def wait(self, work: Work) -> None:
         """Wait for an operation of the ranks' process group."""
         with self._translating_errors():
-            if work.is_completed():
+            if isinstance(work, GpuWork) or work.is_completed():
                 work.wait()
                 return
             with self._marked_as_waiting():

@@ -29,6 +29,7 @@ import dataclasses
 import time
 from collections.abc import Callable
 
+from everstep.collectives.process_group import Work
 from everstep.core.member.attempts import Beginning, Outcome
 from everstep.core.member.moves import (
     Apply,
@@ -108,7 +109,7 @@ class Stepper:
 
         # These belong to the current attempt. `_begun` is None between two attempts.
         self._begun: Beginning | None = None
-        self._journal = StepJournal()
+        self._journal = StepJournal(self._note_reduction)
         self._attempt = AttemptRecord()
 
         self.has_ever_begun = False
@@ -260,8 +261,11 @@ class Stepper:
         # If the earlier reductions were issued in an older quorum, leave the issuing to `_drive`.
         if self._journal.issued_in not in (None, move.quorum.id):
             return
-        # Issuing blocks until the other members have reached the same reduction.
-        self._timekeeper.mark(Activity.WAITING)
+        # Issuing may block until the other members have reached the same reduction. On a GPU it
+        # may also block because the GPU's queue is full, which is no wait for others. There the
+        # process group marks the waits itself.
+        if self._presence.gpu is None:
+            self._timekeeper.mark(Activity.WAITING)
         with self._presence.parking:
             self._run_collectives(move.quorum, self._issue)
 
@@ -393,6 +397,8 @@ class Stepper:
 
     def _make_move(self, move: Move) -> None:
         """Make one of the machine's moves, without the lock."""
+        if isinstance(move, Build | Reduce):
+            self._wait_for_own_gpu(move)
         match move:
             case Build(quorum, claim):
                 with self._presence.reporting_failure(quorum.id):
@@ -419,6 +425,21 @@ class Stepper:
             case Vote(quorum, must_be_no):
                 with self._presence.parking:
                     self._run_collectives(quorum, lambda _: self._vote(quorum, must_be_no))
+
+    def _note_reduction(self, work: Work) -> None:
+        if self._presence.gpu is not None:
+            self._presence.gpu.note_reduction(work)
+
+    def _wait_for_own_gpu(self, next_move: Move) -> None:
+        presence = self._presence
+        if presence.gpu is None:
+            return
+        with presence.parking:
+            has_waited = presence.gpu.wait(meanwhile=presence.check)
+        if has_waited:
+            self._timekeeper.mark(Activity.WAITING)
+            with presence.changed:
+                self._timekeeper.book(next_move)
 
     def _run_collectives(self, quorum: Quorum, run: Callable[[Quorum], None]) -> None:
         """Call `run`, and report a failure of its collectives to the machine instead of raising.

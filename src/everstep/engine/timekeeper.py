@@ -17,6 +17,7 @@ from everstep.core.member.replica_state import ReplicaState
 from everstep.core.messages import Activity
 from everstep.core.status.ledger import Spent
 from everstep.engine.phases import REDUCTION, VOTE, Phases
+from everstep.errors import StepInterrupted
 from everstep.monitor import saves
 
 
@@ -67,7 +68,11 @@ class Timekeeper:
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
-        """Mark the thread as WAITING during the block, and afterwards as it was before."""
+        """Mark the thread as WAITING during the block, and afterwards as it was before.
+
+        If a collective fails, the thread stays WAITING. That wait is the time in which the failure
+        went undetected (`Stopwatch.note_failure`).
+        """
         before, _ = self._stopwatch.doing
         if before is Activity.WAITING:
             yield
@@ -75,8 +80,12 @@ class Timekeeper:
         self.mark(Activity.WAITING)
         try:
             yield
-        finally:
+        except StepInterrupted:
+            raise
+        except BaseException:
             self.mark(before)
+            raise
+        self.mark(before)
 
     def step_ended(self) -> None:
         self._phases.step_ended()

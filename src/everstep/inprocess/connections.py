@@ -10,6 +10,7 @@ import socket
 from collections.abc import Callable, Iterable
 
 from everstep.collectives.gloo_epoll import watched_by_gloo
+from everstep.collectives.nccl_group import condemn_all_groups
 from everstep.collectives.sockets import (
     Ends,
     OpenSocket,
@@ -57,6 +58,7 @@ class Connections:
 
     def cut_collectives(self) -> list[OpenSocket]:
         """Make every collective of this process fail. Return Gloo's sockets."""
+        condemn_all_groups()
         abort_nccl_groups()
         gloo_sockets = watched_by_gloo()
         self._cut(gloo_sockets)

@@ -46,10 +46,13 @@ def with_nccl_variables(environ: Mapping[str, str]) -> dict[str, str]:
     - Up to torch 2.14, an error in any NCCL group, including Everstep's, triggers the monitor of
       that first group. If that monitor is on, it ends the process.
 
-    TORCH_NCCL_ASYNC_ERROR_HANDLING is left out here. So a group that the script makes before its
-    Manager behaves as under torchrun: an error in that group may end the process. torch reads this
-    variable again for each group, so `manager_settings` sets it in time for Everstep's groups.
+    An error in a group that the script makes before its Manager may end the process, as under
+    torchrun. But torch must not abort that group first: the aborted kernels would leave garbage in
+    the gradients, which this process would still send to the other replica groups. The value 3 of
+    TORCH_NCCL_ASYNC_ERROR_HANDLING says so. torch reads that variable again for each group, so
+    `manager_settings` sets it to 0 in time for Everstep's groups.
     """
     needed = dict(NCCL_VARIABLES)
-    del needed["TORCH_NCCL_ASYNC_ERROR_HANDLING"]
+    if environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") != "0":
+        needed["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "3"
     return {**environ, **missing_nccl_defaults(environ), **needed}
