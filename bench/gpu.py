@@ -64,6 +64,13 @@ CHECKS = (
         smaller=("--size", "small", "--seconds", "5"),
     ),
     Check(
+        name="averages",
+        claim="no kill and no cut connection during a reduction gives any group a wrong result",
+        limit_s=180,
+        command=("bench/averages.py",),
+        smaller=("--kills", "2", "--cuts", "20", "--megabytes", "4"),
+    ),
+    Check(
         name="neighbours",
         claim="kill -9 of one group after another leaves the others on this machine alive and right",
         limit_s=240,
