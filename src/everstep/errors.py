@@ -16,6 +16,8 @@ from everstep.core.types import RefusalCode
 from everstep.core.types import RemoteProtocolError as RemoteProtocolError
 from everstep.exit_codes import ExitCode
 
+_FIRST_LINE_CHARS_MAX = 200
+
 
 class EverstepError(Exception):
     """The base of the errors that Everstep raises on purpose.
@@ -170,3 +172,8 @@ class GroupDrained(SystemExit):
 
     def __str__(self) -> str:
         return "this group has left the job: it was asked to, or the others have finished"
+
+
+def first_line(error: BaseException) -> str:
+    """Return the beginning of an error's text, short enough to send to the lighthouse."""
+    return str(error).partition("\n")[0][:_FIRST_LINE_CHARS_MAX]

@@ -35,14 +35,14 @@ from everstep.core.types import QuorumId
 from everstep.engine.background_fetch import BackgroundFetch
 from everstep.engine.catch_up_report import CatchUpReport
 from everstep.engine.comparison import Comparison
-from everstep.engine.fetch_watch import first_line, reporting_progress
+from everstep.engine.fetch_watch import reporting_progress
 from everstep.engine.first_weights import FirstWeights
 from everstep.engine.lending import Moment, loan_key, roles_of
 from everstep.engine.live_state import LiveState
 from everstep.engine.presence import Presence
 from everstep.engine.state_check import choose_unproven, differing_parts
 from everstep.engine.sweep import Sweep
-from everstep.errors import PeerLost, RecoveryFailed, RemoteProtocolError
+from everstep.errors import PeerLost, RecoveryFailed, RemoteProtocolError, first_line
 from everstep.recovery import Fetching, HttpTransport, Peer
 from everstep.recovery.fit import NAMED_MAX
 from everstep.recovery.pieces import ChunkName, NotLent, Pieces, Repair

@@ -14,11 +14,11 @@ from everstep.core.recovery import (
 )
 from everstep.errors import (
     StepInterrupted,
+    first_line,
 )
 from everstep.recovery import FetchReport
 
 REPORT_INTERVAL_S = 0.25
-_FIRST_LINE_CHARS_MAX = 200
 
 
 @contextlib.contextmanager
@@ -81,8 +81,3 @@ def reporting_progress(
         is_over.set()
         watcher.join()
         publish_progress(outcome, detail)
-
-
-def first_line(error: BaseException) -> str:
-    """Return the beginning of an error's text, short enough to send to the lighthouse."""
-    return str(error).partition("\n")[0][:_FIRST_LINE_CHARS_MAX]

@@ -59,7 +59,6 @@ from everstep.core.messages import (
     ToMember,
 )
 from everstep.core.types import MemberId, QuorumId, RefusalCode, host_and_port
-from everstep.engine.fetch_watch import first_line
 from everstep.engine.news_log import NewsLog
 from everstep.engine.own_address import address_towards
 from everstep.engine.own_gpu import OwnGpu
@@ -77,6 +76,7 @@ from everstep.errors import (
     PeerLost,
     ReplicasDiffer,
     StepInterrupted,
+    first_line,
 )
 from everstep.link.auth import Credentials
 from everstep.link.client import LinkClient

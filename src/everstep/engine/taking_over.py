@@ -19,12 +19,12 @@ from everstep.core.member.partial import Setback
 from everstep.core.member.replica_events import CollectiveFailed, StateRecovered, StepAside
 from everstep.core.recovery import RecoveryReport
 from everstep.engine.catching_up import CatchUp
-from everstep.engine.fetch_watch import first_line, reporting_progress
+from everstep.engine.fetch_watch import reporting_progress
 from everstep.engine.held_state import HeldState
 from everstep.engine.live_state import LiveState
 from everstep.engine.presence import Presence
 from everstep.engine.quorum_transfers import QuorumTransfers, ms_since
-from everstep.errors import RecoveryFailed, RemoteProtocolError, StepInterrupted
+from everstep.errors import RecoveryFailed, RemoteProtocolError, StepInterrupted, first_line
 from everstep.recovery import Arrival
 from everstep.recovery.pieces import NotLent
 
