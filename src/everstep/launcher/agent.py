@@ -69,7 +69,7 @@ from everstep.launcher.starter import Starter
 from everstep.launcher.store_host import StoreHost
 from everstep.launcher.worker_logs import make_log_folder
 from everstep.launcher.worker_variables import agent_hosts_store
-from everstep.launcher.workers import GroupWorkers
+from everstep.launcher.workers import GroupWorkers, LocalNode
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.seat import SeatClient
@@ -92,7 +92,7 @@ class Agent:
     """Runs the groups of this node until all of them have ended.
 
     The fields belong to the loop's thread. Other threads put events into the queue, and may call
-    `on_gone` and `on_request`. GroupWorkers and GroupRendezvous use the public fields.
+    `_on_gone` and `_on_request`.
     """
 
     def __init__(
@@ -114,13 +114,18 @@ class Agent:
         self._seats = seats
         self._notifier = notifier
         self.settings = settings
-        self.lighthouse = lighthouse
-        self.starter = starter
-        self.monitor = monitor
-        self.scratch = scratch
-        self.log_folder = make_log_folder(settings, scratch)
         numa = settings.options.numa_binding
-        self.cpus_by_gpu = cpus_near_gpus(numa, settings.environment) if numa else ()
+        self._node = LocalNode(
+            settings=settings,
+            lighthouse=lighthouse,
+            starter=starter,
+            monitor=monitor,
+            scratch=scratch,
+            log_folder=make_log_folder(settings, scratch),
+            cpus_by_gpu=cpus_near_gpus(numa, settings.environment) if numa else (),
+            on_gone=self._on_gone,
+            on_request=self._on_request,
+        )
         self._budget = dataclasses.replace(
             budget or BudgetPolicy(),
             max_restarts=settings.node.max_restarts,
@@ -249,7 +254,7 @@ class Agent:
         for name, workers in list(self._workers.items()):
             if workers.is_saving():
                 self._perform(self._machine.receive(StillSaving(name), time.monotonic()))
-        if WORLD in self._rendezvous and agent_notes.wants_groups(self.scratch):
+        if WORLD in self._rendezvous and agent_notes.wants_groups(self._node.scratch):
             self._rendezvous[WORLD].regroup()
         if self._seats is None:
             return
@@ -329,7 +334,7 @@ class Agent:
 
     # ---- calls from other threads
 
-    def on_gone(self, gone: WorkerGone, failure: Failure | None) -> None:
+    def _on_gone(self, gone: WorkerGone, failure: Failure | None) -> None:
         """Take note that a worker has ended. The threads that watch workers call this."""
         if failure is not None:
             self._queue.put(failure)
@@ -337,7 +342,7 @@ class Agent:
             self._final_report.note_closed_manager(gone.group)
         self._queue.put(gone)
 
-    def on_request(self, action: WorkloadAction, why: str) -> None:
+    def _on_request(self, action: WorkloadAction, why: str) -> None:
         """Carry out what a worker's script asks for. The monitor's thread calls this."""
         match action:
             case WorkloadAction.ExcludeThisNode:
@@ -357,7 +362,7 @@ class Agent:
             # No other machine could take this one's place.
             log.warning("this machine is in trouble: %s", why)
         else:
-            self.on_request(WorkloadAction.ExcludeThisNode, why)
+            self._on_request(WorkloadAction.ExcludeThisNode, why)
 
     def _on_store_end(self, why: str) -> None:
         for group in self._rendezvous:
@@ -404,7 +409,7 @@ class Agent:
         if group in self._workers:
             self._workers[group].logs.finish()
         self._final_report.forget_failures(group)
-        self._workers[group] = GroupWorkers(self, rendezvous, start, rendezvous.round)
+        self._workers[group] = GroupWorkers(self._node, rendezvous, start, rendezvous.round)
         self._workers[group].steps.on_training = self._warn_if_no_manager
         self._workers[group].start()
         # The node of rank 0 hosts the workers' store in a separate process. If that process has
@@ -470,7 +475,7 @@ class Agent:
 
     def _has_manager(self) -> bool:
         """Return whether any worker has made an es.Manager, which writes into its steps file."""
-        return any(file.stat().st_size for file in self.scratch.glob("steps-*"))
+        return any(file.stat().st_size for file in self._node.scratch.glob("steps-*"))
 
     def _warn_if_no_manager(self) -> None:
         """Warn once if several groups train without an es.Manager. Any thread may call this."""
@@ -495,7 +500,14 @@ class Agent:
 
     def _make_rendezvous(self, group: str) -> GroupRendezvous:
         """Return a group's link, not yet started. Its callbacks use the group's latest workers."""
-        rendezvous = GroupRendezvous(self, group, self._target, self._queue.put)
+        rendezvous = GroupRendezvous(
+            self.settings,
+            group,
+            self._target,
+            self._queue.put,
+            health=self.health,
+            stores=self.stores,
+        )
         # The lighthouse can ask the agent for three things: to kill a worker that the job has left
         # behind (`on_fence`), to report on a worker's process (`vouch`), and to send the workers'
         # latest output (`show_logs`).

@@ -12,7 +12,6 @@ import secrets
 import socket
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import msgspec
@@ -30,16 +29,16 @@ from everstep.core.restarts.restart_events import (
     RoundOver,
 )
 from everstep.errors import EverstepError, NodeNeededElsewhere, RendezvousEnded, RendezvousTimedOut
+from everstep.launcher.health_verdict import NodeHealth
 from everstep.launcher.launched import launched
 from everstep.launcher.meeting import Failover
+from everstep.launcher.settings import JobSettings
+from everstep.launcher.store_host import StoreHost
 from everstep.launcher.worker_variables import agent_hosts_store
 from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
 from everstep.link.operate import job_status
 from everstep.settings.hosts import is_loopback
-
-if TYPE_CHECKING:
-    from everstep.launcher.agent import Agent
 
 REASON_CHARS_MAX = 1000
 # The timeout of one wait for a change in the round. When it expires, the thread just waits again.
@@ -74,25 +73,34 @@ class GroupRendezvous(NodeClient):
     round: RoundInfo
 
     def __init__(
-        self, agent: "Agent", group: str, target: LinkTarget, on_event: Callable[[Event], None]
+        self,
+        settings: JobSettings,
+        group: str,
+        target: LinkTarget,
+        on_event: Callable[[Event], None],
+        *,
+        health: NodeHealth,
+        stores: StoreHost,
     ) -> None:
         spec = msgspec.structs.replace(
-            agent.settings.node,
+            settings.node,
             nonce=secrets.token_hex(8),
             # This describes the script and the command with which this node runs the group.
-            launched=launched(agent.settings, group),
+            launched=launched(settings, group),
             is_of_replica_group=bool(group),
         )
         # `group` is "" in a job without replica groups. There the user may name the rendezvous,
         # with `--rdzv-conf group=NAME`.
-        rendezvous_name = group or agent.settings.rendezvous.group
+        rendezvous_name = group or settings.rendezvous.group
         super().__init__(target, rendezvous_name, spec)
         self.group = group
-        self._agent = agent
+        self._settings = settings
+        self._health = health
+        self._stores = stores
         self._on_event = on_event
         # The default join timeout does not end a replica group's node while its job lives.
-        self._is_patient = bool(group) and not agent.settings.rendezvous.is_join_timeout_given
-        has_failover = agent.settings.meeting.failover is not Failover.OFF
+        self._is_patient = bool(group) and not settings.rendezvous.is_join_timeout_given
+        has_failover = settings.meeting.failover is not Failover.OFF
         self.outwaits_lighthouse = self._is_patient and has_failover
         # `join_next` asks the thread for a round by putting the agent's count of restarts in here.
         # None ends the thread.
@@ -148,7 +156,7 @@ class GroupRendezvous(NodeClient):
 
     def _run(self) -> None:
         while (restarts := self._round_requests.get()) is not None and not self._is_leaving:
-            if health_fault := self._agent.health.verdict():
+            if health_fault := self._health.verdict():
                 self._exclude_this_node(health_fault)
                 continue
             try:
@@ -191,16 +199,16 @@ class GroupRendezvous(NodeClient):
 
         `next_round` calls this only on the node that is to host the round's store.
         """
-        settings = self._agent.settings
+        settings = self._settings
         host, port = settings.meeting.store or (self._address(), 0)
         # Either the agent hosts the store, or the workers' rank 0 opens it on the reserved port.
         if agent_hosts_store(settings):
-            return self._agent.stores.open(self.group, host, port)
-        return self._agent.stores.reserve(self.group, host, port)
+            return self._stores.open(self.group, host, port)
+        return self._stores.reserve(self.group, host, port)
 
     def _address(self) -> str:
         """Return the address at which the other nodes' workers reach this node."""
-        settings = self._agent.settings
+        settings = self._settings
         if settings.options.local_addr:
             return str(settings.options.local_addr)
         lighthouse_host = urlsplit(self.target.urls[0]).hostname or ""
@@ -228,7 +236,7 @@ class GroupRendezvous(NodeClient):
 
     def exclusion_message(self, why: str) -> str:
         """Return the message that this node is excluded, with the command that admits it again."""
-        node = self._agent.settings.node.machine_name
+        node = self._settings.node.machine_name
         admit = self.target.command("nodes", "admit", node)
         return f"this node is left out of the job ({why}): repair it, then run `{admit}`"
 

@@ -9,6 +9,7 @@ what is known of each.
 """
 
 import contextlib
+import dataclasses
 import functools
 import itertools
 import logging
@@ -21,7 +22,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from everstep.core.lighthouse.agents import worker_name
 from everstep.core.rendezvous.node_messages import RoundInfo
@@ -30,17 +31,17 @@ from everstep.launcher.death_watch import ExitStatus
 from everstep.launcher.interpreter import Launch, WorkerNotStarted
 from everstep.launcher.rank_findings import pass_on_finding
 from everstep.launcher.report import Failure, first_failure
-from everstep.launcher.settings import RunAs
+from everstep.launcher.settings import JobSettings, RunAs
 from everstep.launcher.started_worker import STDERR, StartedWorker, dying_status
+from everstep.launcher.starter import Starter
 from everstep.launcher.step_watch import StepWatch, with_plugin
 from everstep.launcher.worker_logs import WorkerLogs
 from everstep.launcher.worker_variables import local_rank_on_node, rank_environment
 from everstep.link.node import NodeClient
+from everstep.monitor.events import WorkloadAction
 from everstep.monitor.page_reader import PageReader
+from everstep.monitor.reader import Monitor
 from everstep.monitor.steps_file import read_progress
-
-if TYPE_CHECKING:
-    from everstep.launcher.agent import Agent
 
 # To *fence* a worker is to kill it because the job has gone on without it. The kill is delayed by
 # this time, in which the worker may begin to exit by itself (see `GroupWorkers.fence`).
@@ -53,11 +54,30 @@ log = logging.getLogger("everstep.monitor")
 _monitor_ids = itertools.count()
 
 
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class LocalNode:
+    """What the workers of all groups on this node share."""
+
+    settings: JobSettings
+    # The lighthouse's address.
+    lighthouse: str
+    starter: Starter
+    monitor: Monitor
+    # The agent's folder for files that it exchanges with the workers.
+    scratch: Path
+    log_folder: Path | None
+    # With `--numa-binding`, this has the CPUs for each GPU's worker.
+    cpus_by_gpu: tuple[frozenset[int], ...]
+    # Any thread may call these: when a worker has ended, and when its script asks for an action.
+    on_gone: Callable[[WorkerGone, Failure | None], None]
+    on_request: Callable[[WorkloadAction, str], None]
+
+
 class GroupWorkers:
     """The workers of one group on this node, from one start until they have ended.
 
     Call `start` once and `stop` any number of times, both on the same thread. Any thread may call
-    `fence`, `vouch` and `output_tails`. The agent's `on_gone` is called for every worker, even for
+    `fence`, `vouch` and `output_tails`. The node's `on_gone` is called for every worker, even for
     one that could not be started.
 
     A worker that raises an exception writes it to its *error file*. So if that file exists, the
@@ -66,10 +86,10 @@ class GroupWorkers:
     """
 
     def __init__(
-        self, agent: "Agent", client: NodeClient, start: StartWorkers, round_: RoundInfo
+        self, node: LocalNode, client: NodeClient, start: StartWorkers, round_: RoundInfo
     ) -> None:
         assert round_.workers is not None, "the lighthouse has numbered them"
-        self._agent = agent
+        self._node = node
         self._client = client
         self._start = start
         self._round = round_
@@ -78,16 +98,16 @@ class GroupWorkers:
         # Every worker that was started, by its name at the lighthouse. Ended workers stay in here.
         self._workers: dict[str, StartedWorker] = {}
         self.logs = WorkerLogs(
-            agent.settings, agent.log_folder, start.group, start.restarts, self._ranks.base_rank
+            node.settings, node.log_folder, start.group, start.restarts, self._ranks.base_rank
         )
         # This reports a stall in the optimizer steps of a script that has no es.Manager.
-        self.steps = StepWatch(agent.settings, agent.monitor, client, round_)
+        self.steps = StepWatch(node.settings, node.monitor, client, round_)
 
     def start(self) -> None:
         started = []
         # In this file, `local_rank` is a worker's index among its group's workers on this node. The
         # worker's environment variable LOCAL_RANK may differ from it (see `_start_one`).
-        for local_rank in range(self._agent.settings.node.local_world_size):
+        for local_rank in range(self._node.settings.node.local_world_size):
             worker = self._start_one(local_rank)
             if worker is not None:
                 started.append(worker)
@@ -112,7 +132,7 @@ class GroupWorkers:
                 worker.process.signal_group(signal.SIGKILL)
             elif not worker.has_raised():
                 worker.was_asked_to_end = True
-                if self._agent.settings.run_as is RunAs.COMMAND:
+                if self._node.settings.run_as is RunAs.COMMAND:
                     # A program, such as a shell, may not pass the signal on to its children.
                     worker.process.signal_group(signal_number)
                 else:
@@ -137,7 +157,7 @@ class GroupWorkers:
         return any(reader.offers_to_save for reader in self._page_readers())
 
     def _page_readers(self) -> list[PageReader]:
-        readers = (self._agent.monitor.reader_of(worker.monitor_id) for worker in self._running())
+        readers = (self._node.monitor.reader_of(worker.monitor_id) for worker in self._running())
         return [reader for reader in readers if reader is not None]
 
     def _running(self) -> list[StartedWorker]:
@@ -160,11 +180,11 @@ class GroupWorkers:
 
         A worker that is cleaning up after an exception is killed only after `shutdown_timeout_s`.
         """
-        if self._agent.monitor.restarts_itself(worker.monitor_id):
+        if self._node.monitor.restarts_itself(worker.monitor_id):
             return
         if worker.has_raised():
             _call_later(
-                self._agent.settings.shutdown_timeout_s, worker.process.signal_group, signal.SIGKILL
+                self._node.settings.shutdown_timeout_s, worker.process.signal_group, signal.SIGKILL
             )
         else:
             worker.process.why_ended = "it did not answer, and the others went on without it"
@@ -187,24 +207,24 @@ class GroupWorkers:
 
     def _start_one(self, local_rank: int) -> StartedWorker | None:
         """Start one worker. If that fails, tell the agent that it is gone, and return None."""
-        settings = self._agent.settings
-        monitor = self._agent.monitor
+        settings = self._node.settings
+        monitor = self._node.monitor
         group = self._start.group
         rank = self._ranks.base_rank + local_rank
         files = self.logs.files(local_rank)
         # This random id and the pid form the worker's name at the lighthouse.
         worker_id = secrets.token_hex(8)
         monitor_id = next(_monitor_ids)
-        steps_file = self._agent.scratch / f"steps-{worker_id}"
+        steps_file = self._node.scratch / f"steps-{worker_id}"
         environment = rank_environment(
-            settings, self._agent.lighthouse, self._start, self._round, local_rank
+            settings, self._node.lighthouse, self._start, self._round, local_rank
         )
         environment |= monitor.environment(monitor_id)
         environment |= {
             "TORCHELASTIC_ERROR_FILE": files.error_file,
             "EVERSTEP_WORKER": worker_id,
             "EVERSTEP_STEPS_FILE": str(steps_file),
-            "EVERSTEP_AGENT_FOLDER": str(self._agent.scratch),
+            "EVERSTEP_AGENT_FOLDER": str(self._node.scratch),
         }
         # A script that fails before its first step tends to print the same traceback on every rank
         # at every restart. Have the traceback shown only once, unless the worker's stderr goes to a
@@ -219,7 +239,7 @@ class GroupWorkers:
         self.steps.add(display_name, monitor_id, steps_file)
         if settings.run_as is RunAs.COMMAND and not settings.options.no_step_watch:
             # With this plugin, any Python that the command starts counts its optimizer steps.
-            environment = with_plugin(environment, self._agent.scratch)
+            environment = with_plugin(environment, self._node.scratch)
         # `index_on_node` is the worker's LOCAL_RANK, and usually equals `local_rank`. The exception
         # is `--replica-groups auto`, which may make each of 4 workers a group of its own. Then
         # `local_rank` is 0 for all four, and `index_on_node` runs from 0 to 3.
@@ -238,7 +258,7 @@ class GroupWorkers:
             cpus=self._cpus(index_on_node),
         )
         try:
-            process = self._agent.starter.start(launch)
+            process = self._node.starter.start(launch)
         except WorkerNotStarted as error:
             self.steps.remove(display_name)
             monitor.remove_rank(monitor_id)
@@ -250,7 +270,7 @@ class GroupWorkers:
         # The rank monitor gets the worker's stderr, to write the stacks there if the worker hangs.
         stderr = STDERR if files.stderr is None else files.stderr
         on_finding = functools.partial(
-            pass_on_finding, display_name, self._client, self._agent.on_request
+            pass_on_finding, display_name, self._client, self._node.on_request
         )
         monitor.add_rank(monitor_id, process, on_finding, stderr, display_name)
         name_at_lighthouse = worker_name(worker_id, process.pid)
@@ -274,8 +294,8 @@ class GroupWorkers:
 
         An empty set means that the worker is not bound to CPUs.
         """
-        settings = self._agent.settings
-        cpus_by_gpu = self._agent.cpus_by_gpu
+        settings = self._node.settings
+        cpus_by_gpu = self._node.cpus_by_gpu
         gpu = index_on_node
         if settings.devices:
             # The node's GPUs are split among its groups, and `devices` lists each group's share.
@@ -302,7 +322,7 @@ class GroupWorkers:
     def _on_exit(self, worker: StartedWorker, status: ExitStatus) -> None:
         """Tell the agent that the worker has been reaped, and how far it had trained."""
         self.steps.remove(worker.display_name)
-        self._agent.monitor.remove_rank(worker.monitor_id)
+        self._node.monitor.remove_rank(worker.monitor_id)
         worker.status = status
         failure = None
         root_cause = None
@@ -347,7 +367,7 @@ class GroupWorkers:
             raised=raised,
             **progress,
         )
-        self._agent.on_gone(gone, failure)
+        self._node.on_gone(gone, failure)
 
 
 def _call_later(after_s: float, call: Callable[..., None], argument: object) -> None:
