@@ -17,8 +17,8 @@ from collections.abc import Callable
 import torch
 from torch import nn
 
-from everstep.engine.committed_state import _Fingerprint
-from everstep.engine.comparison import Comparison
+from everstep.engine.divergence.comparison import Comparison
+from everstep.engine.rescue.committed_state import _Fingerprint
 
 STEPS = 200
 

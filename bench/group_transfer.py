@@ -7,8 +7,8 @@ from typing import Any
 
 from everstep.collectives.store import HostedStore
 from everstep.core.types import QuorumId
-from everstep.engine.transports import transport_for
 from everstep.recovery import Arrival, Meeting, Peer, Place, Snapshot, Transfer
+from everstep.recovery.transports import transport_for
 
 JOINER = Peer(rank=0, name="joiner")
 

@@ -80,7 +80,7 @@ CAUGHT: list[tuple[Rule, str, str]] = [
         "import importlib\nimportlib.import_module('everstep.train.manager')",
     ),
     (rules.import_direction, "lighthouse/a.py", "from everstep.train import manager"),
-    (rules.import_direction, "recovery/a.py", "from everstep.collectives import gloo"),
+    (rules.import_direction, "recovery/a.py", "from everstep.engine import engine"),
     (rules.import_direction, "collectives/a.py", "import everstep.recovery.http"),
     (
         rules.simulator_depends_on_its_seed_alone,

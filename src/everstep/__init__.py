@@ -20,7 +20,7 @@ __version__ = "0.4.0.dev0"
 if TYPE_CHECKING:
     from everstep.core.status.events import EventKind as EventKind
     from everstep.core.status.events import JobEvent as JobEvent
-    from everstep.engine.step_result import StepResult as StepResult
+    from everstep.engine.reductions.step_result import StepResult as StepResult
     from everstep.errors import ConfigError as ConfigError
     from everstep.errors import EverstepError as EverstepError
     from everstep.errors import GroupDrained as GroupDrained
@@ -72,7 +72,7 @@ _NAMES = {
     "train.rng_state": "RngState",
     "train.sampler": "DistributedSampler",
     "train.sharded_loader": "ShardedLoader",
-    "engine.step_result": "StepResult",
+    "engine.reductions.step_result": "StepResult",
 }
 # This maps each public name to the module that defines it.
 _HOMES = {name: f"everstep.{home}" for home, names in _NAMES.items() for name in names.split()}

@@ -12,7 +12,7 @@ from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.status.ledger import Account
 from everstep.core.status.node_book import NodeBook
 from everstep.core.status.node_news import Launched, NodeNews, Stall
-from everstep.engine.job_time import JobTimes
+from everstep.engine.member.job_time import JobTimes
 from everstep.lighthouse.orders import Orders
 from tests.core import test_strangers, test_summary
 from tests.core.test_summary import died, member, seen

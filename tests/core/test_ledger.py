@@ -5,7 +5,7 @@ import pytest
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.status.ledger import Account, JobTime, Ledger, Spent
-from everstep.engine.job_time import JobTimes
+from everstep.engine.member.job_time import JobTimes
 from everstep.link import codec
 
 

@@ -31,7 +31,7 @@ from everstep.core.types import (
     RemoteProtocolError,
     host_and_port,
 )
-from everstep.engine.header import ROW_NUMBERS, Contribution, StepHeader
+from everstep.engine.reductions.header import ROW_NUMBERS, Contribution, StepHeader
 from everstep.errors import PeerLost, StepInterrupted
 from everstep.net.frames import LENGTH, frame
 from tests.fuzz.cases import Fuzz, cases

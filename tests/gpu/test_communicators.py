@@ -11,8 +11,8 @@ from everstep.collectives.nccl import NcclProcessGroup, check_nccl
 from everstep.collectives.process_group import Membership, ReduceOp
 from everstep.collectives.store import HostedStore, connect_store
 from everstep.core.types import QuorumId, host_and_port
-from everstep.engine.buckets import BUCKET_BYTES
-from everstep.engine.module_buffers import Broadcast, ModuleBuffers, buffers_of
+from everstep.engine.reductions.buckets import BUCKET_BYTES
+from everstep.engine.reductions.module_buffers import Broadcast, ModuleBuffers, buffers_of
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
 from everstep.settings.nccl_variables import NCCL_VARIABLES
 from everstep.settings.torch_version import release_of

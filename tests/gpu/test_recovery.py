@@ -8,10 +8,10 @@ import torch
 
 from everstep.collectives.store import HostedStore
 from everstep.core.types import QuorumId
-from everstep.engine.transports import transport_for
 from everstep.recovery import Arrival, Meeting, Peer, Place, Snapshot, Transfer
 from everstep.recovery.layout import flatten
 from everstep.recovery.staging import UPLOADS_MAX
+from everstep.recovery.transports import transport_for
 from tests.gpu import EMULATED
 
 pytestmark = EMULATED

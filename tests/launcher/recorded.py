@@ -15,7 +15,7 @@ import sys
 from pathlib import Path
 
 import everstep as es
-from everstep.engine.step_result import StepResult
+from everstep.engine.reductions.step_result import StepResult
 from everstep.train.sampler import DistributedSampler
 from tests.support.waiting import wait_until
 

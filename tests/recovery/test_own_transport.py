@@ -10,7 +10,6 @@ import pytest
 import torch
 
 from everstep.core.types import QuorumId
-from everstep.engine.transports import open_transport, transport_for
 from everstep.errors import (
     ConfigError,
     RecoveryFailed,
@@ -27,6 +26,7 @@ from everstep.recovery import (
     Snapshot,
     Transfer,
 )
+from everstep.recovery.transports import open_transport, transport_for
 from tests.recovery.trees import assert_same
 from tests.recovery.wires import KEY, ToldArrival, state_of
 

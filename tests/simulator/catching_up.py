@@ -1,4 +1,4 @@
-"""What a partial member's training thread does in the virtual world (engine/catching_up.py).
+"""What a partial member's training thread does in the virtual world (engine/joining/catching_up.py).
 
 Its weights are wrong until some pieces have come, one in each step. Which bytes travel is not in
 this world: tests/train/test_running_along.py has that.

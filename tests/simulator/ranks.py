@@ -1,4 +1,4 @@
-"""The ranks of one replica group in the virtual world: what `engine/stepper.py` does on each, with their machines."""
+"""The ranks of one replica group in the virtual world: what the Stepper does on each, with their machines."""
 
 import abc
 from collections.abc import Callable

@@ -378,7 +378,7 @@ class Trainer(Party):
         self._report(CollectiveFailed(move.quorum.id, move.source, f"recovery: {why}"))
 
     def may_overwrite(self, lineage: Lineage) -> bool:
-        """As `engine/taking_over.py`: a fresh process of a group of one rank, and not at the beginning of a history."""
+        """As `taking_over.py`: a fresh process of a group of one rank, and not at the beginning of a history."""
         replica = self.replica
         return (
             self._world.ranks == 1

@@ -25,7 +25,7 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "link": SHELLS_ALL | {"link"},
     "monitor": SHELLS_ALL | {"monitor"},
     "collectives": SHELLS_ALL | {"collectives"},
-    "recovery": SHELLS_ALL | {"recovery"},
+    "recovery": SHELLS_ALL | {"recovery", "collectives"},
     "lighthouse": SHELLS_ALL | {"lighthouse", "link"},
     "launcher": SHELLS_ALL | {"launcher", "lighthouse", "monitor", "link"},
     "commands": SHELLS_ALL | {"commands", "launcher", "link"},
@@ -181,7 +181,12 @@ WALL_CLOCK_FILES = frozenset(
             "launcher/workers",
             "launcher/started_worker",
         ),
-        *("launcher/node_health", "launcher/launched", "monitor/error_file", "engine/job_time"),
+        *(
+            "launcher/node_health",
+            "launcher/launched",
+            "monitor/error_file",
+            "engine/member/job_time",
+        ),
         *("train/checkpoints/ownership", "train/checkpoints/saving"),
     ]
 )

@@ -11,7 +11,7 @@ import xxhash
 
 import everstep as es
 from everstep.core.types import Lineage, LineageEntry
-from everstep.engine.header import Contribution
+from everstep.engine.reductions.header import Contribution
 from everstep.train.manager import engine_of
 
 Record = dict[str, Any]

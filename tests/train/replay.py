@@ -25,11 +25,11 @@ from everstep.collectives.process_group import Membership, ReduceOp
 from everstep.collectives.store import HostedStore
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.types import Lineage, LineageEntry, Member, MemberId, Quorum, QuorumId, genesis
-from everstep.engine.buckets import GradientReduction
-from everstep.engine.comparison import Comparison
+from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.engine import Engine
-from everstep.engine.header import Contribution, StepHeader
-from everstep.engine.journal import Reduction, StepJournal, TensorReduction
+from everstep.engine.reductions.buckets import GradientReduction
+from everstep.engine.reductions.header import Contribution, StepHeader
+from everstep.engine.reductions.journal import Reduction, StepJournal, TensorReduction
 from tests.checkers.history import History, Record, draws_of, entries_of, entry_of, load, members_of
 from tests.kit.forks import forks
 from tests.train.recording import HistoryFile, digest_of, lineage_text

@@ -27,7 +27,7 @@ from everstep.collectives.process_group import Membership, ReduceOp, Work, nothi
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.member.replica_events import CollectiveFailed
 from everstep.core.types import QuorumId
-from everstep.engine.presence import Presence
+from everstep.engine.member.presence import Presence
 from everstep.errors import GroupDrained, StepInterrupted
 from tests.train import local_loops, manual_loops
 from tests.train.namespaces import enter

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from everstep.engine.comparison import NOTHING, Comparison
-from everstep.engine.parameter_bytes import values_in_memory
-from everstep.engine.weight_parts import PART_BYTES_MIN
+from everstep.engine.divergence.comparison import NOTHING, Comparison
+from everstep.engine.divergence.parameter_bytes import values_in_memory
+from everstep.engine.divergence.weight_parts import PART_BYTES_MIN
 
 DTYPES = [
     torch.float32,

@@ -17,9 +17,9 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 import everstep as es
 from everstep.core.member.replica_config import ReplicaConfig
-from everstep.engine.group_presence import EXIT_GRACE_S, FollowerPresence, make_presence
-from everstep.engine.presence import Presence
-from everstep.engine.rank_exchange import RankExchange
+from everstep.engine.member.group_presence import EXIT_GRACE_S, FollowerPresence, make_presence
+from everstep.engine.member.presence import Presence
+from everstep.engine.member.rank_exchange import RankExchange
 from everstep.settings.config import GroupSettings, ManagerSettings
 from tests.kit.forks import Forked
 from tests.kit.groups import Processes, run_groups

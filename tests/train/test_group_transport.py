@@ -10,9 +10,9 @@ import torch
 
 from everstep.collectives.store import HostedStore
 from everstep.core.types import QuorumId
-from everstep.engine.transports import GroupTransport
 from everstep.errors import RecoveryFailed, StateMismatch, StepInterrupted
 from everstep.recovery import Meeting, Peer, Place, Snapshot, Transfer
+from everstep.recovery.transports import GroupTransport
 from tests.recovery.trees import assert_same
 from tests.recovery.wires import DEADLINE_S, KEY, TOKEN, Running, ToldArrival, blank_of, state_of
 from tests.support.waiting import wait_until

@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 from everstep.collectives.votes import ProcessGroupWithVotes
-from everstep.engine.comparison import NOTHING, Comparison
-from everstep.engine.findings import Finding, Verdict
-from everstep.engine.parameter_bytes import values_in_memory
+from everstep.engine.divergence.comparison import NOTHING, Comparison
+from everstep.engine.divergence.findings import Finding, Verdict
+from everstep.engine.divergence.parameter_bytes import values_in_memory
 from everstep.errors import PeerLost, StepInterrupted
 from tests.recovery.test_sharded import mesh, spread  # noqa: F401 - a fixture
 from tests.support.processes import Spawner

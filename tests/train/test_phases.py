@@ -7,7 +7,7 @@ import torch
 
 import everstep as es
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE
-from everstep.engine.phases import REDUCTION, VOTE, WAITING
+from everstep.engine.member.phases import REDUCTION, VOTE, WAITING
 from everstep.monitor.beats import here
 from everstep.monitor.reader import PageReader
 from tests.monitor.agent import Agent, limits

@@ -8,7 +8,7 @@ import pytest
 
 from everstep.core.recovery import RecoveryOutcome, RecoveryReport, merge_reports
 from everstep.core.types import QuorumId
-from everstep.engine.fetch_watch import reporting_progress
+from everstep.engine.joining.fetch_watch import reporting_progress
 from everstep.recovery import Snapshot
 from everstep.recovery.http_fetch import Fetch
 from everstep.recovery.manifest import CHUNK_BYTES_MIN

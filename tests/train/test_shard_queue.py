@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from everstep.engine.header import Contribution
+from everstep.engine.reductions.header import Contribution
 from everstep.train.sample_stream import slots_of
 from everstep.train.shard_queue import ShardQueue
 

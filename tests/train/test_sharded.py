@@ -11,7 +11,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Partial, Replicate
 
 import everstep as es
-from everstep.engine.inner_parallelism import parameters_in_order, redistribute_gradient
+from everstep.engine.ranks.inner_parallelism import parameters_in_order, redistribute_gradient
 from tests.recovery.test_sharded import mesh  # noqa: F401 - a fixture
 from tests.train.job import Running, assert_nothing_lost
 from tests.train.ranks import RankedJob, assert_ranks_agree

@@ -10,10 +10,10 @@ import pytest
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.messages import Sever
 from everstep.core.types import QuorumId
-from everstep.engine.presence import Presence
-from everstep.engine.transports import GroupFetch, GroupTransport
+from everstep.engine.member.presence import Presence
 from everstep.errors import RecoveryFailed, StepInterrupted
 from everstep.recovery import Arrival, Snapshot, Transfer
+from everstep.recovery.transports import GroupFetch, GroupTransport
 from everstep.settings.config import ManagerSettings
 from tests.recovery.wires import fetching
 from tests.train.job import Job, Running, assert_same_bits

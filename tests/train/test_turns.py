@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import everstep as es
-from everstep.engine.turns import ANY_OPTIMIZER, BY_SCRIPT, ONLY_REDUCTIONS, STEPS_KEPT, Turns
+from everstep.engine.loop.turns import ANY_OPTIMIZER, BY_SCRIPT, ONLY_REDUCTIONS, STEPS_KEPT, Turns
 from tests.kit.groups import Crash, run_groups
 from tests.kit.loop import wrap
 

@@ -12,13 +12,13 @@ import torch
 
 from everstep.compat.releases import takes_before_step
 from everstep.engine.engine import Engine
-from everstep.engine.journal import Reduction
-from everstep.engine.live_state import Checkpoints, LiveState
-from everstep.engine.sample_sources import Samples
-from everstep.engine.script_reductions import AllReduce
-from everstep.engine.step_result import StepResult
-from everstep.engine.turns import BY_SCRIPT
-from everstep.engine.wrapped_modules import Reducer
+from everstep.engine.loop.turns import BY_SCRIPT
+from everstep.engine.reductions.journal import Reduction
+from everstep.engine.reductions.sample_sources import Samples
+from everstep.engine.reductions.step_result import StepResult
+from everstep.engine.state.live_state import Checkpoints, LiveState
+from everstep.engine.state.wrapped_modules import Reducer
+from everstep.engine.step.script_reductions import AllReduce
 
 
 class _ShowsOnlyUsersMethods(type):

@@ -5,44 +5,39 @@ import importlib.machinery
 import sys
 from types import ModuleType
 
-_FROM_TRAIN_TO_ENGINE = (
-    "buckets",
-    "comparison",
-    "evaluation",
-    "group_presence",
-    "header",
-    "inner_parallelism",
-    "job_time",
-    "module_buffers",
-    "presence",
-    "recovering",
-    "stepper",
-    "transports",
-    "turns",
-    "watched",
-)
-_FROM_ROOT_TO_PACKAGE = {
-    "config": "settings",
-    "rendezvous_conf": "settings",
-    "worker_environment": "settings",
-    "doctor": "commands",
-    "status": "commands",
-    "error_file": "monitor",
-    "fork_guard": "net",
-    "peer_auth": "net",
-    "local_lighthouses": "link",
-    "subscribe": "link",
-    "node_health": "launcher",
-    "torch_version": "settings",
-}
 # Each former name, and the name of that module today.
 MOVED = {
-    "everstep.collectives.step_journal": "everstep.engine.journal",
-    **{f"everstep.train.{name}": f"everstep.engine.{name}" for name in _FROM_TRAIN_TO_ENGINE},
-    **{
-        f"everstep.{name}": f"everstep.{package}.{name}"
-        for name, package in _FROM_ROOT_TO_PACKAGE.items()
-    },
+    "everstep.collectives.step_journal": "everstep.engine.reductions.journal",
+    "everstep.train.buckets": "everstep.engine.reductions.buckets",
+    "everstep.train.comparison": "everstep.engine.divergence.comparison",
+    "everstep.train.evaluation": "everstep.engine.evaluation.evaluation",
+    "everstep.train.group_presence": "everstep.engine.member.group_presence",
+    "everstep.train.header": "everstep.engine.reductions.header",
+    "everstep.train.inner_parallelism": "everstep.engine.ranks.inner_parallelism",
+    "everstep.train.job_time": "everstep.engine.member.job_time",
+    "everstep.train.module_buffers": "everstep.engine.reductions.module_buffers",
+    "everstep.train.presence": "everstep.engine.member.presence",
+    "everstep.train.recovering": "everstep.engine.joining.recovering",
+    "everstep.train.stepper": "everstep.engine.step.stepper",
+    "everstep.train.transports": "everstep.recovery.transports",
+    "everstep.train.turns": "everstep.engine.loop.turns",
+    "everstep.train.watched": "everstep.engine.divergence.watched",
+    "everstep.config": "everstep.settings.config",
+    "everstep.rendezvous_conf": "everstep.settings.rendezvous_conf",
+    "everstep.worker_environment": "everstep.settings.worker_environment",
+    "everstep.doctor": "everstep.commands.doctor",
+    "everstep.status": "everstep.commands.status",
+    "everstep.error_file": "everstep.monitor.error_file",
+    "everstep.fork_guard": "everstep.net.fork_guard",
+    "everstep.peer_auth": "everstep.net.peer_auth",
+    "everstep.local_lighthouses": "everstep.link.local_lighthouses",
+    "everstep.subscribe": "everstep.link.subscribe",
+    "everstep.node_health": "everstep.launcher.node_health",
+    "everstep.torch_version": "everstep.settings.torch_version",
+    # What a script of release 0.3 has pickled names these: a wrapped module, or a StepResult.
+    "everstep.engine.reducer": "everstep.train.gradients.reducer",
+    "everstep.engine.step_result": "everstep.engine.reductions.step_result",
+    "everstep.engine.header": "everstep.engine.reductions.header",
 }
 
 

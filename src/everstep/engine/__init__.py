@@ -1,21 +1,7 @@
 """The engine that runs a training step. Scripts import nothing from here: train/ calls it for them.
 
-Begin with engine.py, where a step begins and is decided. stepper.py runs the step's reductions and
-its vote, and handles failures. presence.py connects this process to the job.
-
-For any other subject, begin with the file named here. Each leads to the smaller files beside it.
-
-    where a step may begin in the script's loop      step_gate.py
-    averaging the gradients                          reducer.py
-    sharing buffers, such as BatchNorm's             shared_buffers.py
-    the vote                                         voter.py
-    entering a quorum, and lending state to it       recovering.py
-    copying the state while the others train         catching_up.py
-    comparing the members' weights                   comparison.py
-    `manager.evaluate`                               evaluator.py
-    groups of several ranks                          group_presence.py, holdings.py
-    warnings about a script                          advice.py
-    where the time goes                              timekeeper.py
+Begin with engine.py, which starts and ends one Manager, and begins and decides its steps. Each
+folder says its job in its `__init__.py`. docs/ARCHITECTURE.md has the map, and what each may import.
 """
 
 import torch

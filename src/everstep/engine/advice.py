@@ -5,7 +5,7 @@ import weakref
 from typing import TYPE_CHECKING
 
 from everstep.engine.default_group import DefaultGroupWatch
-from everstep.engine.step_result import StepResult
+from everstep.engine.reductions.step_result import StepResult
 from everstep.settings.config import JoinMode
 
 if TYPE_CHECKING:

@@ -39,33 +39,33 @@ from everstep.core.member.partial import Setback
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.types import Quorum
 from everstep.engine.advice import Advice, SkipReason
-from everstep.engine.comparison import Comparison
-from everstep.engine.copies import Copies
-from everstep.engine.drain_on_sigterm import DrainOnSigterm
-from everstep.engine.evaluator import Evaluator
-from everstep.engine.group_presence import make_presence
-from everstep.engine.header import Contribution
-from everstep.engine.holdings import Holdings
-from everstep.engine.job_time import JobTimes
-from everstep.engine.journal import Reduction, TensorReduction
+from everstep.engine.divergence.comparison import Comparison
+from everstep.engine.divergence.optimizer_settings import has_zero_rate
+from everstep.engine.evaluation.evaluator import Evaluator
+from everstep.engine.joining.recovering import Recovery
 from everstep.engine.last_checkpoint import LastCheckpoint
-from everstep.engine.live_state import Checkpoints, LiveState, Load, Save
-from everstep.engine.main_rank import MainRank, is_main_before_first_step
-from everstep.engine.optimizer_settings import has_zero_rate
-from everstep.engine.own_count import OwnCount
-from everstep.engine.presence import Presence
-from everstep.engine.recovering import Recovery
-from everstep.engine.regrouping import start_again_as_groups
-from everstep.engine.rescuing import Rescuing
-from everstep.engine.sample_sources import SampleSources
-from everstep.engine.script_reductions import AllReduce, checked_reduce_op
-from everstep.engine.stale_gradients import StaleGradients
-from everstep.engine.step_gate import StepGate
-from everstep.engine.step_result import StepResult
-from everstep.engine.stepper import Stepper
-from everstep.engine.turns import ANY_OPTIMIZER, BY_SCRIPT, ONLY_REDUCTIONS
-from everstep.engine.uneven_passes import Announcement, UnevenPasses
-from everstep.engine.wrapped_modules import WrappedModules
+from everstep.engine.loop.own_count import OwnCount
+from everstep.engine.loop.stale_gradients import StaleGradients
+from everstep.engine.loop.step_gate import StepGate
+from everstep.engine.loop.turns import ANY_OPTIMIZER, BY_SCRIPT, ONLY_REDUCTIONS
+from everstep.engine.member.drain_on_sigterm import DrainOnSigterm
+from everstep.engine.member.group_presence import make_presence
+from everstep.engine.member.job_time import JobTimes
+from everstep.engine.member.main_rank import MainRank, is_main_before_first_step
+from everstep.engine.member.presence import Presence
+from everstep.engine.ranks.copies import Copies
+from everstep.engine.ranks.holdings import Holdings
+from everstep.engine.ranks.regrouping import start_again_as_groups
+from everstep.engine.reductions.header import Contribution
+from everstep.engine.reductions.journal import Reduction, TensorReduction
+from everstep.engine.reductions.sample_sources import SampleSources
+from everstep.engine.reductions.step_result import StepResult
+from everstep.engine.reductions.uneven_passes import Announcement, UnevenPasses
+from everstep.engine.rescue.rescuing import Rescuing
+from everstep.engine.state.live_state import Checkpoints, LiveState, Load, Save
+from everstep.engine.state.wrapped_modules import WrappedModules
+from everstep.engine.step.script_reductions import AllReduce, checked_reduce_op
+from everstep.engine.step.stepper import Stepper
 from everstep.errors import ConfigError, GroupDrained
 from everstep.inprocess.interrupt import at_early_end
 from everstep.recovery import HttpTransport

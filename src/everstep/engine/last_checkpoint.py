@@ -15,10 +15,10 @@ A group never writes the last checkpoint in these three cases:
   training state.
 """
 
-from everstep.engine.live_state import LiveState, Save
-from everstep.engine.main_rank import MainRank
-from everstep.engine.presence import Presence
-from everstep.engine.recovering import Recovery
+from everstep.engine.joining.recovering import Recovery
+from everstep.engine.member.main_rank import MainRank
+from everstep.engine.member.presence import Presence
+from everstep.engine.state.live_state import LiveState, Save
 
 
 class LastCheckpoint:

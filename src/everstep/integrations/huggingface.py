@@ -26,7 +26,7 @@ from typing import Any
 import torch
 
 from everstep.core.commands import everstep_command
-from everstep.engine.live_state import Checkpoints
+from everstep.engine.state.live_state import Checkpoints
 from everstep.errors import ConfigError
 from everstep.integrations.accelerate import Accelerated
 from everstep.integrations.huggingface_loggers import log_job_metrics, open_loggers

@@ -25,7 +25,7 @@ from typing import Any
 import torch
 
 from everstep.core.commands import everstep_command
-from everstep.engine.live_state import Checkpoints
+from everstep.engine.state.live_state import Checkpoints
 from everstep.errors import ConfigError
 from everstep.integrations.lightning_callback import FaultToleranceCallback
 from everstep.integrations.lightning_loggers import continue_logs

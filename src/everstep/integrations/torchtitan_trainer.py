@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 
-from everstep.engine.live_state import Checkpoints
+from everstep.engine.state.live_state import Checkpoints
 from everstep.errors import ConfigError
 from everstep.integrations.torchtitan_data import ShardedData
 from everstep.train.ddp import DistributedDataParallel

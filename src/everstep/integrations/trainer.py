@@ -16,8 +16,8 @@ import torch
 from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, SequentialSampler
 
 from everstep.engine.engine import PLACE_ARGUMENTS
-from everstep.engine.loader_batches import loader_like
-from everstep.engine.regrouping import start_again_as_groups
+from everstep.engine.evaluation.loader_batches import loader_like
+from everstep.engine.ranks.regrouping import start_again_as_groups
 from everstep.errors import ConfigError
 from everstep.train import formats
 from everstep.train.manager import Manager, engine_of
@@ -75,7 +75,7 @@ def write_on_main(
 ) -> None:
     """Call `write` in the main process, while the other groups wait. All groups call this together.
 
-    The other groups wait for at most SHARE_TIMEOUT_S (engine/evaluation.py). If the first group
+    The other groups wait for at most SHARE_TIMEOUT_S (engine/evaluation/evaluation.py). If the first group
     dies meanwhile, the next group writes instead, and nobody waits for that group.
 
     A trainer has its own flag for "this is the main process", and writes only if the flag is set.

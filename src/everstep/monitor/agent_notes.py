@@ -24,7 +24,7 @@ _SHOWN_PREFIX = "shown-"
 def ask_for_groups() -> bool:
     """Ask the agent to restart the workers as replica groups. Return False if that fails.
 
-    By default the agent starts them as one torch.distributed world (engine/regrouping.py).
+    By default the agent starts them as one torch.distributed world (engine/ranks/regrouping.py).
     """
     return _write(_WANTS_GROUPS, "")
 

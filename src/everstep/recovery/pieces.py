@@ -9,7 +9,7 @@ that lies in one region. The donor first sends a *manifest*, which describes the
 
 Two chunks may come from different steps, and a chunk may even be read in the middle of an update.
 The joiner detects that later, by comparing digests while the donor waits at a step's vote
-(engine/catching_up.py).
+(engine/joining/catching_up.py).
 
 A script may offload a tensor during a forward or backward pass, which frees its storage. That can
 happen on the donor or on the joiner. A chunk of a freed tensor never counts as equal, so it is

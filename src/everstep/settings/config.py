@@ -90,7 +90,7 @@ class ManagerSettings:
     drain_grace_s: float = 20.0
     proactive_recovery: bool = True
     backend: str = "gloo"
-    # This is a transport's name, or the transport itself (engine/transports.py).
+    # This is a transport's name, or the transport itself (recovery/transports.py).
     recovery_transport: object = "http"
     # These are the TORCH_* variables as they were before `manager_settings` set NCCL_VARIABLES.
     # collectives/nccl.py looks in them for values that would end this process when a peer dies.

@@ -1,7 +1,7 @@
 """What DistributedSampler and ShardedLoader do alike: register, and hand out batches by step.
 
 Both are *sources* of samples. A script may have several, and the engine knows each by its name
-(engine/sample_sources.py). The job's state holds a source's position under that name.
+(engine/reductions/sample_sources.py). The job's state holds a source's position under that name.
 """
 
 import contextlib
@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 from everstep.engine.engine import Engine
-from everstep.engine.sample_sources import Samples
+from everstep.engine.reductions.sample_sources import Samples
 from everstep.errors import ConfigError
 from everstep.train.manager import Manager, engine_of
 

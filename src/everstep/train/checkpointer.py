@@ -1,10 +1,10 @@
 """The Checkpointer, which resumes the job from a checkpoint, and starts each save when it is due.
 
 Its parts are in train/checkpoints/, which also has all code that writes, reads and deletes files.
-The engine calls the methods here through their base class `Checkpoints` (engine/live_state.py),
+The engine calls the methods here through their base class `Checkpoints` (engine/state/live_state.py),
 which documents them. When a checkpoint is due, `step_committed` sets `is_asked_for` in the one
 group that writes checkpoints. The engine then calls `save`, normally before the next step.
-In an emergency, the rescue thread of any group may save as well (engine/rescue.py).
+In an emergency, the rescue thread of any group may save as well (engine/rescue/rescue.py).
 
 A *history* is one unbroken run of the job's steps, which begins at step 0 or at a checkpoint.
 """
@@ -22,9 +22,9 @@ from pathlib import Path
 import msgspec
 
 from everstep.core.types import Lineage
-from everstep.engine.committed_state import NotCommitted
-from everstep.engine.live_state import Checkpoints, Election, Reading
-from everstep.engine.recovering import WAIT_SLICE_S
+from everstep.engine.joining.recovering import WAIT_SLICE_S
+from everstep.engine.rescue.committed_state import NotCommitted
+from everstep.engine.state.live_state import Checkpoints, Election, Reading
 from everstep.errors import ConfigError
 from everstep.monitor import saves
 from everstep.settings.checks import check_count
@@ -413,7 +413,7 @@ class Checkpointer(Checkpoints):
     def _note_failed(self, started_at: float, why: str) -> None:
         self.failed_save = started_at, _LOGIN.sub("", why)[:FAILURE_CHARS_MAX]
 
-    # ---- what the rescue thread calls: the protocol `Rescuer` in engine/live_state.py
+    # ---- what the rescue thread calls: the protocol `Rescuer` in engine/state/live_state.py
 
     def elect(self, step: int, position: int) -> Election:
         assert self._elections is not None

@@ -1,6 +1,6 @@
 """The wrapper that makes a module data parallel over the replica groups.
 
-It checks the module and registers its state. engine/reducer.py averages the gradients.
+It checks the module and registers its state. train/gradients/reducer.py averages the gradients.
 """
 
 import contextlib
@@ -15,14 +15,16 @@ import torch
 from everstep.collectives.torch_private.modules import flat_parameters, load_module_state
 from everstep.collectives.torch_private.tensors import moved_to
 from everstep.engine.engine import Engine
-from everstep.engine.inner_parallelism import (
+from everstep.engine.ranks.inner_parallelism import (
     FlatState,
     is_tensor_parallel,
 )
-from everstep.engine.reducer import BeforeForward as BeforeForward  # older pickles name it here
-from everstep.engine.reducer import Reducer
 from everstep.errors import ConfigError
 from everstep.train.ddp_options import parse_options
+from everstep.train.gradients.reducer import (
+    BeforeForward as BeforeForward,
+)  # older pickles name it here
+from everstep.train.gradients.reducer import Reducer
 from everstep.train.manager import Manager, engine_of
 
 _IGNORE_LIST_HAS_NO_EFFECT = (

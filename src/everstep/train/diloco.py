@@ -14,15 +14,15 @@ from typing import Any, NamedTuple
 
 import torch
 
-from everstep.engine.buckets import Bucket, GradientReduction, make_buckets
-from everstep.engine.copied_gradients import CopiedGradients
 from everstep.engine.engine import Engine
-from everstep.engine.reducer import BeforeForward
-from everstep.engine.step_result import StepResult
+from everstep.engine.ranks.copied_gradients import CopiedGradients
+from everstep.engine.reductions.buckets import Bucket, GradientReduction, make_buckets
+from everstep.engine.reductions.step_result import StepResult
 from everstep.errors import ConfigError
 from everstep.settings.checks import check_count
 from everstep.settings.config import JoinMode
 from everstep.train.ddp import DistributedDataParallel
+from everstep.train.gradients.reducer import BeforeForward
 from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer import Optimizer
 from everstep.train.registered_optimizer import register_optimizer

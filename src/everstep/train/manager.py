@@ -18,11 +18,11 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from everstep.compat.former_methods import FormerMethods
-from everstep.engine.comparison import WITHIN_STEPS, Comparison
+from everstep.engine.divergence.comparison import WITHIN_STEPS, Comparison
 from everstep.engine.engine import Engine
-from everstep.engine.live_state import Stateful
-from everstep.engine.script_reductions import AllReduce as AllReduce
-from everstep.engine.step_result import StepResult as StepResult
+from everstep.engine.reductions.step_result import StepResult as StepResult
+from everstep.engine.state.live_state import Stateful
+from everstep.engine.step.script_reductions import AllReduce as AllReduce
 from everstep.errors import ConfigError
 from everstep.recovery import RecoveryTransport
 from everstep.settings.checks import check_count, check_flag

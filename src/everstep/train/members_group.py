@@ -1,7 +1,7 @@
 """`manager.process_group`: a torch ProcessGroup across the replica groups, for code that needs one.
 
 The members are the replica groups that train together. Each operation runs as an all-reduce of the
-current step (engine/journal.py). When a member fails, the operation is repeated with the remaining
+current step (engine/reductions/journal.py). When a member fails, the operation is repeated with the remaining
 members, and its result is the same on all of them.
 
 The ranks of this process group stay the same within a step: a member's rank is its place among the
@@ -27,7 +27,7 @@ from everstep.errors import ConfigError
 
 if TYPE_CHECKING:
     from everstep.engine.engine import Engine
-    from everstep.engine.script_reductions import AllReduce
+    from everstep.engine.step.script_reductions import AllReduce
 
 # Gathers and broadcasts are all-reduces, too. Each member makes a table of zero bytes, with one
 # *row* for each sender, and fills only its own row. The sum of these tables has all rows.

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import msgspec
 import xxhash
 
-from everstep.engine.loader_batches import indices_of, loader_like
+from everstep.engine.evaluation.loader_batches import indices_of, loader_like
 from everstep.errors import ConfigError
 from everstep.recovery import Arrival, Snapshot
 

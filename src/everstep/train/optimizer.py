@@ -13,10 +13,10 @@ import torch
 
 from everstep.collectives.torch_private.tracing import untraced
 from everstep.compat.releases import run_before_step
-from everstep.engine.buckets import local_part
-from everstep.engine.live_state import Stateful
-from everstep.engine.optimizer_settings import has_zero_rate
-from everstep.engine.step_result import StepResult
+from everstep.engine.divergence.optimizer_settings import has_zero_rate
+from everstep.engine.reductions.buckets import local_part
+from everstep.engine.reductions.step_result import StepResult
+from everstep.engine.state.live_state import Stateful
 from everstep.errors import ConfigError
 from everstep.settings.checks import check_flag
 from everstep.train.edited_settings import EditedSettings, settings_of

@@ -20,7 +20,7 @@ import collections
 import xxhash
 
 from everstep.engine.engine import Engine
-from everstep.engine.header import Contribution
+from everstep.engine.reductions.header import Contribution
 from everstep.train.sample_stream import slots_of
 from everstep.train.sampler_progress import SamplerProgress, Share, block_number, blocks_for_slot
 

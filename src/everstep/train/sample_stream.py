@@ -14,7 +14,7 @@ If the member in slot 1 dies, blocks 0, 2, 3 and 5 commit. The positions of bloc
 
 from collections.abc import Iterable, Sequence
 
-from everstep.engine.header import Contributions
+from everstep.engine.reductions.header import Contributions
 
 
 class SampleStream:

@@ -21,8 +21,8 @@ from typing import Any
 
 import torch
 
-from everstep.engine.header import Contribution, Contributions
-from everstep.engine.step_result import StepResult
+from everstep.engine.reductions.header import Contribution, Contributions
+from everstep.engine.reductions.step_result import StepResult
 from everstep.errors import ConfigError
 from everstep.settings.checks import check_count, check_flag
 from everstep.train import formats
@@ -384,7 +384,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             )
             self._loop_epoch = epoch
 
-    # ---- what the engine calls: the protocol `Samples` in engine/sample_sources.py
+    # ---- what the engine calls: the protocol `Samples` in engine/reductions/sample_sources.py
 
     @property
     def has_drawn(self) -> bool:

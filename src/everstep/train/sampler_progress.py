@@ -22,7 +22,7 @@ for the job's last step, so the sampler's `check` lets it commit only if no bloc
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from everstep.engine.header import Contribution, Contributions
+from everstep.engine.reductions.header import Contribution, Contributions
 from everstep.train.sample_stream import SampleStream
 
 

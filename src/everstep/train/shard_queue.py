@@ -10,7 +10,7 @@ read in that step: its current one, and the one that follows if that ends.
 
 from collections.abc import Mapping
 
-from everstep.engine.header import Contribution
+from everstep.engine.reductions.header import Contribution
 
 NO_SHARD = -1
 

@@ -12,8 +12,8 @@ import functools
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
-from everstep.engine.header import Contribution
-from everstep.engine.step_result import StepResult
+from everstep.engine.reductions.header import Contribution
+from everstep.engine.reductions.step_result import StepResult
 from everstep.errors import ConfigError
 from everstep.settings.checks import check_count
 from everstep.train import formats
@@ -291,7 +291,7 @@ class ShardedLoader(Generic[Shard]):
         _, ranks = self._place()
         return ranks
 
-    # ---- what the engine calls: the protocol `Samples` in engine/sample_sources.py
+    # ---- what the engine calls: the protocol `Samples` in engine/reductions/sample_sources.py
 
     @property
     def has_drawn(self) -> bool:

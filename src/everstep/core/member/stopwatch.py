@@ -45,9 +45,9 @@ class Stopwatch:
     longest_s: float = 0.0
     # This process's total time in each *account*, such as training, recovering or waiting.
     ledger: Ledger = dataclasses.field(default_factory=Ledger)
-    # The time of the whole job, for the heartbeats. engine/job_time.py keeps it up to date.
+    # The time of the whole job, for the heartbeats. engine/member/job_time.py keeps it up to date.
     job_time: JobTime = dataclasses.field(default_factory=JobTime)
-    # The job's speed with all its groups. engine/job_time.py keeps it up to date too.
+    # The job's speed with all its groups. engine/member/job_time.py keeps it up to date too.
     full_pace: FullPace = dataclasses.field(default_factory=FullPace)
     # A failure has struck since the script last began to compute.
     is_disturbed: bool = False

@@ -1,7 +1,7 @@
 """Chooses one of the groups that want to rescue the same step, with nothing but the storage.
 
 Groups rescue their state when the lighthouse is gone, or when all of them are told to end
-(engine/rescue.py). They cannot know which others are alive then. Yet a thousand of them must not
+(engine/rescue/rescue.py). They cannot know which others are alive then. Yet a thousand of them must not
 each write the same checkpoint.
 
 So a group looks into the step's folder. If no other group has applied there, it applies with an
@@ -17,7 +17,7 @@ import logging
 import time
 from collections.abc import Callable
 
-from everstep.engine.live_state import Election
+from everstep.engine.state.live_state import Election
 from everstep.errors import ConfigError
 from everstep.train.checkpoints import files
 from everstep.train.checkpoints.ownership import Ownership

@@ -1,0 +1,314 @@
+"""Compares the members' weights, a part in each step, and finds out why they differ.
+
+Hashing all weights in every step would be slow. So a *layout* (weight_parts.py) divides the bytes
+of all parameters into *parts*, by default up to 100, and the steps take the parts in turn. Each
+member sends a *digest* (a hash) of the step's part with its vote.
+
+If the digests differ, an *investigation* compares all weights, and ends in a `Finding`
+(findings.py). A harmless difference, such as one by rounding, is *levelled*: one member's weights
+are copied to all others.
+
+copies.py uses the same class to compare the ranks of one replica group.
+"""
+
+import secrets
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from everstep.collectives.process_group import ReduceOp
+from everstep.collectives.votes import ProcessGroupWithVotes
+from everstep.core.types import MemberId
+from everstep.engine.divergence.findings import (
+    Finding,
+    Verdict,
+    real_difference,
+    rounding_difference,
+    when_last_equal,
+)
+from everstep.engine.divergence.first_difference import differing_columns, first_difference
+from everstep.engine.divergence.optimizer_settings import settings_of, take_over_settings
+from everstep.engine.divergence.parameter_bytes import is_dense, local_values, values_in_memory
+from everstep.engine.divergence.rounding import differs_by_rounding
+from everstep.engine.divergence.watched import WatchedParameters
+from everstep.engine.divergence.weight_digest import Digest
+
+# A member sends this with its vote when it has no digest. It is larger than any digest.
+NOTHING = 1 << 62
+# By default, every weight is compared once in this many steps.
+WITHIN_STEPS = 100
+# `level` broadcasts the weights in pieces of this size.
+PIECE_BYTES = 32 << 20
+_WORD_BYTES = 8
+_SETTINGS_MASK = (1 << 62) - 1
+# This stands for None when members exchange step numbers.
+_NO_STEP = -1
+
+
+class Comparison:
+    """Compares the watched parameters, a part in each step, and all of them in `within` steps.
+
+    In each step every member sends `digest(step)` with its vote. If two differ, all call
+    `investigate` together. If that finds ROUNDING, all call `level` next. Only the training thread
+    uses this class.
+
+    With `within=0` nothing is compared. `host` is the type of device whose memory is read directly.
+    Tests pass another type, so that CPU tensors take the code path for GPUs.
+    """
+
+    def __init__(
+        self,
+        within: int = WITHIN_STEPS,
+        *,
+        levels_without_majority: bool = False,
+        host: str = "cpu",
+    ) -> None:
+        if within < 0:
+            raise ValueError(f"within={within} steps; use 1 or more, or 0 for no comparison")
+        self._within_steps = within
+        self._host = host
+        # This is the Manager's `on_difference="level"`: if nobody can tell whose weights are right,
+        # all members take over those of rank 0, instead of stopping.
+        self.levels_without_majority = levels_without_majority
+        self._parameters = WatchedParameters(within, host)
+        # The step at which this member began to compare.
+        self._first_step: int | None = None
+        # The digests that a device is computing, by step.
+        self._pending_digests: dict[int, Digest] = {}
+        # If the members round differently, this is the step at which they were last made equal.
+        self._levelled_at: int | None = None
+
+    def watch(self, name: str, thing: object) -> None:
+        """Compare the parameters of `thing` from now on.
+
+        `thing` is a module, an optimizer, or a bound method of one, such as `model.state_dict`.
+        """
+        self._parameters.watch(name, thing)
+
+    def with_same_settings(self) -> "Comparison":
+        """Return a comparison with the same settings, which watches nothing yet."""
+        return Comparison(
+            self._within_steps,
+            levels_without_majority=self.levels_without_majority,
+            host=self._host,
+        )
+
+    def modules(self) -> dict[str, torch.nn.Module]:
+        """Return the watched modules, by their names."""
+        return self._parameters.modules()
+
+    def parameters_in(self, step: int) -> list[Tensor]:
+        """Return what `parameters` does, but cheaply enough for every step."""
+        return [each.parameter for each in self._parameters.layout(step).watched]
+
+    def optimizers(self) -> list[torch.optim.Optimizer]:
+        return list(self._parameters.optimizers().values())
+
+    @property
+    def expects_equal_weights(self) -> bool:
+        """Whether weights that differ between members count as a fault.
+
+        They do not if nothing is compared, if differences are levelled anyway, or if the members
+        are known to round differently.
+        """
+        return (
+            self._within_steps > 0
+            and not self.levels_without_majority
+            and self._levelled_at is None
+        )
+
+    def parameters(self) -> list[Tensor]:
+        return [watched.parameter for watched in self._parameters.look_again().watched]
+
+    def optimizer_state(self, module: torch.nn.Module) -> list[Tensor]:
+        """Return the tensors that the watched optimizers keep for this module's parameters."""
+        return self._parameters.optimizer_state(module)
+
+    # ---- at each vote
+
+    def digest(self, step: int) -> int:
+        """Return the digest to send with this step's vote, or NOTHING, which matches any digest.
+
+        For weights on the CPU, that is the digest of this step's part. For weights on a GPU, it is
+        the previous step's digest: this step's is only started, so that nobody waits for the GPU.
+        """
+        if not self._within_steps:
+            return NOTHING
+        if self._levelled_at is not None:
+            # The members round differently, so real digests would differ in every step. Each member
+            # sends NOTHING until the next levelling is due, and then a random number. The random
+            # numbers differ, which starts the investigation.
+            is_due = step - self._levelled_at >= self._within_steps
+            return secrets.randbits(62) if is_due else NOTHING
+        if self._first_step is None or step < self._first_step:
+            self._first_step = step
+        layout = self._parameters.layout(step)
+        if layout.is_on_host:
+            # `layout.digest` covers the parameters' names and shapes. So the seed gives another
+            # digest to a member that has other parameters, or is at another step.
+            return Digest(layout.pieces(step % layout.parts), seed=layout.digest + step).value()
+        return self._digest_on_device(step)
+
+    def _digest_on_device(self, step: int) -> int:
+        # An aborted step is made again with the same weights, and keeps its digest.
+        if step not in self._pending_digests:
+            layout = self._parameters.layout(step)
+            digest = Digest(layout.pieces(step % layout.parts), seed=layout.digest + step)
+            # Of the older digests, only the previous step's is still needed.
+            self._pending_digests = {
+                at: earlier for at, earlier in self._pending_digests.items() if at == step - 1
+            }
+            self._pending_digests[step] = digest
+        before = self._pending_digests.get(step - 1)
+        return before.value() if before is not None else NOTHING
+
+    def settings(self) -> int:
+        """Return a digest of the optimizers' settings, such as their learning rates."""
+        # The hash of numbers, unlike that of strings, is the same in every process.
+        return hash(tuple(settings_of(self._parameters.optimizers()))) & _SETTINGS_MASK
+
+    # ---- after a vote has shown a difference
+
+    def level_settings(self, group: ProcessGroupWithVotes, rank: int) -> str:
+        """Copy the optimizer settings of `rank`, and describe the first setting that changed."""
+        optimizers = self._parameters.optimizers()
+        own = torch.tensor(settings_of(optimizers), dtype=torch.float64, device="cpu")
+        return take_over_settings(optimizers, group.allgather(own)[rank].tolist())
+
+    def investigate(self, group: ProcessGroupWithVotes, step: int, names: Sequence[str]) -> Finding:
+        """Find out why the digests differ. `names` has the members' names, in rank order.
+
+        This reads all weights, and exchanges those that differ. Call it before the optimizer steps,
+        since the step's gradients help to tell rounding from a real difference (rounding.py). If a
+        peer is gone it raises StepInterrupted or PeerLost, and nothing has changed here.
+        """
+        layout = self._parameters.look_again()
+        # For weights on a device, the vote has carried the digest of the previous step.
+        digest_step = step if layout.is_on_host else step - 1
+        last_compared_step = self._last_compared_step(digest_step, layout.parts)
+        steps = [self._first_step, last_compared_step, self._levelled_at]
+        # The shift makes the unsigned 64-bit digest fit into an int64.
+        own = [layout.digest >> 1, *(_NO_STEP if at is None else at for at in steps)]
+        gathered = group.allgather(torch.tensor(own, device="cpu"))
+        layout_digests, first_steps, last_compared_steps, levelled_steps = gathered.T.tolist()
+        # `when` is a phrase for messages, such as "since a step between 400 and 500".
+        equal_at, when = when_last_equal(step, first_steps, last_compared_steps, levelled_steps)
+        if len(set(layout_digests)) > 1:
+            # The members do not even have the same parameters.
+            rows, what = first_difference(group, layout.texts, names)
+            return real_difference(rows, names, f"{what}, {when}")
+
+        # Compare a digest of each whole parameter. A row is a member, and a column is a parameter.
+        count = len(layout.watched)
+        digests = [Digest(layout.whole(index), seed=0).value() for index in range(count)]
+        # The leading zero keeps the tensor from being empty.
+        digest_rows = group.allgather(torch.tensor([0, *digests], device="cpu"))[:, 1:].tolist()
+        differing = differing_columns(digest_rows)
+        self._pending_digests.clear()
+        if not differing:
+            if self._levelled_at is not None:
+                # The weights have stayed equal since they were levelled. Either the member whose
+                # hardware rounds differently has left, or a flipped bit was mistaken for rounding.
+                self._levelled_at = None
+                self._first_step = step
+            return Finding(Verdict.EQUAL)
+
+        # The message names the first parameter that differs by more than rounding. Begin with the
+        # parameters that the vote has compared, since `when` is known to be true only for them.
+        compared_in_vote = layout.indices(digest_step % layout.parts)
+        differing.sort(key=lambda index: index not in compared_in_vote)
+        for watched in (layout.watched[index] for index in differing):
+            if not differs_by_rounding(group, watched.parameter, step - equal_at):
+                what = f"{watched.name} differs, {when}"
+                return real_difference(list(map(tuple, digest_rows)), names, what)
+        # Rounding explains every difference. The caller levels the weights next.
+        name = layout.watched[differing[0]].name
+        finding = rounding_difference(name, when, names[0], is_new=self._levelled_at is None)
+        self._levelled_at = step
+        return finding
+
+    def _last_compared_step(self, digest_step: int, parts: int) -> int | None:
+        """Return the last step before `digest_step` that compared the same part of the weights.
+
+        The part was still equal then. Return None if this member was not yet comparing.
+        """
+        earlier_step = digest_step - parts
+        was_comparing = self._first_step is not None and self._first_step <= earlier_step
+        return earlier_step if was_comparing else None
+
+    def find_odd_scripts(
+        self, group: ProcessGroupWithVotes, members: Sequence[MemberId], operation: str
+    ) -> tuple[list[int], str]:
+        """Return the ranks whose script differs from the majority's, and a sentence that says how.
+
+        Call this after the members have issued different collectives. `operation` names the one
+        that this member has issued. Scripts are compared by that, and by which parameters they
+        train. In a tie, the member that has been in the job for longest is taken to be right. It
+        has the lowest incarnation.
+        """
+        own = [
+            f"{watched.name} {'trained' if watched.parameter.requires_grad else 'frozen'}"
+            for watched in self._parameters.look_again().watched
+        ]
+        names = [member.replica_id for member in members]
+        rows, what = first_difference(group, [*own, f"{operation} next"], names)
+        by_age = sorted(range(len(rows)), key=lambda rank: members[rank].incarnation)
+        # In a tie, `most_common` returns the row that it saw first, which is the oldest member's.
+        ((common, _),) = Counter(rows[rank] for rank in by_age).most_common(1)
+        return [rank for rank, row in enumerate(rows) if row != common], what
+
+    def level(self, group: ProcessGroupWithVotes, piece_bytes: int = PIECE_BYTES) -> None:
+        """Take over the parameters of rank 0, bit for bit. All members call this together.
+
+        It needs `piece_bytes` of scratch memory. If a peer is gone it raises StepInterrupted or
+        PeerLost. Some pieces then have the values of rank 0, and the others are unchanged.
+        """
+        for watched in self._parameters.look_again().watched:
+            values = local_values(watched.parameter)
+            if values is None:
+                continue
+            flat = values_in_memory(values)
+            for piece in torch.split(flat, piece_bytes):
+                # Round the length up to a multiple of 8 bytes, so that it can be viewed as int64.
+                words = piece.new_zeros(len(piece) + -len(piece) % _WORD_BYTES)
+                if group.rank == 0:
+                    words[: len(piece)] = piece
+                # This sum is a broadcast from rank 0, since all others contribute zeros.
+                group.allreduce(words.view(torch.int64), ReduceOp.SUM).wait()
+                piece.copy_(words[: len(piece)])
+            # If the tensor's memory has gaps, `flat` is a copy and has to be written back.
+            if not is_dense(values):
+                values.detach().copy_(flat.view(values.dtype).view(values.shape))
+
+    # ---- what a joiner takes over
+
+    def state_dict(self) -> dict[str, object]:
+        """Return what a joiner has to know: whether the members round differently."""
+        return {"levelled_at": self._levelled_at}
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Load this state, and forget earlier comparisons, since the weights are replaced too."""
+        self._levelled_at = state_dict["levelled_at"]
+        self._first_step = None
+        self._pending_digests.clear()
+
+
+def extremes(digest: int | None) -> tuple[int, int]:
+    """Return the digest and its negation, for an allreduce with MIN.
+
+    That way one allreduce finds both the lowest and the highest digest. For the digests 5 and 7,
+    the members send (5, -5) and (7, -7), and all get (5, -7). Pass that result to `are_equal`.
+    """
+    if digest is None or digest == NOTHING:
+        return NOTHING, NOTHING
+    return digest, -digest
+
+
+def are_equal(least: int, least_negated: int) -> bool:
+    """Return whether all digests were equal, by the results of a MIN over their `extremes`."""
+    # The sum is the lowest digest minus the highest, so it is 0 only if all are equal. It is
+    # positive if no member had a digest, since both numbers are then NOTHING.
+    return least + least_negated >= 0

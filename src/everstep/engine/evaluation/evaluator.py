@@ -1,0 +1,100 @@
+"""Sets up each call of `manager.evaluate`: its name, the groups that take part, and the buffers.
+
+The groups exchange no message to agree on these. Each derives them from the last committed step,
+which the Engine reports here. evaluation.py then shares the batches out and adds the results up.
+
+The groups that made that step each evaluate a share of the batches. A group that only ran along in
+the step is a *listener*: it gets no share, and only receives the result.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+
+from everstep.core.types import MemberId
+from everstep.engine.divergence.comparison import Comparison
+from everstep.engine.evaluation.evaluation import Evaluation
+from everstep.engine.evaluation.evaluation_buffers import EvaluationBuffers
+from everstep.engine.member.main_rank import MainRank
+from everstep.engine.member.presence import Presence
+from everstep.engine.ranks.copies import Copies
+from everstep.engine.reductions.step_result import StepResult
+
+
+class Evaluator:
+    """Runs this rank's evaluations, and keeps what they need to know of the steps between them."""
+
+    def __init__(
+        self, comparison: Comparison, main_rank: MainRank, settle: Callable[[], None]
+    ) -> None:
+        """`comparison` has the script's modules. `main_rank` knows who made the last step.
+
+        `settle` makes this member enter the new quorum after a failure.
+        """
+        self._comparison = comparison
+        self._main_rank = main_rank
+        self._settle = settle
+        # True while `run` has put the lowest-ranked group's buffers into the modules.
+        self.has_replaced_buffers = False
+        # Together with the step, this gives each evaluation its name.
+        self._calls_since_step = 0
+        self._listeners: tuple[MemberId, ...] = ()
+        # The last committed step that this group took part in.
+        self._last_step_taken_part_in: int | None = None
+        # A listener steps aside if the other groups do not begin the evaluation in time. This
+        # counts how often this group has done so. Its timeout doubles each time, up to a limit.
+        self._times_stepped_aside = 0
+
+    def step_committed(self, decision: StepResult) -> None:
+        self._calls_since_step = 0
+        self._listeners = decision.listeners
+        self._last_step_taken_part_in = decision.step
+
+    def next_name(self, current_step: Callable[[], int]) -> str:
+        """Count an evaluation, and return a name for it that all groups agree on."""
+        self._calls_since_step += 1
+        return f"{current_step()}.{self._calls_since_step}"
+
+    def run(
+        self,
+        name: str,
+        batches: Iterable[Any],
+        measure: Callable[[Any], Any],
+        *,
+        copies: Copies | None,
+        known_step: int,
+        presence: Presence,
+        runs_modules: bool,
+    ) -> tuple[torch.Tensor, bool | None]:
+        """Return the sum of `measure(batch)` over all batches, and `is_first_survivor`.
+
+        `is_first_survivor` says whether this group is the lowest-ranked one that has survived the
+        evaluation, which makes it the main group (main_rank.py). The value is None if this group is
+        a listener, or has shared the batches with no other group.
+
+        `copies` connects the ranks of this group, if each holds the whole model. `known_step` is
+        the job's last committed step, as far as this group knows. `runs_modules` says that
+        `measure` runs the script's modules. All groups then evaluate with the module buffers of the
+        lowest-ranked group.
+        """
+        siblings = None if copies is None else copies.siblings
+        # If this group has missed the last committed step, the other groups do not expect it in the
+        # evaluation. With empty `members` and `listeners`, it then evaluates all batches alone.
+        is_expected = self._last_step_taken_part_in == known_step
+        members = self._main_rank.last_members if is_expected else ()
+        listeners = self._listeners if is_expected else ()
+        evaluation = Evaluation(
+            presence, members, name, self._settle, siblings, listeners, self._times_stepped_aside
+        )
+        buffers = EvaluationBuffers(self._comparison.modules() if runs_modules else {})
+        with buffers.restored_afterwards():
+            if copies is not None:
+                buffers.copy_from_rank_0(copies)
+            self.has_replaced_buffers = runs_modules
+            try:
+                total = evaluation.run(batches, measure, buffers)
+            finally:
+                self.has_replaced_buffers = False
+        self._times_stepped_aside = evaluation.times_stepped_aside
+        return total, evaluation.is_first_survivor()

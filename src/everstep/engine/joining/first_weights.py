@@ -1,0 +1,214 @@
+"""Fetches a running job's state once, before this process joins, while the members train.
+
+That way a script never computes with untrained weights, and the members need not pause. The member
+that serves the state is the *donor*. Since it keeps training, the fetched pieces come from
+different steps. catching_up.py makes them exact later, while this group follows the steps.
+
+The fetch happens at whichever of these comes first:
+
+- The first forward pass of a registered module (`watch_forward_passes`). A script may use its model
+  before its first step, for a rollout or an evaluation. The group does not join at that point,
+  since its script may have more to register.
+- The beginning of the first step, just before the group joins (`before_joining`).
+"""
+
+import threading
+import time
+
+import torch
+from torch.nn.modules.module import register_module_forward_pre_hook
+from torch.utils.hooks import RemovableHandle
+
+from everstep.collectives.torch_private.tracing import untraced
+from everstep.core.member.replica_events import LookForDonor
+from everstep.core.messages import Activity, Donor
+from everstep.engine.divergence.comparison import Comparison
+from everstep.engine.joining.background_fetch import BackgroundFetch
+from everstep.engine.joining.lending import pre_join_key, roles_of
+from everstep.engine.member.presence import Presence
+from everstep.engine.state.live_state import LiveState
+from everstep.errors import GroupDrained, StateMismatch
+from everstep.recovery import HttpTransport
+from everstep.recovery.arrival import TensorsOfRegion
+from everstep.recovery.pieces import Pieces
+
+# `before_joining` does not fetch a state of up to this size. The members send all of it when the
+# group enters the quorum.
+SMALL_STATE_BYTES = 256 << 10
+# The timeout for the lighthouse to name a donor. Without an answer, the group just joins.
+ANSWER_TIMEOUT_S = 2.0
+# During the fetch, the lighthouse is asked at this interval whether the donor still trains.
+DONOR_CHECK_INTERVAL_S = 0.25
+TRIES_MAX = 3
+
+
+class FirstWeights:
+    """Does the early fetch. Only the training thread calls it.
+
+    Each time a Manager starts, it gets a new FirstWeights object.
+    """
+
+    def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
+        self._presence = presence
+        self._state = state
+        # Nothing is compared here. The Comparison only lists the registered modules and optimizers.
+        self._comparison = comparison
+        self._hook: RemovableHandle | None = None
+        self._thread = threading.current_thread()
+        # The registered modules as the hook has seen them last, and all their submodules. This is a
+        # cache, since the hook runs before every call of any module.
+        self._modules: dict[str, torch.nn.Module] = {}
+        self._submodules: set[torch.nn.Module] = set()
+        self._has_tried = False
+        # The early fetch has completed, though its pieces are from different steps.
+        self.is_fetched = False
+        # Some of this process's tensors have been overwritten.
+        self.has_written = False
+        # Fetched values of tensors that the script has not created yet, such as an optimizer's
+        # moments. They are kept, so catching_up.py need not fetch them again when the group joins.
+        self.unplaced_tensors: dict[TensorsOfRegion, torch.Tensor] = {}
+
+    def watch_forward_passes(self) -> None:
+        """If the job is running, have the first forward pass fetch the weights."""
+        if self._ask_for_donor().addresses:
+            # Scripts also call submodules directly, and only a global hook sees those calls.
+            self._hook = register_module_forward_pre_hook(self._before_forward)
+
+    def stop_watching(self) -> None:
+        if self._hook is not None:
+            self._hook.remove()
+            self._hook = None
+
+    def before_joining(self) -> bool:
+        """Fetch the state now, if there is a donor and the state exceeds SMALL_STATE_BYTES.
+
+        Return whether the lighthouse has named a donor, now or for an earlier forward pass.
+        """
+        may_fetch = not self._has_tried and bool(self._ask_for_donor().addresses)
+        # `save()` calls the modules' `state_dict()`, which may be a collective. So all ranks of the
+        # group call `save()`, or none.
+        if not self._is_true_on_any_rank(may_fetch):
+            return self._has_tried
+        own_state = self._state.save()
+        if may_fetch and _bytes_in(own_state) > SMALL_STATE_BYTES:
+            self._fetch(own_state)
+        return True
+
+    def _is_true_on_any_rank(self, condition: bool) -> bool:
+        siblings = self._presence.siblings
+        if siblings is None:
+            return condition
+
+        def end_if_drained() -> None:
+            if self._presence.replica.has_left:
+                raise GroupDrained
+
+        answers = siblings.gather(bytes([condition]), end_if_drained, name="first weights")
+        # `gather` leaves this rank marked as COMPUTING, but it has not joined yet.
+        self._presence.timekeeper.mark(Activity.STARTING)
+        return bytes([True]) in answers
+
+    @untraced
+    def _before_forward(self, module: torch.nn.Module, _: object) -> None:
+        """Fetch the weights if the training thread calls a registered module, or a part of one."""
+        if threading.current_thread() is not self._thread:
+            return
+        modules = self._comparison.modules()
+        if modules != self._modules:
+            self._modules = modules
+            self._submodules = {
+                part for registered in modules.values() for part in registered.modules()
+            }
+        if module in self._submodules:
+            self.stop_watching()
+            # Save only the modules. Saving an es.Optimizer would start its search for schedulers,
+            # which the script may not have created yet.
+            self._fetch(self._state.save_parts(modules))
+
+    def _fetch(self, own_state: dict[str, object]) -> None:
+        """Fetch from the donor that the lighthouse names, if any. Try up to TRIES_MAX times."""
+        self._has_tried = True
+        timekeeper = self._presence.timekeeper
+        timekeeper.mark(Activity.RECOVERING)
+        with timekeeper.section("state"):
+            for _ in range(TRIES_MAX):
+                donor = self._ask_for_donor()
+                if not donor.addresses:
+                    break
+                should_retry = self._fetch_from(donor, own_state)
+                if not should_retry:
+                    break
+        timekeeper.mark(Activity.STARTING)
+
+    def _fetch_from(self, donor: Donor, own_state: dict[str, object]) -> bool:
+        """Fetch the state from this donor. Return whether to try again."""
+        presence = self._presence
+        assert isinstance(presence.transport, HttpTransport)
+        started_at = time.monotonic()
+
+        def all_chunks(pieces: Pieces) -> range:
+            return range(pieces.chunk_count)
+
+        # `pieces` receives the state into our own tensors. `roles` tells it which of those tensors
+        # are weights, and which are an optimizer's state.
+        pieces = Pieces(
+            own_state,
+            roles=roles_of(self._comparison),
+            choose=all_chunks,
+            reusable_regions=self.unplaced_tensors,
+        )
+        address = donor.addresses[presence.group_rank]
+        presence.log.info("fetching the weights from=%s, which trains on", donor.name)
+        fetch = BackgroundFetch(presence.transport.read(address, pre_join_key(presence), pieces))
+        fetch.start()
+        try:
+            while not fetch.has_ended(DONOR_CHECK_INTERVAL_S):
+                # Give up if the lighthouse no longer names this donor. If it does not answer at
+                # all, the fetch goes on.
+                if self._ask_for_donor(default=donor) != donor:
+                    break
+        finally:
+            fetch.stop()
+            self.has_written |= bool(pieces.fetched)
+        if fetch.state is None:
+            presence.log.info("fetching the weights of %s failed: %s", donor.name, fetch.error)
+            # A StateMismatch is not an error yet, and no reason to retry. The state is checked
+            # again when the group joins, after its script has registered everything.
+            return not isinstance(fetch.error, StateMismatch)
+        self.unplaced_tensors.update(pieces.new_regions())
+        # Call `load_state_dict()` only on the modules. The other parts wait until the group joins.
+        self._state.load_parts(fetch.state, self._comparison.modules())
+        self.is_fetched = True
+        sent = sum(pieces.report.bytes_from.values())
+        took_ms = (time.monotonic() - started_at) * 1e3
+        presence.log.info("fetched the weights sent=%d fetch_ms=%.1f", sent, took_ms)
+        return False
+
+    def _ask_for_donor(self, default: Donor | None = None) -> Donor:
+        """Ask the lighthouse for a donor. Without a timely answer, return `default`.
+
+        A Donor without addresses means that there is nobody to fetch from.
+        """
+        presence = self._presence
+        replica = presence.replica
+        with presence.changed:
+            answers_before = replica.donors_named
+            presence.feed(LookForDonor())
+            has_answer = presence.changed.wait_for(
+                lambda: replica.donors_named > answers_before, ANSWER_TIMEOUT_S
+            )
+            presence.check()
+            if replica.has_left:
+                raise GroupDrained
+            if has_answer:
+                return replica.donor
+            return default or Donor()
+
+
+def _bytes_in(value: object) -> int:
+    """Return the size of the tensors and arrays in a state."""
+    if isinstance(value, dict):
+        return sum(map(_bytes_in, value.values()))
+    if isinstance(value, list | tuple):
+        return sum(map(_bytes_in, value))
+    return int(getattr(value, "nbytes", 0))

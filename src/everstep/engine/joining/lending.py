@@ -1,0 +1,146 @@
+"""Lets joiners read this member's live state while this member keeps training.
+
+To *lend* is to let others read the live tensors over the network. The member that lends is the
+reader's *donor*. There are three kinds of loan. To open one, the donor neither copies its state nor
+waits for the reader.
+
+    pre-join loan   for groups that have not joined yet; open as long as one of them reads
+    loan of a pass  for partial members that fetch the state; open from a step's start to its vote
+    loan of a vote  for partial members that verify their copy; open during the wait for the vote
+
+Only the loan of a vote is sure to show one consistent state. During the other two the script runs,
+and may change the tensors. The readers' side is in first_weights.py for the pre-join loan, and in
+catching_up.py for the other two.
+"""
+
+import enum
+from collections.abc import Mapping
+
+import torch
+
+from everstep.core.member.attempts import AttemptId, Beginning
+from everstep.core.member.partial import Standing
+from everstep.core.types import QuorumId
+from everstep.engine.divergence.comparison import Comparison
+from everstep.engine.divergence.parameter_bytes import local_values
+from everstep.engine.member.presence import Presence
+from everstep.engine.state.live_state import LiveState
+from everstep.recovery import HttpTransport, Snapshot
+from everstep.recovery.pieces import LiveSnapshot, Role, Roles
+
+
+class Moment(enum.Enum):
+    """The part of a step for which a state is lent."""
+
+    PASS = "pass"
+    VOTE = "vote"
+
+
+def loan_key(quorum_id: QuorumId, attempt: AttemptId, moment: Moment) -> str:
+    return f"{quorum_id}/{attempt.step}/{attempt.attempt}/{moment.value}"
+
+
+def pre_join_key(presence: Presence) -> str:
+    # Lender and reader must spell this key alike. "/standing" is unrelated to the class Standing.
+    return f"{presence.job_id}/standing"
+
+
+def roles_of(comparison: Comparison) -> Roles:
+    """Return the Role of each weight and of each tensor of an optimizer's state, by its address.
+
+    Tensors are sent in the order of the numbers in their Roles. A weight and its optimizer state
+    get the same number, so that they are sent together.
+    """
+    roles: dict[int, Role] = {}
+
+    def add_role(tensor: object, role: Role) -> None:
+        values = local_values(tensor) if isinstance(tensor, torch.Tensor) else None
+        if values is not None:
+            roles.setdefault(values.data_ptr(), role)
+
+    for optimizer in comparison.optimizers():
+        for parameter in (it for group in optimizer.param_groups for it in group["params"]):
+            # The numbers only set the order in which tensors are sent, so gaps do no harm.
+            number = len(roles)
+            add_role(parameter, Role(number, is_weight=True))
+            for state_tensor in optimizer.state.get(parameter, {}).values():
+                add_role(state_tensor, Role(number))
+    # Weights that are in no optimizer get a Role without a number, and are sent last.
+    for module in comparison.modules().values():
+        for parameter in module.parameters():
+            add_role(parameter, Role(is_weight=True))
+    return roles
+
+
+class Lender:
+    """Makes and ends the loans of one rank. Only the training thread calls it, and it never raises.
+
+    To open a loan it calls the script's `state_dict()` functions, which may be collectives. So all
+    ranks of a group open their loans at the same points.
+    """
+
+    def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
+        self._presence = presence
+        self._state = state
+        self._comparison = comparison
+        transport = presence.transport
+        self._transport = transport if isinstance(transport, HttpTransport) else None
+        self._pre_join_key = pre_join_key(presence)
+        # Whether any rank of this group had `is_state_requested` at the last vote. The ranks learn
+        # this with the vote's outcome, so all of them open the pre-join loan in the same step.
+        self._was_requested = False
+        self._is_pre_join_loan_open = False
+        # The key of the open loan of a pass or of a vote, or "" if there is none.
+        self._loan_key = ""
+
+    @property
+    def is_state_requested(self) -> bool:
+        """Whether a group that has not joined yet is connected to this rank."""
+        return self._transport is not None and self._transport.is_asked_for(self._pre_join_key)
+
+    def snapshot(self) -> Snapshot:
+        """Return a snapshot that partial members can read in chunks.
+
+        If the state cannot be lent, the snapshot holds only the reason.
+        """
+        return self._state.lend(self._chunked_snapshot)
+
+    def _chunked_snapshot(self, state: Mapping[str, object]) -> Snapshot:
+        return LiveSnapshot.of(state, roles_of(self._comparison))
+
+    def step_begun(self, begun: Beginning) -> None:
+        if self._was_requested and not self._is_pre_join_loan_open and self._transport is not None:
+            self._is_pre_join_loan_open = True
+            self._transport.lend(self._pre_join_key, self.snapshot())
+        if begun.partial:
+            self._lend_to(Standing.FETCHING, begun, Moment.PASS)
+
+    def at_vote(self, begun: Beginning) -> None:
+        self._end_loan()
+        self._lend_to(Standing.CHECKING, begun, Moment.VOTE)
+
+    def step_ended(self, *, is_state_requested: bool) -> None:
+        """End the step's loan. Call this before the optimizer steps."""
+        self._end_loan()
+        self._was_requested = is_state_requested
+        if self._is_pre_join_loan_open and not is_state_requested and self._transport is not None:
+            self._is_pre_join_loan_open = False
+            self._transport.withdraw(self._pre_join_key)
+
+    def _lend_to(self, standing: Standing, begun: Beginning, moment: Moment) -> None:
+        """Lend the state if this member is the donor of a partial member with this `standing`."""
+        # `begun` identifies each group by its position in the quorum.
+        own_position = begun.rank
+        readers = [
+            position for position, its_standing in begun.partial.items() if its_standing is standing
+        ]
+        if self._transport is None or not any(begun.donors[it] == own_position for it in readers):
+            return
+        assert begun.quorum_id is not None
+        self._loan_key = loan_key(begun.quorum_id, begun.attempt_id, moment)
+        self._transport.lend(self._loan_key, self.snapshot())
+
+    def _end_loan(self) -> None:
+        if self._loan_key and self._transport is not None:
+            self._transport.withdraw(self._loan_key)
+        self._loan_key = ""

@@ -1,0 +1,278 @@
+"""Brings a rank into a new quorum, and lends the training state to that quorum's joiners.
+
+To *settle* is to build the quorum's process group and exchange claims, in which each member says
+which state it has (rank_claim.py). Some members, the *donors*, then *lend* their state: they let
+the joiners read the live tensors, without a copy. The joiners' side is in taking_over.py. If nobody
+has the state, it may come from a checkpoint (held_state.py). This file also triggers the writing of
+checkpoints.
+
+The member's state machine (`presence.replica`) decides what is due, and the Stepper then calls
+`Recovery`. The state itself is in live_state.py, and recovery/transport.py moves its bytes.
+
+"This rank" is this process. A *quorum rank* is a group's position in the quorum.
+"""
+
+import contextlib
+import time
+from collections.abc import Iterator, Sequence
+
+from everstep.collectives.process_group import Membership
+from everstep.core.member.replica_events import BarrierEnded
+from everstep.core.recovery import Claim, RecoveryPlan
+from everstep.core.types import NO_ROUND, Quorum, genesis
+from everstep.engine.divergence.comparison import Comparison
+from everstep.engine.joining.catching_up import CatchUp
+from everstep.engine.joining.held_state import HeldState
+from everstep.engine.joining.lending import Lender
+from everstep.engine.joining.quorum_transfers import QuorumTransfers, ms_since
+from everstep.engine.joining.rank_claim import RankClaim, check_same_setup, pack_claim, unpack_claim
+from everstep.engine.joining.taking_over import TakeOver
+from everstep.engine.member.presence import Presence
+from everstep.engine.member.rank_exchange import RankExchange
+from everstep.engine.reductions.journal import StepJournal
+from everstep.engine.state.live_state import Checkpoints, LiveState
+from everstep.errors import BuildFailed, PeerLost
+from everstep.recovery import Snapshot
+
+# A long wait is cut into slices, so that Python runs signal handlers in between.
+WAIT_SLICE_S = 0.5
+# After this many steps the state is checked once for values that cannot be sent. Optimizers and the
+# script's own objects have made their state by then.
+CHECK_AFTER_STEPS = 2
+
+
+class Recovery:
+    """Settles this rank in each quorum, and owns the parts that lend or take over its state.
+
+    Only the training thread calls it. The bytes travel on the transport's own threads.
+    """
+
+    def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
+        self._presence = presence
+        self._state = state
+        # The donor's side and the joiner's side of a join in which the members keep training.
+        self.lender = Lender(presence, state, comparison)
+        self.catch_up = CatchUp(presence, state, comparison)
+        # Tracks whether this rank's tensors really hold the job's state.
+        self.held = HeldState(presence, state, self.catch_up)
+        # Knows the current quorum, and the address at which each member lends its state.
+        self.transfers = QuorumTransfers(presence)
+        # The Stepper calls this directly when this group is a joiner.
+        self.take_over = TakeOver(presence, state, self.held, self.catch_up, self.transfers)
+        # The failure round that was the newest when `settle` last began to build a process group.
+        self._round = NO_ROUND
+        self._is_state_checked = False
+        # The steps that this rank has seen commit. All ranks of a group count alike.
+        self.steps_committed = 0
+        state.rank_exchange = RankExchange(presence)
+
+    @property
+    def is_torn(self) -> bool:
+        """Whether a transfer has written into this rank's tensors, and the result is unproven."""
+        return self.held.is_torn
+
+    # ---- disk
+
+    @property
+    def checkpoints(self) -> Checkpoints:
+        return self._state.checkpoints
+
+    def save_if_due(self) -> None:
+        """Write a checkpoint if one is asked for. Call this between two steps.
+
+        Once, early in the training, this also checks that the state can be saved and sent. All
+        ranks of a group do so after the same step, since `state_dict()` may be a collective.
+        """
+        if not self._is_state_checked and self.steps_committed >= CHECK_AFTER_STEPS:
+            self._is_state_checked = True
+            # Without a lighthouse no group can join, so the state is never sent.
+            has_lighthouse = bool(self._presence.replica.lighthouse)
+            if has_lighthouse or self._state.has_checkpointer:
+                self._state.check()
+        if self.checkpoints.is_asked_for:
+            with self._presence.timekeeper.section("checkpoint"):
+                self.checkpoints.save(self._state.save_checked())
+
+    # ---- a new quorum
+
+    def settle(self, quorum: Quorum, claim: Claim, journal: StepJournal) -> None:
+        """Build the quorum's process group, exchange claims, and lend the state to any joiners.
+
+        A failure may have interrupted a step when only some members had a reduction's result. The
+        other members receive that result here.
+
+        A member that has the state waits here while the joiners fetch it. Raises StepInterrupted if
+        a collective fails.
+        """
+        presence = self._presence
+        # A claim has a lineage only if this group has the state, or is to begin the job's history.
+        if claim.lineage is not None:
+            # If the job resumes from a checkpoint, `ensure` reads that checkpoint now.
+            self.held.ensure(claim.lineage)
+            if not self.held.confirm_start_step(claim.lineage):
+                # The claim names one step, but `ensure` has read the checkpoint of another, as
+                # happens when the newest checkpoint is damaged. The machine will make a new claim.
+                return
+        with presence.changed:
+            quorum_rank = presence.replica.rank
+            round_ = presence.replica.round
+        if quorum_rank is None:
+            # This member is no longer in the quorum.
+            return
+        group = presence.process_group
+        old_quorum = self.transfers.quorum
+        if old_quorum is not None and round_ != self._round:
+            # There has been a failure round. Usually its Notice has aborted the old quorum's
+            # collectives already. Abort them in any case, since other members may still be waiting
+            # for this member in one of them.
+            group.abort(old_quorum.id)
+        self._round = round_
+        membership = Membership(
+            quorum_id=quorum.id,
+            rank=quorum_rank,
+            size=len(quorum.members),
+            store=quorum.store,
+            timeout_s=presence.replica.config.collective_timeout_s,
+            prefix=presence.rank_prefix,
+            token=presence.token,
+        )
+        own = RankClaim(
+            claim,
+            presence.group_size,
+            presence.recovery_address,
+            transport=presence.transport.name,
+            saves_to=self.checkpoints.saves_to,
+            saved_job=self.checkpoints.saved_job,
+            warms_up=True,
+            confirms_results=True,
+        )
+        with presence.parking, _building():
+            claims = tuple(map(unpack_claim, group.configure(membership, pack_claim(own))))
+        check_same_setup(claims, quorum_rank)
+        self._tell_checkpoints(quorum, claims)
+        self.transfers.enter(quorum, quorum_rank, claims)
+        # All members must make these two calls together, so each is skipped if a member runs a
+        # release that lacks it.
+        with _building():
+            if all(each.confirms_results for each in claims):
+                group.confirm_results()
+            if all(each.warms_up for each in claims):
+                group.warm_up()
+        # `units` counts the reduction results that a member's script has received in this step.
+        units = [each.claim.units for each in claims]
+        if min(units) < max(units):
+            journal.share_missing_results(group, claim.units, min(units), max(units))
+        # Give the claims to the machine. "Barrier" is the machine's word for their exchange.
+        presence.feed(BarrierEnded(quorum.id, tuple(each.claim for each in claims)))
+        plan = self._await_plan(quorum)
+        if plan is not None:
+            # Every member has used the new process group, so the old ones can be closed.
+            group.release_previous()
+            # The keys of `source_of` are the quorum ranks of the members that must fetch the state.
+            has_joiners = bool(plan.source_of)
+            if has_joiners and quorum_rank not in plan.source_of:
+                self._lend(plan)
+
+    def _tell_checkpoints(self, quorum: Quorum, claims: Sequence[RankClaim]) -> None:
+        """Tell `checkpoints` the job's history, and the checkpoint folder of each group.
+
+        The history is taken from the first member that has the state.
+        """
+        members = zip(quorum.member_ids, claims, strict=True)
+        folders = {member.replica_id: each.saves_to for member, each in members}
+        for each in claims:
+            if each.claim.lineage is not None:
+                self.checkpoints.meet_groups(each.claim.lineage.history, each.saved_job, folders)
+                return
+
+    def _await_plan(self, quorum: Quorum) -> RecoveryPlan | None:
+        """Wait until every rank of this group has exchanged its claims, and return the plan.
+
+        The machine computes the plan from the claims. It says who fetches the state from whom.
+        Return None if a failure or another quorum has come in between.
+        """
+        presence = self._presence
+        with presence.parking, presence.changed:
+            replica = presence.replica
+            while replica.awaits_plan and replica.quorum == quorum:
+                presence.check()
+                presence.check_not_abandoned()
+                presence.changed.wait(WAIT_SLICE_S)
+            is_current = replica.quorum is not None and replica.quorum.id == quorum.id
+            return replica.plan if is_current and not replica.is_frozen else None
+
+    # ---- a donor
+
+    def _lend(self, plan: RecoveryPlan) -> None:
+        """Offer the state to the joiners that the plan names, and wait until all joiners have it.
+
+        This rank must not train meanwhile, because it lends its live tensors. It would have to wait
+        anyway, since the step cannot commit before the joiners take part. If the plan gives this
+        rank no joiner to serve, the rank only waits.
+
+        The wait is a barrier, which each joiner enters after its fetch. A joiner that will run
+        along (a partial member) fetches only a part of the state now, and the rest in later steps.
+
+        Raises StepInterrupted if the barrier fails. Even then, no joiner reads the tensors after
+        this call has ended.
+        """
+        presence = self._presence
+        started_at = time.monotonic()
+        summary = ""
+        quorum_rank = self.transfers.rank
+        joiners = plan.receivers_of(quorum_rank)
+        with contextlib.ExitStack() as loans:
+            if joiners:
+                with presence.timekeeper.section("snapshot"):
+                    transfers = [
+                        self.transfers.describe(plan.lineage, each, plan.donors_of(each))
+                        for each in joiners
+                    ]
+                    # A joiner that will run along needs another kind of snapshot. Either all these
+                    # joiners run along or none does, so the first one's snapshot serves them all.
+                    snapshot = self._snapshot(plan, joiners[0])
+                    shared_key = transfers[0].key
+                    # When the wait ends, the snapshot must first be revoked, and then withdrawn.
+                    # `loans` runs its callbacks in reverse order.
+                    loans.callback(presence.transport.withdraw, shared_key)
+                    loans.callback(snapshot.revoke)
+                    presence.transport.offer(snapshot, transfers)
+                names = ",".join(transfer.joiner.name for transfer in transfers)
+                summary = f"step={plan.lineage.step} to={names} bytes={snapshot.total_bytes}"
+                presence.log.debug("offering %s snapshot_ms=%.1f", summary, ms_since(started_at))
+                started_at = time.monotonic()
+            self._book_wait_for_joiners()
+            with presence.parking:
+                self.transfers.wait_in_barrier()
+        if summary:
+            presence.log.debug("sent %s send_ms=%.1f", summary, ms_since(started_at))
+
+    def _book_wait_for_joiners(self) -> None:
+        """Count the time from now on as waiting for joiners."""
+        presence = self._presence
+        with presence.changed:
+            # `book` lets the machine choose the account to which the time is added. The machine
+            # sees the joiners in its plan, and chooses "waiting".
+            presence.timekeeper.book(presence.replica.next_move())
+
+    def _snapshot(self, plan: RecoveryPlan, joiner: int) -> Snapshot:
+        """Return the snapshot to lend, or a refusal that tells the joiner why there is none."""
+        lineage = plan.lineage
+        if joiner in plan.partial:
+            # A partial member needs a snapshot that it can read in chunks.
+            return self.lender.snapshot()
+        is_before_first_step = lineage == genesis(lineage.history, lineage.step)
+        if is_before_first_step:
+            # There is no training to lose yet, so an error here is simply raised.
+            return Snapshot.lend(self._state.save())
+        # `LiveState.lend` turns an error into a refusal, so that this rank trains on.
+        return self._state.lend()
+
+
+@contextlib.contextmanager
+def _building() -> Iterator[None]:
+    """Mark a failure within the block as one of building the process group."""
+    try:
+        yield
+    except PeerLost as error:
+        raise BuildFailed(str(error), error.peer) from None

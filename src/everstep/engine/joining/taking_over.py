@@ -1,0 +1,185 @@
+"""Fetches the job's state from other members when this group joins a quorum, and loads it.
+
+The members that send the state are its *donors*. They wait in a barrier during the fetch
+(recovering.py). The joiner either fetches the whole state, or only enough to enter as a *partial*
+member. A partial member *runs along*: it follows the steps, and copies the rest of the state while
+the others train (catching_up.py).
+
+A rank's state is *torn* while its tensors hold fetched values that are not yet proven to be the
+job's whole state (held_state.py).
+
+The Stepper calls `fetch` and `apply` on the training thread, when the member's state machine asks
+for them. The bytes travel on the transport's own threads (recovery/transport.py).
+"""
+
+import time
+
+from everstep.core.member.moves import Recover
+from everstep.core.member.partial import Setback
+from everstep.core.member.replica_events import CollectiveFailed, StateRecovered, StepAside
+from everstep.core.recovery import RecoveryReport
+from everstep.engine.joining.catching_up import CatchUp
+from everstep.engine.joining.fetch_watch import reporting_progress
+from everstep.engine.joining.held_state import HeldState
+from everstep.engine.joining.quorum_transfers import QuorumTransfers, ms_since
+from everstep.engine.member.presence import Presence
+from everstep.engine.state.live_state import LiveState
+from everstep.errors import RecoveryFailed, RemoteProtocolError, StepInterrupted, first_line
+from everstep.recovery import Arrival
+from everstep.recovery.pieces import NotLent
+
+# The pause after a failed fetch doubles with each failure, between these bounds.
+RETRY_PAUSE_MIN_S = 0.05
+RETRY_PAUSE_MAX_S = 2.0
+
+
+class TakeOver:
+    """The joiner's side of a transfer, for one rank."""
+
+    def __init__(
+        self,
+        presence: Presence,
+        state: LiveState,
+        held: HeldState,
+        catch_up: CatchUp,
+        transfers: QuorumTransfers,
+    ) -> None:
+        self._presence = presence
+        self._state = state
+        self._held = held
+        self._catch_up = catch_up
+        self._transfers = transfers
+        # The fetched state that waits to be applied, and the text to log about it then.
+        self._fetched: tuple[dict[str, object], str] | None = None
+        # Whether the latest fetch was for entering as a partial member (running_along.py).
+        self._runs_along = False
+        self._retry_pause_s = RETRY_PAUSE_MIN_S
+
+    def fetch(self, move: Recover) -> None:
+        """Fetch this rank's part of the state. A group of one rank also applies it at once.
+
+        Raises ConfigError if the state does not fit this script.
+        """
+        presence = self._presence
+        quorum_id = move.quorum.id
+        self._runs_along = move.runs_along
+        try:
+            if move.runs_along:
+                self._fetch_as_partial(move)
+            else:
+                self._fetch_whole(move)
+        except NotLent as error:
+            # The donor has sent a refusal in place of its state.
+            presence.feed(StepAside(quorum_id, Setback.NOT_LENT, str(error)))
+            return
+        except StepInterrupted:
+            # A failure round has begun, and the machine has left this quorum already.
+            return
+        except (RecoveryFailed, RemoteProtocolError) as error:
+            presence.log.warning(
+                "recovery failed: %s; trying again in %.2f s", error, self._retry_pause_s
+            )
+            presence.feed(
+                CollectiveFailed(quorum_id, move.source, f"recovery: {first_line(error)}")
+            )
+            with presence.changed:
+                presence.changed.wait(self._retry_pause_s)
+            self._retry_pause_s = min(2 * self._retry_pause_s, RETRY_PAUSE_MAX_S)
+            return
+        self._retry_pause_s = RETRY_PAUSE_MIN_S
+        if presence.group_size > 1:
+            # Once every rank has reported this, the machine has them all call `apply`.
+            presence.feed(StateRecovered(quorum_id))
+            return
+        # A group of one rank meets its donors in the barrier, and applies the state right here.
+        with presence.reporting_failure(quorum_id):
+            self._transfers.wait_in_barrier()
+            self._load_fetched()
+            presence.feed(StateRecovered(quorum_id))
+
+    def _fetch_as_partial(self, move: Recover) -> None:
+        """Fetch what this group needs to enter as a partial member. Keep it for `_load_fetched`."""
+        transfer = self._transfers.describe(move.lineage, self._transfers.rank, move.donors)
+        try:
+            self._fetched = self._catch_up.enter(move, transfer.donors[0], transfer.key)
+        finally:
+            # Even a fetch that has failed may have overwritten some of this rank's tensors.
+            self._held.is_torn |= self._catch_up.has_written
+
+    def _fetch_whole(self, move: Recover) -> None:
+        """Fetch the state from the donors, verify it, and keep it for `_load_fetched`."""
+        # This rank may have fetched weights once before its group joined (first_weights.py). Values
+        # for which the script had no tensor yet, such as an optimizer's moments, were then put into
+        # `unplaced_tensors`. Free that memory, since the fetch below brings all values again.
+        self._catch_up.first_weights.unplaced_tensors = {}
+        presence = self._presence
+        started_at = time.monotonic()
+        step = move.lineage.step
+        own_state = self._state.save()
+        transfer = self._transfers.describe(move.lineage, self._transfers.rank, move.donors)
+        # The fetch's report knows a donor by its address, or by its name if it has no address.
+        donor_names = {donor.address or donor.name: donor.name for donor in transfer.donors}
+        presence.log.info("recovering step=%d from=%s", step, ",".join(donor_names.values()))
+        is_in_place = self._may_overwrite(move)
+        fetch = presence.transport.fetch(transfer, Arrival(own_state, in_place=is_in_place))
+        report = fetch.report
+        progress_template = RecoveryReport(
+            quorum_id=move.quorum.id, step=step, transport=presence.transport.name
+        )
+        with (
+            presence.fetching(fetch, move.quorum.id),
+            reporting_progress(progress_template, donor_names, report, self._publish_report),
+        ):
+            if is_in_place:
+                self._held.is_torn = True
+            state = fetch.run()
+        prepare_ms = max(0.0, report.prepared_at - started_at) * 1e3
+        summary = (
+            f"step={step} from={transfer.donors[0].name} prepare_ms={prepare_ms:.1f} "
+            f"fetch_ms={ms_since(started_at):.1f} bytes={report.total_bytes} "
+            f"sent={sum(report.bytes_from.values())} donors={len(report.bytes_from) or 1} "
+            f"retries={report.retries} digest_errors={report.digest_errors}"
+        )
+        self._fetched = (state, summary)
+
+    def _may_overwrite(self, move: Recover) -> bool:
+        """Return whether the fetch may write straight into this process's own tensors.
+
+        A failed transfer would leave them partly overwritten. So the answer is no in these cases:
+
+        - The group has other ranks, and all must apply their parts together.
+        - The group was evicted. Its state was the job's once, and may be the only copy left.
+        - The history has just begun. If the donor dies, this group may have to begin the history
+          from its own initial state.
+        """
+        replica = self._presence.replica
+        has_just_begun = move.lineage.step <= replica.config.start_step
+        return self._presence.group_size == 1 and replica.evictions == 0 and not has_just_begun
+
+    def _publish_report(self, report: RecoveryReport) -> None:
+        """Have the heartbeats carry this report."""
+        self._presence.run(lambda now: self._presence.replica.show_recovery(report, now))
+
+    def apply(self) -> None:
+        """Apply the fetched state, now that every rank of this group has its part.
+
+        The machine already counts the group as holding the state. So the state is loaded even if
+        the barrier fails, as when a donor dies.
+        """
+        assert self._transfers.quorum is not None
+        with self._presence.reporting_failure(self._transfers.quorum.id):
+            self._transfers.wait_in_barrier()
+        self._load_fetched()
+
+    def _load_fetched(self) -> None:
+        assert self._fetched is not None
+        state, summary = self._fetched
+        self._fetched = None
+        started_at = time.monotonic()
+        self._state.load(state)
+        if self._runs_along:
+            # A partial member's state is not yet proven to be the job's.
+            self._held.is_torn = True
+        else:
+            self._held.note_whole()
+        self._presence.log.info("recovered %s apply_ms=%.1f", summary, ms_since(started_at))

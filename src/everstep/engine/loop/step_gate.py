@@ -1,0 +1,177 @@
+"""Decides whether a step may begin at this place of the script's loop, or has to wait.
+
+A joiner's script starts at the top of its loop, so it must take over the state that the members
+have at the top of theirs. A group that is *left out* has lost its place in the quorum. It must join
+again, and it too may take over the state only at the top of its loop. A group finds out that it is
+left out either from the result of a vote, or between two votes.
+
+A transfer of state starts when a step begins. So the gate holds a step back in two cases:
+
+- The group *awaits an entrance*, a call at which an iteration begins (entrances.py). The group has
+  to send or receive the state, and its script is about to reach that call. The step begins there.
+- The group *sits out*. It was left out in the middle of an iteration. Until the iteration ends its
+  script goes on, but nothing is reduced or voted on.
+
+The Engine tells the gate what the script does, and asks it before it begins a step, reduces or
+votes. The gate itself talks to no other group.
+"""
+
+from types import CodeType
+
+from everstep.engine.loop.entrances import Entrances
+from everstep.engine.loop.turns import STEPS_KEPT, Turns
+from everstep.engine.reductions.step_result import StepResult
+
+# A group sits out at most this many steps, in case the end of its iteration is never detected. The
+# number exceeds the longest iteration that turns.py can detect.
+SIT_OUT_STEPS_MAX = STEPS_KEPT
+_SITS_OUT = "this group joins the others when its next iteration begins"
+
+
+class StepGate:
+    """Follows one script's loop, and holds its steps back. Only the training thread uses it."""
+
+    def __init__(self) -> None:
+        # These two find out where an iteration of the loop ends.
+        self.turns = Turns()
+        self.entrances = Entrances()
+        self._has_made_step = False
+        # The line of the script's first `zero_grad()`, if that call came before the first step.
+        self._top_of_loop: tuple[CodeType, int] | None = None
+        # The latest vote has admitted joiners, who wait for the next step to begin.
+        self._are_joiners_waiting = False
+        # The result of the latest step says that this group is left out. If the group finds out
+        # between two votes, this flag does not show that until the next step has a result.
+        self._was_left_out = False
+        # A forward pass or `zero_grad()` would have begun the step, but that was put off until the
+        # script's next entrance.
+        self.awaits_entrance = False
+        # How many more steps this group sits out at most. The end of the iteration resets it to 0.
+        self._steps_to_sit_out = 0
+
+    def manager_starts(self) -> None:
+        """Forget any transfer that is still due from an earlier start of the Manager."""
+        self._are_joiners_waiting = False
+        self._was_left_out = False
+        self.awaits_entrance = False
+
+    @property
+    def sits_out(self) -> bool:
+        return self._steps_to_sit_out > 0
+
+    @property
+    def holds_step_back(self) -> bool:
+        """Whether this group sits out, or awaits an entrance."""
+        return self.sits_out or self.awaits_entrance
+
+    @property
+    def does_transfer_follow_vote(self) -> bool:
+        """Whether the latest vote has made a transfer of state due, from or to this group."""
+        return self._are_joiners_waiting or self._was_left_out
+
+    def ends_iteration(self) -> bool:
+        """Return whether an iteration of the script's loop ends with the most recent step.
+
+        The most recent step is the one that `step_made` has counted, even if its vote is still to
+        come. The entrances give the answer if they can. Otherwise it comes from the order in which
+        the optimizers step.
+        """
+        by_entrances = self.entrances.ends_iteration()
+        return self.turns.ends_iteration() if by_entrances is None else by_entrances
+
+    # ---- before a step begins
+
+    def note_zero_grad(self, place: tuple[CodeType, int]) -> bool:
+        """Return whether a step may begin at the `zero_grad()` in the script's line `place`.
+
+        Only the `zero_grad()` at the top of the loop may begin a step. The script's first
+        `zero_grad()` is taken to be that one, provided that it comes before the first step.
+
+        Any other `zero_grad()` may be in the middle of an iteration. Suppose that a script calls
+        `step()`, then `zero_grad()`, and then updates an average of the weights. If the next step
+        began at that `zero_grad()`, a joiner would get the average without the update. So that step
+        begins later, with its forward pass at the latest.
+        """
+        if self._top_of_loop is None and not self._has_made_step:
+            self._top_of_loop = place
+        return self._top_of_loop == place
+
+    def await_entrance(self) -> None:
+        """Put the step off until the script's next entrance."""
+        self.awaits_entrance = True
+
+    def stop_awaiting_entrance(self) -> None:
+        self.awaits_entrance = False
+
+    def give_up_entrance(self) -> bool:
+        """Stop awaiting an entrance, and return whether the caller must now begin the step.
+
+        The Engine calls this when the script is about to reduce or vote. If this group still awaits
+        an entrance by then, the entrance has failed to come. What happens next depends on why the
+        group has waited:
+
+        - It has to send its state to joiners. The step begins now.
+        - It is left out, and has to receive the state. The group sits the step out.
+        """
+        if not self.awaits_entrance:
+            return False
+        self.awaits_entrance = False
+        has_waited_to_send = self._are_joiners_waiting and not self._was_left_out
+        if has_waited_to_send:
+            # The other members need this group in the step, so the step cannot wait any longer.
+            # If the group has been evicted since the vote, stale_gradients.py guards the step.
+            return True
+        # The only other reason to await an entrance is to receive the state, whether a vote has
+        # shown that or not. That must not happen in the middle of a pass, so the group sits out at
+        # least this step.
+        if not self.sits_out:
+            self._steps_to_sit_out = 1
+        return False
+
+    def left_out_between_votes(self) -> None:
+        """Sit out the rest of the iteration, unless the most recent step has ended it.
+
+        The Engine calls this when it is about to begin a step, and finds this group left out.
+        """
+        if not self.ends_iteration() and not self.sits_out:
+            self._steps_to_sit_out = SIT_OUT_STEPS_MAX
+
+    def step_begins(self) -> None:
+        """Note that the step begins, and with it any transfer that is due."""
+        self._are_joiners_waiting = False
+        self._was_left_out = False
+        self.entrances.step_begins()
+
+    # ---- at the end of a step
+
+    def step_made(self, turn: str) -> None:
+        """Count the step that is about to be decided. `turn` says whose step it is (turns.py)."""
+        self.entrances.step_made()
+        self._has_made_step = True
+        self.turns.take(turn)
+
+    def sit_step_out(self, known_step: int) -> StepResult:
+        """Count a step that this group sits out, and return a result for it without a vote.
+
+        `known_step` is the job's most recent committed step, as far as this group knows.
+        """
+        self._steps_to_sit_out -= 1
+        return StepResult(
+            committed=False, step=known_step, participants=0, why=_SITS_OUT, is_left_out=True
+        )
+
+    def left_out_in_vote(self) -> None:
+        """Sit out the rest of the iteration, because the vote says that this group is left out.
+
+        If this step is the iteration's final one, nothing remains to sit out. `step_decided`, which
+        the Engine calls next, handles that case.
+        """
+        self._steps_to_sit_out = SIT_OUT_STEPS_MAX
+
+    def step_decided(self, decision: StepResult) -> None:
+        """Stop sitting out if the iteration has ended, and note whether a transfer is due."""
+        if self.sits_out and self.ends_iteration():
+            self._steps_to_sit_out = 0
+        # `lets_in` says that the vote has admitted joiners.
+        self._are_joiners_waiting = decision.lets_in
+        self._was_left_out = decision.is_left_out

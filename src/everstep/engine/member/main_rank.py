@@ -1,0 +1,108 @@
+"""Decides which rank of the job is the main one.
+
+The main rank is the one that saves and logs for the whole job. It is rank 0 of the *main group*.
+The *contributors* are the groups that made the latest committed step, in the quorum's order. The
+main group is the first contributor that is still a member.
+"""
+
+from collections.abc import Sequence
+
+from everstep.core.member.attempts import Beginning
+from everstep.core.types import MemberId
+from everstep.engine.member.presence import Presence
+from everstep.settings.config import ManagerSettings
+
+
+def is_main_before_first_step(settings: ManagerSettings) -> bool:
+    """Return whether this is rank 0 of group 0, or of the only group."""
+    is_only_group = settings.lighthouse is None or settings.replica_groups == 1
+    return settings.group.rank == 0 and (is_only_group or settings.replica_group_id == "0")
+
+
+class MainRank:
+    """Tracks the contributors, and whether this rank is the main one.
+
+    `is_main` changes only when a step begins or ends, and when an evaluation ends. A new quorum
+    alone must not change it, because at the job's end the main group saves the model and leaves. A
+    slower group would then become the main group, and save the model again.
+    """
+
+    def __init__(self) -> None:
+        # The contributors of the latest step that this group has seen commit.
+        self.last_members: tuple[MemberId, ...] = ()
+        # This is None before this group's first step.
+        self.is_main: bool | None = None
+        # True from when a step's result says that this group is left out, until it commits a step
+        # again. The others may train on in that time, so `last_members` may be out of date.
+        self._is_left_out = False
+
+    def step_begun(self, presence: Presence, begun: Beginning) -> None:
+        """Update `is_main` for the members with which the step begins."""
+        this_group = begun.member
+        main_group = self.first_among(presence, begun.members)
+        self.is_main = main_group == this_group and _may_be_main(presence)
+
+    def evaluation_ended(self, presence: Presence, is_first_survivor: bool | None) -> None:
+        """Update `is_main` after `manager.evaluate`, in case the main group has died during it.
+
+        The update cannot wait for the next step: the script may save its final model right away.
+
+        `is_first_survivor` says whether this is the first of the groups that have survived the
+        evaluation. It is None if this group cannot know, for example because it evaluated alone.
+        """
+        if is_first_survivor is not None:
+            self.is_main = is_first_survivor and _may_be_main(presence)
+
+    def first_among(self, presence: Presence, members: Sequence[MemberId]) -> MemberId | None:
+        """Return the first contributor that is among `members`, or None if none is known.
+
+        A new joiner knows no contributors, and gets None. So does a group with `_is_left_out` set.
+
+        The exception is a job that has made no step since it began or resumed. Such a job has no
+        contributors yet, and the result is `members[0]`.
+        """
+        contributors = () if self._is_left_out else self.last_members
+        first = next((member for member in contributors if member in members), None)
+        if first is None:
+            with presence.changed:
+                lineage = presence.replica.lineage
+            if lineage is not None and lineage.is_before_first_step:
+                return next(iter(members), None)
+        return first
+
+    def step_committed(self, presence: Presence, members: tuple[MemberId, ...]) -> bool:
+        """Record that `members` made the step. Return whether this group is the first of them."""
+        self.last_members = members
+        self._is_left_out = False
+        is_first = bool(members) and members[0] == presence.replica.member
+        self.is_main = is_first and presence.group_rank == 0
+        return is_first
+
+    def left_out(self) -> None:
+        self.is_main = False
+        self._is_left_out = True
+
+    def participating_rank(self, presence: Presence) -> int | None:
+        """Return this group's index among the contributors that are still in the quorum.
+
+        Return None if this group is not one of them. The exception is a job that has made no step
+        since it began or resumed: there, a settled group gets its rank in the quorum.
+        """
+        with presence.changed:
+            replica = presence.replica
+            if replica.quorum is None or replica.lineage is None:
+                return None
+            if replica.lineage.is_before_first_step:
+                # A group is settled once it has entered its quorum and holds the training state.
+                return replica.rank if replica.is_settled else None
+            contributors = [
+                member for member in replica.quorum.member_ids if member in self.last_members
+            ]
+            return contributors.index(replica.member) if replica.member in contributors else None
+
+
+def _may_be_main(presence: Presence) -> bool:
+    # Suppose that this group has failed and joined again, and that all older members then finish
+    # the job. This group is now *relieved* (core/lighthouse/ending.py). It must not become the main
+    # group, because saving the final model is the task of one of the older members.
+    return presence.group_rank == 0 and not presence.replica.is_relieved

@@ -1,0 +1,517 @@
+"""Keeps this process in the job: owns the member's state machine, its link, and its servers.
+
+The state machine (core/member/replica.py) decides, and the Presence performs the effects that it
+returns: it sends messages to the lighthouse, aborts collectives, and logs. Two threads share the
+machine under the lock `changed`. The thread of the link, the connection to the lighthouse, feeds it
+the lighthouse's messages. The training thread asks it for the next move, such as to reduce or to
+vote, and reports the result (stepper.py).
+
+A group of several ranks uses the subclasses in group_presence.py.
+The sentences for the log are in news_log.py, and the end of a stuck process is in stuck_exit.py.
+"""
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from everstep import __version__
+from everstep.collectives.by_device import ProcessGroupByDevice
+from everstep.collectives.gloo import GlooProcessGroup
+from everstep.collectives.nccl import NcclProcessGroup
+from everstep.collectives.process_group import ReconfigurableProcessGroup
+from everstep.collectives.store import HostedStore
+from everstep.collectives.votes import ProcessGroupWithVotes
+from everstep.core.lighthouse.agents import DETAIL_CHARS_MAX, worker_name
+from everstep.core.member.attempts import Beginning, Outcome
+from everstep.core.member.follower import Follower
+from everstep.core.member.replica import Replica
+from everstep.core.member.replica_config import ReplicaConfig
+from everstep.core.member.replica_events import (
+    AskToLeave,
+    CollectiveFailed,
+    Leave,
+    LinkDown,
+    LinkUp,
+    ReplicaEvent,
+    TrainAlone,
+)
+from everstep.core.messages import (
+    LEFT_WITHOUT_ERROR,
+    Effect,
+    Exit,
+    Goodbye,
+    Heartbeat,
+    Log,
+    Notice,
+    Send,
+    Sever,
+    Tell,
+    ToMember,
+)
+from everstep.core.types import MemberId, QuorumId, RefusalCode, host_and_port
+from everstep.engine.member.news_log import NewsLog
+from everstep.engine.member.own_address import address_towards
+from everstep.engine.member.own_gpu import OwnGpu
+from everstep.engine.member.parking import Parking
+from everstep.engine.member.siblings import Siblings
+from everstep.engine.member.stuck_exit import end_stuck_script
+from everstep.engine.member.timekeeper import Timekeeper
+from everstep.engine.member.whereabouts import with_whereabouts
+from everstep.errors import (
+    BuildFailed,
+    EverstepError,
+    LighthouseRefused,
+    LighthouseUnreachable,
+    PeerLost,
+    ReplicasDiffer,
+    StepInterrupted,
+    first_line,
+)
+from everstep.link.auth import Credentials
+from everstep.link.client import LinkClient
+from everstep.link.dial import LinkTarget
+from everstep.link.driver import Driver
+from everstep.link.path_watch import LongWait, PathWatch
+from everstep.logs import JobLog
+from everstep.monitor.error_file import (
+    forget_error,
+    handled_error,
+    is_failure,
+    write_error,
+)
+from everstep.monitor.steps_file import StepsFile
+from everstep.recovery import Fetching, Place
+from everstep.recovery.transports import open_transport, transport_for
+from everstep.settings.config import ManagerSettings
+
+log = logging.getLogger("everstep")
+
+# The link enforces the connect timeout itself. `_start` waits this much longer for the link.
+CONNECT_MARGIN_S = 10.0
+
+
+class Presence:
+    """A context manager that keeps this process in the job.
+
+    Without a lighthouse the process trains alone, and opens no socket.
+    """
+
+    # `__enter__` sets these, together with `replica`.
+    timekeeper: Timekeeper
+    parking: Parking
+
+    def __init__(self, settings: ManagerSettings, config: ReplicaConfig, host: str | None) -> None:
+        """Other members reach this one at `host`. If that is None, `__enter__` finds an address."""
+        self._settings = settings
+        self._host = host
+        self.job_id = settings.job_id
+        # This rank's number within its replica group, and the number of ranks in the group.
+        self.group_rank = settings.group.rank
+        self.group_size = settings.group.size
+        # In a quorum, rank 0 of all groups forms one process group, rank 1 another, and so on. They
+        # all meet in one store, where this prefix keeps their keys apart.
+        self.rank_prefix = f"rank{self.group_rank}" if self.group_rank > 0 else ""
+        # The agent's name for this process, or "" without an agent. It includes the process id,
+        # because a child that has inherited the environment is another process.
+        self._worker_name = worker_name(settings.worker, os.getpid()) if settings.worker else ""
+        # A notebook has no file, so its script's name is "".
+        script_path = getattr(sys.modules["__main__"], "__file__", None) or ""
+        script = Path(script_path).name
+        self._config = dataclasses.replace(
+            config,
+            workers=(self._worker_name,) if self._worker_name else (),
+            script=script,
+            releases=(__version__,),
+            drain_grace_s=settings.drain_grace_s,
+        )
+        self.log = JobLog(log, self._log_context)
+        self._news_log = NewsLog(self.log, has_agent=bool(self._worker_name))
+        # The job's shared secret, which authenticates connections. It may be empty on loopback.
+        self.token = settings.token or b""
+        # The steps file tells the agent about the script's progress, and how the script has ended.
+        self.steps_file = StepsFile(settings.steps_file)
+
+        # This is the machine's lock. It is notified whenever the machine may have changed.
+        self.changed = threading.Condition(threading.RLock())
+        self._replica: Replica | Follower | None = None
+        # The driver calls the machine under the lock, and passes its effects to `_perform`.
+        self._driver: Driver[Any] | None = None
+        # This is the link. It stays None without a lighthouse, and in a follower.
+        self._client: LinkClient[ToMember] | None = None
+        self._path_watch = PathWatch(self._describe_wait, self._report_unreachable)
+
+        # These two connect this rank with the same rank of the other groups. `_open_servers`
+        # replaces the process group once the host is known. `transport` carries the live state to
+        # and from joiners.
+        self.process_group = ProcessGroupWithVotes(GlooProcessGroup())
+        self.transport = transport_for(settings.recovery_transport)
+        # These are None unless the groups reduce on GPUs.
+        self._device: torch.device | None = None
+        self.gpu: OwnGpu | None = None
+        # Each member hosts a store. A quorum's members find each other in one of those.
+        self._store: HostedStore | None = None
+        # The address of a follower's recovery transport. The leader's address is in the quorum.
+        self.recovery_address = ""
+        # The other ranks of this replica group, if it has several.
+        self.siblings: Siblings | None = None
+
+        # The running fetch of another member's state. An abort of the collectives ends it too.
+        self._current_fetch: Fetching | None = None
+        # The newest quorum whose collectives were aborted. A fetch that begins later for that
+        # quorum, or for an older one, is aborted at once.
+        self._severed: QuorumId | None = None
+
+        # This group's name and incarnation at the last step that it has contributed to. With it,
+        # `log_if_back` logs only once for each incarnation.
+        self._contributed_as: MemberId | None = None
+        # This error has ended the process's part in the job. `check` raises it.
+        self._error: Exception | None = None
+        # True if the process was asked to leave while it trains alone, without a lighthouse.
+        self.is_leave_requested = False
+        # The step after which the script's loop ends, or 0 if that is unknown. It is for display.
+        self.last_step = 0
+        # Whether the script has finished its training. The Goodbye to the lighthouse carries this.
+        self.has_finished = False
+
+    @property
+    def replica(self) -> Replica | Follower:
+        """The state machine. Read it under `changed`."""
+        assert self._replica is not None, "start the Manager first: `with es.Manager() as manager`"
+        return self._replica
+
+    # ---- start and end
+
+    def __enter__(self) -> "Presence":
+        # An earlier Manager of this process may have recorded an error.
+        forget_error()
+        try:
+            self._start()
+        except BaseException:
+            self._close_servers()
+            raise
+        return self
+
+    def _start(self) -> None:
+        """Open the servers, make the machine, and wait until the link to the lighthouse is open."""
+        lighthouse = self._settings.lighthouse
+        if lighthouse is None:
+            self._start_machine(self._config)
+            self.feed(TrainAlone(history="alone"))
+            return
+        host = self._host or address_towards(lighthouse)
+        url = self._open_servers(host)
+        self._store = HostedStore(host, self.token)
+        self._start_machine(
+            dataclasses.replace(self._config, store=self._store.address, recovery=url)
+        )
+        credentials = Credentials(job_id=self._settings.job_id, token=self._settings.token)
+        target = LinkTarget(
+            url=lighthouse,
+            credentials=credentials,
+            connect_timeout_s=self._settings.connect_timeout_s,
+            tls_ca=self._settings.tls_ca,
+        )
+        self._client = LinkClient(target, self)
+        self._client.start()
+        try:
+            while not self._client.wait_open(self._settings.connect_timeout_s + CONNECT_MARGIN_S):
+                # If the lighthouse has refused our protocol version, the client keeps trying until
+                # an upgrade resolves that, and this loop waits with it.
+                if not self._client.waits_for_upgrade:
+                    raise LighthouseUnreachable(
+                        f"the link to {lighthouse} neither opened nor failed within the connect "
+                        "timeout; was this host paused?"
+                    )
+        except BaseException:
+            self._client.close()
+            raise
+
+    def _open_servers(self, host: str) -> str:
+        """Open the process group and the recovery transport. Return the transport's address."""
+        group: ReconfigurableProcessGroup = GlooProcessGroup(bind_host=host, threads=2)
+        if self._settings.backend == "nccl":
+            index = torch.cuda.current_device() if torch.cuda.is_available() else 0
+            device = torch.device("cuda", index)
+            nccl = NcclProcessGroup(device, environ=self._settings.nccl_environment)
+            group = ProcessGroupByDevice(group, nccl)
+            self._device = device
+        self.process_group = ProcessGroupWithVotes(group, self._waiting)
+        place = Place(
+            host=host,
+            token=self._settings.token or b"",
+            timeout_s=self._settings.collective_timeout_s,
+        )
+        return open_transport(self.transport, place)
+
+    def _waiting(self) -> contextlib.AbstractContextManager[None]:
+        """The process group is made before the timekeeper, and reaches it through this."""
+        return self.timekeeper.waiting()
+
+    def _make_machine(self, config: ReplicaConfig) -> Replica | Follower:
+        return Replica(config)
+
+    def _start_machine(self, config: ReplicaConfig) -> None:
+        """Make the machine, and start its clock."""
+        self._replica = self._make_machine(config)
+        self.timekeeper = Timekeeper(self._replica)
+        if self._device is not None:
+            self.gpu = OwnGpu(self._device, self.timekeeper)
+        self.timekeeper.begin()
+        self.parking = Parking(self.timekeeper)
+        self.steps_file.open()
+        self._driver = Driver(
+            self._replica, self._perform, lock=self.changed, on_crash=self.on_failed
+        )
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        """Leave the job gracefully, or tell the lighthouse that the script has failed."""
+        goodbye = None
+        with self.changed:
+            is_departing = self.replica.is_departing
+        # A group that was asked to leave has not finished the training. Its script ends with a
+        # SystemExit, but `error` is None if the caller is an atexit hook, which cannot see that.
+        if is_departing:
+            self.steps_file.depart()
+        elif error is None:
+            self.steps_file.finish()
+        try:
+            if error is None:
+                self._leave(LEFT_WITHOUT_ERROR)
+            elif isinstance(error, KeyboardInterrupt | ReplicasDiffer) or not is_failure(error):
+                # Ctrl-C, ReplicasDiffer and sys.exit(0) end the script on purpose. They are not
+                # reported as a failure of this group.
+                self._leave(type(error).__name__)
+            else:
+                detail = f"{type(error).__name__}: {error}"
+                goodbye = Goodbye(detail[:DETAIL_CHARS_MAX], is_failure=True)
+        finally:
+            if error is not None:
+                # Closing the connections below may make other processes fail too. The agent treats
+                # the earliest written error as the cause, so write this process's error now.
+                write_error(error, error.__traceback__)
+            self.timekeeper.end()
+            if self._client is not None:
+                self._client.close(goodbye)
+            self._close_servers()
+
+    def _leave(self, reason: str) -> None:
+        if self._client is not None:
+            self.feed(Leave(reason, self.has_finished))
+
+    def _close_servers(self) -> None:
+        self.steps_file.close()
+        if self._driver is not None:
+            self._driver.close()
+        self.process_group.close()
+        self.transport.close()
+        if self._store is not None:
+            self._store.close()
+
+    # ---- either thread
+
+    def feed(self, event: ReplicaEvent) -> None:
+        """Give the machine an event, and perform what it returns. This takes the lock."""
+        assert self._driver is not None
+        self._driver.receive(event)
+
+    def ask_to_leave(self, grace_s: float) -> None:
+        """Ask to leave the job at a step boundary. Any thread or signal handler may call this.
+
+        It does not take the machine's lock, since a thread interrupted by a signal may hold that.
+        """
+        if self._client is not None:
+            self._client.call(lambda: self.feed(AskToLeave(grace_s)))
+        else:
+            self.is_leave_requested = True
+
+    def run(self, call: Callable[[float], list[Effect]]) -> None:
+        """Run `call(now)` under the machine's lock, and perform the effects that it returns.
+
+        Use this in place of `feed` to call a method of the machine that has no event.
+        """
+        assert self._driver is not None
+        self._driver.run(call)
+
+    def _perform(self, effects: list[Effect]) -> None:
+        """Do what the machine has returned. This runs under the lock, and never blocks."""
+        for effect in effects:
+            match effect:
+                case Send(message, _):
+                    if isinstance(message, Heartbeat):
+                        message = with_whereabouts(message, self.last_step)
+                    if self._client is not None:
+                        self._client.send(message)
+                case Sever(up_to):
+                    # Abort the collectives of the quorum `up_to`, and of all older ones.
+                    self._severed = up_to
+                    self.process_group.abort(up_to)
+                    if self._current_fetch is not None:
+                        self._current_fetch.abort()
+                case Log():
+                    self._news_log.write(effect, self.replica)
+                case Exit(reason):
+                    end_stuck_script(reason)
+                case Tell(message):
+                    self._send_to_ranks(message)
+                case _:
+                    raise AssertionError(f"a member's machine returned {effect}")
+        self.changed.notify_all()
+
+    def _log_context(self) -> tuple[str, str, int, int]:
+        """Return the job, group, rank and step that every log line names."""
+        # The machine's step is -1 until the member knows the job's step. That is shown as 0.
+        step = self._replica.step if self._replica is not None else 0
+        return (
+            self._settings.job_id,
+            self._config.replica_id,
+            self._settings.group.rank,
+            max(step, 0),
+        )
+
+    # ---- what the ranks of a group agree on; group_presence.py overrides these four
+
+    def begin_attempt(self) -> Beginning:
+        """Return the attempt at a step that the script begins. All ranks of the group agree."""
+        with self.changed:
+            return self.replica.beginning()
+
+    def agree_on_outcome(self, outcome: Outcome) -> Outcome:
+        """Return how the attempt has ended. That is the same on every rank of the group."""
+        return outcome
+
+    def check_not_abandoned(self) -> None:
+        """Raise GroupFailed if the training thread waits for a rank whose script has ended."""
+
+    def _send_to_ranks(self, message: object) -> None:
+        """Send a message to the group's other ranks. A group of one rank has none."""
+        raise AssertionError(f"nobody to tell {message}")
+
+    # ---- the training thread
+
+    @contextlib.contextmanager
+    def fetching(self, fetch: Fetching, quorum_id: QuorumId) -> Iterator[Fetching]:
+        """Abort `fetch` if its quorum's collectives are aborted during the block, or before it."""
+        with self.changed:
+            self.check()
+            self._current_fetch = fetch
+            if self._severed is not None and quorum_id <= self._severed:
+                fetch.abort()
+        try:
+            with self.timekeeper.section("state"):
+                yield fetch
+        finally:
+            with self.changed:
+                self._current_fetch = None
+
+    @contextlib.contextmanager
+    def reporting_failure(self, quorum_id: QuorumId) -> Iterator[None]:
+        """Catch the failure of a collective in this block, and report it to the machine.
+
+        The error is not re-raised, since the machine decides what happens next.
+        """
+        try:
+            yield
+        except StepInterrupted as error:
+            peer = error.peer if isinstance(error, PeerLost) else None
+            is_of_build = isinstance(error, BuildFailed)
+            self.feed(CollectiveFailed(quorum_id, peer, first_line(error), is_of_build=is_of_build))
+
+    def log_if_back(self, step: int, contributors: Collection[MemberId]) -> None:
+        """Log that this group is back, at its first committed contribution after rejoining."""
+        member = self.replica.member
+        if member == self._contributed_as or member not in contributors:
+            return
+        self._contributed_as = member
+        if self.group_rank == 0 and self.replica.has_returned:
+            # The user has seen the failure, and should see the return too. A warning shows even if
+            # nobody has set up logging.
+            self.log.warning(
+                "this group is back, and contributes again from step %d on (%d groups)",
+                step,
+                len(contributors),
+            )
+
+    def check(self) -> None:
+        """Raise the error that has ended this member's part in the job, if there is one.
+
+        The training thread calls this, with or without the lock.
+        """
+        if self._error is not None:
+            raise self._error
+        refusal = self.replica.refusal
+        if refusal is not None and refusal.code is RefusalCode.REPLICAS_DIFFER:
+            raise ReplicasDiffer(refusal.detail)
+        if refusal is not None:
+            raise LighthouseRefused(refusal.code, refusal.detail)
+
+    # ---- what the link and the PathWatch call, on the link's thread (the protocol LinkHandler)
+
+    def on_start(self, loop: asyncio.AbstractEventLoop) -> None:
+        assert self._driver is not None
+        self._driver.attach(loop)
+        self._path_watch.attach(loop)
+
+    def on_open(self) -> None:
+        self.feed(LinkUp())
+
+    def on_message(self, message: ToMember) -> None:
+        assert self._driver is not None
+        if isinstance(message, Notice) and self.replica.member in message.victims:
+            # The lighthouse may evict this member, perhaps because it looks stuck. A script also
+            # looks stuck while it handles an exception in a slow `except` or `finally`. Record such
+            # an exception, so that the agent gives the script time to clean up.
+            error = handled_error()
+            if error is not None:
+                write_error(error, error.__traceback__)
+        self._driver.receive(message)
+
+    def on_close(self, detail: str) -> None:  # noqa: ARG002 - the client has logged it
+        self.feed(LinkDown())
+
+    def _describe_wait(self) -> LongWait | None:
+        """Describe the collective that the training thread waits in, or return None.
+
+        If the wait lasts too long, the PathWatch probes whether the peers' hosts still answer.
+        """
+        with self.changed:
+            replica = self.replica
+            since = replica.waits_since if isinstance(replica, Replica) else None
+            if since is None or replica.quorum is None or replica.rank is None:
+                return None
+            now = time.monotonic()
+            return LongWait(
+                quorum_id=replica.quorum.id,
+                since=since,
+                waited_s=now - since,
+                probe_after_s=replica.probe_after_s,
+                rank=replica.rank,
+                addresses=tuple(host_and_port(each.store) for each in replica.quorum.members),
+            )
+
+    def _report_unreachable(self, quorum_id: QuorumId, details: Mapping[int, str]) -> None:
+        """Report the peers whose hosts do not answer. `details` maps their ranks to error texts.
+
+        The lighthouse then opens a failure round, which ends the collective that this rank is in.
+        """
+        for rank, detail in details.items():
+            self.feed(CollectiveFailed(quorum_id, rank, detail, is_unreachable=True))
+
+    def on_failed(self, error: Exception) -> None:
+        """Keep an error of another thread. The training thread raises it at its next `check`."""
+        with self.changed:
+            self._error = error
+            quorum = self.replica.quorum
+            if not isinstance(error, EverstepError) and quorum is not None:
+                # This is a bug of ours. Abort the collectives, so nobody waits for this member.
+                self.process_group.abort(quorum.id)
+            self.changed.notify_all()

@@ -1,0 +1,133 @@
+"""Passes each change of the training thread's activity on to the two parts that track time:
+
+    Timekeeper --> Stopwatch (core/member/stopwatch.py) --> heartbeats, metrics, the job's time
+               --> Phases (phases.py) --> the rank monitor
+
+The Stopwatch adds up the time in categories (*accounts*), and everything in this process reads the
+times from it. The rank monitor, which detects hangs, runs in another process and cannot read the
+Stopwatch. So the Timekeeper also writes each change to the monitor's shared memory.
+"""
+
+import contextlib
+import time
+from collections.abc import Iterator
+
+from everstep.core.member.moves import Move
+from everstep.core.member.replica_state import ReplicaState
+from everstep.core.messages import Activity
+from everstep.core.status.ledger import Spent
+from everstep.engine.member.phases import REDUCTION, VOTE, Phases
+from everstep.errors import StepInterrupted
+from everstep.monitor import saves
+
+
+class Timekeeper:
+    """Tracks the time from a Manager's start to its end. The training thread reports to it."""
+
+    def __init__(self, replica: ReplicaState) -> None:
+        self._replica = replica
+        self._stopwatch = replica.stopwatch
+        self._phases = Phases()
+
+    def begin(self) -> None:
+        self._stopwatch.ledger.begin(time.monotonic())
+
+    def end(self) -> None:
+        self._phases.end()
+
+    def spent(self) -> Spent:
+        """Return the time on each account since `begin`. Any thread may call this."""
+        return self._stopwatch.ledger.spent(time.monotonic())
+
+    # ---- what the engine does
+
+    def mark(self, activity: Activity) -> None:
+        """Note that the thread begins another activity, such as COMPUTING or WAITING.
+
+        The activity says what the thread does now. Heartbeats and the rank monitor report it.
+        """
+        self._stopwatch.mark(activity, time.monotonic())
+        self._phases.mark(activity)
+
+    def book(self, move: Move) -> None:
+        """Choose the account to which the time from now on is added.
+
+        The account follows from `move`: what the member's state machine tells the thread to do
+        next, such as a reduction or a recovery. Call this under `Presence.changed`, that machine's
+        lock.
+        """
+        self._replica.book(move, time.monotonic())
+
+    def wait_for_reduction(self) -> None:
+        """Note that the thread, already marked as WAITING, now waits in a reduction."""
+        self._phases.enter(REDUCTION)
+
+    def wait_for_vote(self) -> None:
+        """Note that the thread, already marked as WAITING, now waits in the vote."""
+        self._phases.enter(VOTE)
+
+    @contextlib.contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Mark the thread as WAITING during the block, and afterwards as it was before.
+
+        If a collective fails, the thread stays WAITING. That wait is the time in which the failure
+        went undetected (`Stopwatch.note_failure`).
+        """
+        before, _ = self._stopwatch.doing
+        if before is Activity.WAITING:
+            yield
+            return
+        self.mark(Activity.WAITING)
+        try:
+            yield
+        except StepInterrupted:
+            raise
+        except BaseException:
+            self.mark(before)
+            raise
+        self.mark(before)
+
+    def step_ended(self) -> None:
+        self._phases.step_ended()
+        self._stopwatch.step_ended()
+
+    @contextlib.contextmanager
+    def section(self, name: str) -> Iterator[None]:
+        """Keep the lighthouse and the rank monitor from timing the block, which moves the state."""
+        with saves.not_a_hang(), self._not_stuck(name):
+            yield
+
+    @contextlib.contextmanager
+    def _not_stuck(self, name: str) -> Iterator[None]:
+        """Keep the lighthouse from treating this member as stuck while the block runs."""
+        self._stopwatch.open_section(name, time.monotonic())
+        try:
+            yield
+        finally:
+            self._stopwatch.close_section(time.monotonic())
+
+    # ---- what the script does
+
+    @contextlib.contextmanager
+    def script_section(self, name: str) -> Iterator[None]:
+        """Let only the rank monitor time the block, by its name. `Manager.section` uses this."""
+        with self._phases.section(name), self._not_stuck(name):
+            yield
+
+    @contextlib.contextmanager
+    def loading(self) -> Iterator[None]:
+        """Count the block's time as the script's wait for a batch of data."""
+        self._stopwatch.load(time.monotonic(), is_over=False)
+        try:
+            yield
+        finally:
+            self._stopwatch.load(time.monotonic(), is_over=True)
+
+    def note_forward(self) -> None:
+        """Note that a forward pass in training mode begins."""
+        self._stopwatch.train(time.monotonic())
+
+    def note_evaluation(self) -> None:
+        """Note that a forward pass in eval mode begins. Any thread may call this."""
+        self._stopwatch.evaluate(time.monotonic())
+        self._phases.evaluate()

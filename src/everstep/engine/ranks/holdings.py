@@ -1,0 +1,339 @@
+"""Decides whether the ranks of a replica group hold copies of a wrapped module, or parts of it.
+
+Copies are given the weights of rank 0. Pipeline stages and hand-made shards can look like copies,
+and a wrong guess would overwrite their weights. So the wrapper's argument `ranks="copies"` or
+`ranks="parts"` decides. Without that argument, the first row that matches decides:
+
+    one rank in the group                                   nothing to decide
+    DTensors, FSDP or torch's DDP in the module             parts: torch averages within the group
+    parameters that torch's DDP is told to ignore           unclear: they may differ on purpose
+    other names or shapes on another rank                   parts
+    `--replica-groups auto`                                 copies, and a warning says so
+    no init_process_group() before the first forward pass   copies: parts need a process group
+    else                                                    unclear
+
+An unclear module is treated as parts. If its weights turn out to differ between the ranks, a
+warning is logged, because the script may be training a separate model on each rank by mistake.
+"""
+
+import atexit
+import dataclasses
+import enum
+import logging
+import sys
+from collections.abc import Iterable
+
+import torch
+import torch.distributed as dist
+import xxhash
+
+from everstep.collectives.store import MEMBERS_MAX
+from everstep.engine.divergence.comparison import Comparison
+from everstep.engine.divergence.weight_digest import digest_of_all
+from everstep.engine.member.siblings import Siblings
+from everstep.engine.ranks.copies import Copies
+from everstep.engine.ranks.inner_parallelism import has_parameters_of_each_rank, spans_ranks
+from everstep.engine.ranks.regrouping import start_again_as_groups
+from everstep.engine.reductions.module_buffers import buffers_of
+from everstep.errors import ConfigError
+from everstep.monitor import agent_notes
+from everstep.settings.worker_environment import Grouping, grouping
+
+# The ranks compare the unclear modules when this process has committed these numbers of steps.
+# Once is not enough: equal seeds and a learning rate that starts at 0 hide a difference at first.
+COMPARE_AFTER_STEPS = (1, 2, 3, 10, 100)
+
+_MAY_BE_SEVERAL_MODELS = (
+    "the {size} ranks of this replica group have different weights in {names}, and Everstep "
+    "averages nothing between them, since the script has a process group of its own. If each rank "
+    'holds the whole model, {size} models are trained: write ranks="copies" in '
+    "es.DistributedDataParallel(manager, model, ...), or start the job with --replica-groups auto. "
+    'If the ranks hold stages or shards, write ranks="parts" to silence this warning'
+)
+_TAKEN_FOR_COPIES = (
+    "%r has the same names and shapes on all %d ranks of this replica group, so they train one "
+    'model. If they hold stages or shards, write ranks="parts" in es.DistributedDataParallel'
+)
+
+log = logging.getLogger("everstep")
+
+
+class Holding(enum.Enum):
+    """What each rank of a replica group holds of a module."""
+
+    COPIES = "copies"
+    PARTS = "parts"
+    UNCLEAR = "unclear"
+
+
+@dataclasses.dataclass
+class _Held:
+    """A trained module, and what is known about how the ranks hold it."""
+
+    module: torch.nn.Module
+    # What this rank can tell by itself, from the argument `ranks` or the module's type, or None.
+    declared: Holding | None
+    # Copies begin with the buffers of rank 0, unless the script has said otherwise.
+    shares_buffers: bool = True
+    # The final answer, which may take a comparison with the other ranks. It is None until then.
+    holding: Holding | None = None
+
+    @property
+    def looks_like_copies(self) -> bool:
+        """Whether the module counts as a copy, provided that all ranks have the same shapes."""
+        known = self.holding or self.declared
+        if known is not None:
+            return known is Holding.COPIES
+        # AUTOMATIC means that the agent has chosen the groups, as with `--replica-groups auto`.
+        # And a script without a process group cannot hold parts, since parts must communicate.
+        return grouping() is Grouping.AUTOMATIC or not dist.is_initialized()
+
+
+class Holdings:
+    """The modules that this rank trains. All ranks of the group make the same calls."""
+
+    def __init__(self, comparison: Comparison) -> None:
+        """`comparison` compares weights between groups, and knows all modules and optimizers."""
+        self._comparison = comparison
+        self._held: dict[str, _Held] = {}
+        # Whether the script has handed a module to a wrapper, or to DiLoCo.
+        self.has_wrapped_modules = False
+        # This makes the ranks' copies equal, and checks that they stay so. It is None if the group
+        # has one rank, or if the Manager is not running.
+        self._copies: Copies | None = None
+        self._is_placed_by_launcher = False
+        # This is True as long as `_compare_unclear` may still find a reason to warn.
+        self._must_compare_unclear = False
+        self._commits = 0
+
+    def start(self, siblings: Siblings | None, *, is_placed_by_launcher: bool) -> None:
+        """Forget earlier decisions, since the Manager starts.
+
+        `siblings` is the connection to the group's other ranks, or None if there are none.
+        `is_placed_by_launcher` is True if the script leaves it to `everstep run` how the workers
+        form groups: it has passed no lighthouse, group id or group size to its Manager.
+        """
+        self._is_placed_by_launcher = is_placed_by_launcher
+        # The class Copies compares weights within the group, and needs a Comparison of its own.
+        self._copies = (
+            None if siblings is None else Copies(siblings, self._comparison.with_same_settings())
+        )
+        # `siblings.gather` goes through a store, which serves MEMBERS_MAX ranks at most.
+        self._must_compare_unclear = siblings is not None and siblings.size <= MEMBERS_MAX
+        self._commits = 0
+        for held in self._held.values():
+            held.holding = None
+
+    def end(self) -> None:
+        self._copies = None
+
+    def add(
+        self, name: str, module: torch.nn.Module, ranks: str | None, *, shares_buffers: bool = True
+    ) -> None:
+        """Note a module that is being wrapped. Raises ConfigError if `ranks` cannot be right.
+
+        If possible, this decides at once, and makes copies equal as torch's DDP does. That matters
+        if the script's next line copies the weights, for a target network or a moving average.
+        """
+        held = self._held[name] = _Held(module, _declared_holding(ranks, module), shares_buffers)
+        self.has_wrapped_modules = True
+        # With nothing declared and no automatic groups, it is too early to decide: the script may
+        # yet call init_process_group().
+        if held.declared is not None or grouping() is Grouping.AUTOMATIC:
+            self._decide_once(name)
+
+    def copies_of(self, name: str) -> Copies | None:
+        """Return the Copies object if the ranks hold copies of this module, and else None.
+
+        The first call for a module decides what the ranks hold.
+        """
+        self._decide_once(name)
+        return self._copies if self._held[name].holding is Holding.COPIES else None
+
+    def begin_training(self, name: str) -> Copies | None:
+        """Make copies equal again, and return `copies_of(name)`. Call this before the first pass.
+
+        The script may have loaded other weights, e.g. from a checkpoint, after wrapping the module.
+        """
+        held = self._held[name]
+        if self._copies is not None and held.holding is Holding.COPIES:
+            self._make_equal(held, self._copies)
+        return self.copies_of(name)
+
+    def copies_of_all(self) -> Copies | None:
+        """Return the Copies object if the ranks hold copies of every module, and else None."""
+        if self._copies is None:
+            return None
+        self._add_registered()
+        if not self._held or not all(held.looks_like_copies for held in self._held.values()):
+            return None
+        decided = [self.copies_of(name) for name in self._held]
+        return self._copies if all(decided) else None
+
+    @property
+    def are_copies_assumed(self) -> bool:
+        """Whether a module counts as a copy, though neither `ranks` nor `auto` has asked for it."""
+        return grouping() is not Grouping.AUTOMATIC and any(
+            held.holding is Holding.COPIES and held.declared is None for held in self._held.values()
+        )
+
+    def ask_for_groups(self) -> None:
+        """Ask the agent to restart the workers as replica groups, unless they may hold parts.
+
+        By default the agent starts all workers as one torch.distributed world, since the model may
+        be sharded over all of them. Workers that hold copies can run as separate replica groups
+        instead, and the job then survives the death of some of them (regrouping.py).
+
+        If the agent restarts the workers, this call does not return. The call does nothing if:
+
+        - the workers are replica groups already, or the script chooses its group by itself;
+        - a module is known to be held in parts;
+        - the script has called init_process_group(), and so may hold parts.
+        """
+        has_parts = any(held.declared is Holding.PARTS for held in self._held.values())
+        if self._is_placed_by_launcher and not has_parts and not dist.is_initialized():
+            start_again_as_groups()
+
+    def state_replaced(self) -> None:
+        """Note that the weights have come from a checkpoint or from another group."""
+        if self._copies is not None:
+            self._copies.state_replaced()
+
+    def step_committed(self, step: int) -> None:
+        """Compare the ranks' weights. Raises ReplicasDiffer where copies differ."""
+        if self._copies is None:
+            return
+        self._commits += 1
+        if any(held.holding is Holding.COPIES for held in self._held.values()):
+            self._copies.compare(step)
+        if self._must_compare_unclear and self._commits in COMPARE_AFTER_STEPS:
+            self._compare_unclear(self._copies.siblings)
+
+    def _add_registered(self) -> None:
+        """If the script has wrapped no module, add the modules that it has registered instead.
+
+        Such a script averages its gradients or weights by itself, with `manager.allreduce`.
+        """
+        if not self._held:
+            for name, module in self._comparison.modules().items():
+                self._held[name] = _Held(module, _declared_holding(None, module))
+
+    def _decide_once(self, name: str) -> None:
+        held = self._held[name]
+        if self._copies is not None and held.holding is None:
+            held.holding = self._decide(name, held, self._copies)
+
+    def _decide(self, name: str, held: _Held, copies: Copies) -> Holding:
+        """Decide what the ranks hold of this module, and make copies equal.
+
+        To compare their shapes, the ranks wait for each other. That would deadlock a pipeline,
+        whose stage 1 gets here only after stage 0 has run its forward pass. So the ranks compare
+        their shapes only if the module looks like a copy.
+        """
+        if not held.looks_like_copies:
+            return held.declared or Holding.UNCLEAR
+        # Copies can run as separate replica groups, so the agent may restart the workers here.
+        self.ask_for_groups()
+        siblings = copies.siblings
+        shapes = siblings.gather(_digest_of_shapes([held.module]))
+        odd_rank = next((rank for rank, digest in enumerate(shapes) if digest != shapes[0]), None)
+        if odd_rank is not None and held.declared is None:
+            return Holding.PARTS
+        if odd_rank is not None:
+            raise ConfigError(
+                f"ranks='copies', but {name!r} has other names or shapes on rank {odd_rank} than "
+                "on rank 0: build it the same way on all ranks, or write ranks='parts'"
+            )
+        if held.declared is None and grouping() is Grouping.AUTOMATIC and siblings.rank == 0:
+            log.warning(_TAKEN_FOR_COPIES, name, siblings.size)
+        copies.add(name, held.module)
+        self._make_equal(held, copies)
+        return Holding.COPIES
+
+    def _make_equal(self, held: _Held, copies: Copies) -> None:
+        """Give all ranks the weights of rank 0, and its buffers if those are shared.
+
+        If the weights differed, rank 0's optimizer state is broadcast too. The ranks may have
+        loaded different checkpoints, and then their momentum differs as well.
+        """
+        if held.shares_buffers:
+            copies.share([place.tensor() for place in buffers_of(held.module)])
+        if copies.make_equal(held.module):
+            copies.share(self._comparison.optimizer_state(held.module))
+
+    def _compare_unclear(self, siblings: Siblings) -> None:
+        """Warn if the unclear modules have equal shapes on all ranks, but different weights.
+
+        Every rank must call this, even one without an unclear module. Another rank may have one,
+        and waits for the answers of all.
+        """
+        self._add_registered()
+        unclear = {
+            name: held.module
+            for name, held in self._held.items()
+            if (held.holding or held.declared) in (None, Holding.UNCLEAR)
+        }
+        shapes = _digest_of_shapes(unclear.values())
+        weights = digest_of_all(
+            weight for module in unclear.values() for weight in module.parameters()
+        )
+        answers = siblings.gather(shapes + weights.to_bytes(8, "little"))
+        are_shapes_equal = all(answer.startswith(shapes) for answer in answers)
+        if not unclear or not are_shapes_equal:
+            # No later comparison is needed. Different shapes prove that the ranks hold parts.
+            self._must_compare_unclear = False
+            return
+        do_weights_differ = len(set(answers)) > 1
+        if do_weights_differ:
+            self._must_compare_unclear = False
+            names = ", ".join(map(repr, unclear))
+            text = _MAY_BE_SEVERAL_MODELS.format(size=siblings.size, names=names)
+            _warn_now_and_at_end(text, siblings.rank)
+
+
+def _declared_holding(ranks: str | None, module: torch.nn.Module) -> Holding | None:
+    """Return the holding that follows from `ranks` or from the module itself, or None.
+
+    Raises ConfigError if `ranks` is unknown, or contradicts the module.
+    """
+    if ranks not in (None, "copies", "parts"):
+        raise ConfigError(
+            f"ranks={ranks!r} is unknown; use 'copies' where each rank of a replica group holds "
+            "the whole module, or 'parts' for stages and shards"
+        )
+    if ranks == "parts":
+        return Holding.PARTS
+    if spans_ranks(module):
+        holding = Holding.PARTS
+        why = "DTensors, FSDP or torch's DDP in it"
+    elif has_parameters_of_each_rank(module):
+        holding = Holding.UNCLEAR
+        why = "parameters that torch's DDP is told to ignore"
+    else:
+        return None if ranks is None else Holding.COPIES
+    if ranks == "copies":
+        raise ConfigError(
+            f"ranks='copies', but this module has {why}: leave the argument out, or wrap a plain "
+            "module"
+        )
+    return holding
+
+
+def _warn_now_and_at_end(text: str, rank: int) -> None:
+    """Log the warning now, and again when the job ends: a line in the first steps scrolls away."""
+    # The agent prints this text when all workers have ended. If it cannot, rank 0 does so at exit.
+    is_left_with_agent = agent_notes.leave_last_line(text)
+    if rank == 0:
+        log.warning("%s", text)
+        if not is_left_with_agent:
+            atexit.register(sys.stderr.write, f"everstep: {text}\n")
+
+
+def _digest_of_shapes(modules: Iterable[torch.nn.Module]) -> bytes:
+    """Return a digest of the parameters' names, shapes and dtypes."""
+    described = [
+        (name, tuple(parameter.shape), parameter.dtype)
+        for module in modules
+        for name, parameter in module.named_parameters()
+    ]
+    return xxhash.xxh3_64_digest(repr(described).encode())

@@ -1,0 +1,48 @@
+"""The result of a step, as the script gets it from `optimizer.step()`.
+
+The Stepper makes it when the step is decided (stepper.py). The Engine also hands it to the parts
+that must follow the steps, such as the samplers.
+"""
+
+import dataclasses
+from typing import Any
+
+from everstep.core.types import MemberId
+from everstep.engine.reductions.header import Contributions
+
+
+@dataclasses.dataclass(frozen=True)
+class StepResult:
+    """The result of `step()`. It is true if the step committed. All members get the same verdict.
+
+    `step` counts the committed steps. `participants` is the number of groups that contributed
+    gradients. `why` says why the step did not commit. `loss` is what a closure has returned.
+    `ran_along` says that this group was still taking the state over, so its batch did not count.
+    """
+
+    committed: bool
+    step: int
+    participants: int
+    why: str = ""
+    loss: Any = None
+    # Except for `ran_along`, the remaining fields are for Everstep itself.
+    contributions: Contributions = dataclasses.field(
+        default_factory=Contributions, repr=False, compare=False
+    )
+    # A checkpoint is due.
+    saves: bool = dataclasses.field(default=False, repr=False)
+    # This group has lost its place in the quorum, and no longer holds the job's state.
+    is_left_out: bool = dataclasses.field(default=False, repr=False)
+    # This public field stands here so that the older fields keep their positions.
+    ran_along: bool = dataclasses.field(default=False, repr=False)
+    # The vote has let joiners in, who wait for the beginning of the next step.
+    lets_in: bool = dataclasses.field(default=False, repr=False, compare=False)
+    # A step may reduce other values before its gradients, such as a count of tokens. This is the
+    # number of groups in the first such reduction, or 0 if the gradients came first. advice.py
+    # compares it with `participants`, to warn of a group that was lost in between.
+    first_reduction_groups: int = dataclasses.field(default=0, repr=False, compare=False)
+    # The step's partial members: the groups that have run along in it.
+    listeners: tuple[MemberId, ...] = dataclasses.field(default=(), repr=False, compare=False)
+
+    def __bool__(self) -> bool:
+        return self.committed

@@ -1,0 +1,77 @@
+"""How the rescue threads (rescue.py) of one group's ranks talk to each other.
+
+They gather small values through the store that the leader hosts, on a connection of their own. So
+they need nothing of the training threads, which may hang. All ranks make the same gatherings in the
+same order. In a group of one rank, each call returns at once.
+"""
+
+import select
+from typing import TypeVar
+
+import msgspec
+
+from everstep.collectives.store import StoreClient
+from everstep.engine.member.presence import Presence
+from everstep.monitor import saves
+
+_KEY_PREFIX = "rescue "
+# The store is a thread of the leader's process, which may be paused. If that process ends, the
+# connection closes, so this limit is only a last resort.
+_STORE_TIMEOUT_S = 86400.0
+_POLL_MS = 250
+
+_Value = TypeVar("_Value")
+
+
+class RescueRanks:
+    """One rank's end. Its methods raise an EverstepError once the group has failed or ended."""
+
+    def __init__(self, presence: Presence) -> None:
+        self._presence = presence
+        self._client: StoreClient | None = None
+        self._gatherings = 0
+
+    def connect(self) -> None:
+        if self._presence.siblings is not None:
+            self._client = self._presence.siblings.connect(_KEY_PREFIX)
+
+    def sever(self) -> None:
+        """End a call that waits. Any thread may call this."""
+        if self._client is not None:
+            self._client.sever()
+
+    def close(self) -> None:
+        if self._client is not None:
+            self._client.close()
+
+    def is_awaited(self) -> bool:
+        """Return whether another rank waits in the next gathering."""
+        return self._client is not None and bool(self._client.missing(self._key, _STORE_TIMEOUT_S))
+
+    def take_leaders(self, value: _Value, kind: type[_Value]) -> _Value:
+        """Wait for all ranks, and return the value that the leader has passed."""
+        return self.gather(value, kind)[0]
+
+    def gather(self, value: _Value, kind: type[_Value]) -> list[_Value]:
+        """Wait for all ranks, and return their values."""
+        if self._client is None:
+            return [value]
+        presence = self._presence
+        key = self._key
+        self._gatherings += 1
+        encoded = msgspec.msgpack.encode(value)
+        self._client.bring(key, presence.group_rank, presence.group_size, encoded, _STORE_TIMEOUT_S)
+        poll = select.poll()
+        poll.register(self._client.fileno(), select.POLLIN)
+        while not poll.poll(_POLL_MS):
+            presence.check()
+            # The leader's save would fail if an agent killed this follower meanwhile. The leader
+            # asks for no time while it waits, since a follower may never answer.
+            if presence.group_rank > 0:
+                saves.ask_for_time()
+        values = self._client.take(key, presence.group_size, _STORE_TIMEOUT_S)
+        return [msgspec.msgpack.decode(each, type=kind) for each in values]
+
+    @property
+    def _key(self) -> str:
+        return f"{_KEY_PREFIX}{self._gatherings}"

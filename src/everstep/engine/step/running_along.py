@@ -1,0 +1,201 @@
+"""The extra work in each step while a joiner copies the state and the others keep training.
+
+Such a joiner *runs along*, and is a *partial* member: it follows the steps without contributing.
+The members that have the state are *whole* (core/member/partial.py).
+
+The Stepper calls this at the beginning of a step, before its vote, and at its end. At these points
+a whole member offers its state for reading (lending.py), and a partial member copies or checks the
+state of one of them, its donor (catching_up.py). docs/protocol.md has the rules, P1 to P7.
+
+A partial member's *standing* is its progress: ENTERED, FETCHING, CHECKING, and at last WHOLE.
+"""
+
+from typing import NoReturn
+
+import torch
+
+from everstep.collectives.votes import ProcessGroupWithVotes
+from everstep.core.member.attempts import Beginning, Outcome
+from everstep.core.member.partial import Setback, Standing
+from everstep.core.member.replica_events import ReadyToJoin, StepAside
+from everstep.core.types import Quorum
+from everstep.engine.divergence.first_difference import TEXT_BYTES
+from everstep.engine.joining.recovering import Recovery
+from everstep.engine.loop.own_count import script_line
+from everstep.engine.member.presence import Presence
+from everstep.engine.step.vote import END_OF_STEP
+from everstep.engine.step.whole_members import WholeMembers
+from everstep.errors import StepInterrupted
+from everstep.settings.config import JoinMode
+
+_ELSEWHERE = (
+    "after step {step}, its script is not where the others' scripts are: {line} begins {own}, "
+    "while they begin {theirs}. Call backward() and manager.allreduce in all groups at the same "
+    "step: let manager.current_step() decide when, not the script's own counter. Begin each "
+    "iteration with manager.start_step()"
+)
+
+
+class RunningAlong:
+    """Follows the steps of one rank. Only the training thread calls it."""
+
+    def __init__(self, presence: Presence, recovery: Recovery) -> None:
+        self._presence = presence
+        self._recovery = recovery
+        self._lender = recovery.lender
+        self._catch_up = recovery.catch_up
+        # Whether this process runs along when it joins, and lets others do so. The Engine sets this
+        # before the first step. To learn whether this group runs along right now, use `is_partial`.
+        self.mode = JoinMode.WAIT
+        # The current step if its quorum has partial members, and else None. `_begun.partial` maps
+        # the ranks of all partial members to their standings. `_begun.is_partial` says whether this
+        # group is one of them.
+        self._begun: Beginning | None = None
+        # `before_vote` may be called several times in a step, but `_end_copying` must run once.
+        self._has_ended_copying = False
+        # This group has been partial in a step in which the members issued different collectives.
+        # It is reset when the group becomes whole. differing_scripts.py reads it.
+        self.has_differed = False
+
+    def prepare_to_join(self) -> bool:
+        """Fetch a running job's weights if needed, and return whether to allow running along."""
+        first_weights = self._catch_up.first_weights
+        # A script may make a forward pass before its first step. The Engine may have set a hook
+        # that fetches the job's weights for such a pass. From here on the hook is not needed.
+        first_weights.stop_watching()
+        if self.mode is JoinMode.WAIT:
+            return False
+        # A script may join before it has called `manager.steps()`, by printing `current_step()`.
+        # The members have come further in the same script, and are donors only if they allow
+        # running along. So a process whose mode is still UNCHOSEN does as they do.
+        has_donor = first_weights.before_joining()
+        if has_donor:
+            self.mode = JoinMode.RUN_ALONG
+        return self.mode is JoinMode.RUN_ALONG
+
+    def allow_after_joining(self) -> None:
+        """Allow running along from now on, if this process has joined without a chosen mode.
+
+        Ranks and groups may get here at different times. They still agree on every join, since a
+        group's claim allows running along only when all its ranks do, and the claims decide (P1).
+        """
+        if self.mode is JoinMode.UNCHOSEN:
+            self.mode = JoinMode.RUN_ALONG
+            address = self._presence.recovery_address
+            self._presence.feed(ReadyToJoin(runs_along=True, recovery=address))
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether this group runs along in the step at hand."""
+        return self._begun is not None and self._begun.is_partial
+
+    def has_partial_members(self, quorum: Quorum) -> bool:
+        """Return whether the step was begun with partial members, and in this quorum.
+
+        The quorum that follows a failure in the middle of a step has none.
+        """
+        return self._begun is not None and self._begun.quorum_id == quorum.id
+
+    def without_partial_members(self, quorum: Quorum) -> tuple[ProcessGroupWithVotes, Quorum]:
+        """Return views of the process group and the quorum that hide the partial members."""
+        if self._begun is None or not self.has_partial_members(quorum):
+            return self._presence.process_group, quorum
+        partial = self._begun.partial
+        return WholeMembers(self._presence.process_group, partial), quorum.without(partial)
+
+    def step_begun(self, begun: Beginning) -> None:
+        self._begun = begun if begun.partial else None
+        self._has_ended_copying = False
+        if begun.is_partial:
+            self._catch_up.step_begun(begun, self._donor_address(begun))
+        else:
+            self._lender.step_begun(begun)
+
+    def before_vote(self, quorum: Quorum) -> Standing:
+        """Have the partial members check their states, and return this rank's standing.
+
+        Raises StepInterrupted if a collective fails.
+        """
+        begun = self._begun
+        if begun is None or not self.has_partial_members(quorum):
+            return Standing.WHOLE
+        if not self._has_ended_copying:
+            self._has_ended_copying = True
+            self._end_copying(begun)
+        return self._catch_up.standing if begun.is_partial else Standing.WHOLE
+
+    def _end_copying(self, begun: Beginning) -> None:
+        """Stop this step's copying. Partial members that are CHECKING then check their state."""
+        if begun.is_partial:
+            self._catch_up.stop_background_fetch()
+        else:
+            self._lender.at_vote(begun)
+        if Standing.CHECKING not in begun.partial.values():
+            return
+        is_checking = begun.partial.get(begun.rank) is Standing.CHECKING
+        check = self._catch_up.prepare_check() if is_checking else None
+        # A check waits until the donor reaches its vote and offers its state. If the donor's script
+        # issued another reduction instead, each would wait for the other. So all members first
+        # issue this empty collective, which raises at once if a member issues something else.
+        self._presence.process_group.least(END_OF_STEP, ())
+        if check is not None:
+            self._catch_up.fetch_differences(check, begun, self._donor_address(begun))
+        # The fetch may take longer than `collective_timeout_s`, so the members must not wait for
+        # it in the vote. The script's functions may hang, and so run before and after this wait.
+        self._recovery.transfers.wait_in_barrier()
+        if check is not None:
+            self._catch_up.conclude(check, begun)
+
+    def step_ended(self, outcome: Outcome) -> None:
+        """End the step's lending or catching up. Call this before the optimizer steps."""
+        self._lender.step_ended(is_state_requested=outcome.is_asked)
+        if self.is_partial:
+            with self._presence.changed:
+                is_whole = outcome.committed and self._presence.replica.holds_state
+            self._catch_up.step_ended(outcome, is_whole=is_whole)
+            if is_whole:
+                self._recovery.held.note_whole()
+                self.has_differed = False
+        self._begun = None
+
+    def step_aside(self, detail: str, setback: Setback = Setback.ELSEWHERE) -> None:
+        """Take this partial member out of the quorum, usually because its script differs."""
+        assert self._begun is not None
+        assert self._begun.quorum_id is not None
+        self._presence.feed(StepAside(self._begun.quorum_id, setback, detail))
+
+    def blame(self, operation: str) -> NoReturn:
+        """Make a partial member step aside if its next operation differs from its donor's.
+
+        All members call this after they have issued different collectives. `operation` names the
+        one that this member has issued.
+
+        This always raises StepInterrupted, and a failure round follows. If it is whole members that
+        differ, they find that out again in the next quorum, which has no partial members.
+        """
+        begun = self._begun
+        assert begun is not None
+        group = self._presence.process_group
+        text = bytearray(operation.encode()[:TEXT_BYTES].ljust(TEXT_BYTES))
+        rows = group.allgather(torch.frombuffer(text, dtype=torch.uint8)).tolist()
+        operations = [bytes(row).decode(errors="ignore").strip() for row in rows]
+        if begun.is_partial:
+            self.has_differed = True
+            donors_operation = operations[begun.donors[begun.rank]]
+            if donors_operation != operations[begun.rank]:
+                detail = _ELSEWHERE.format(
+                    step=begun.attempt_id.step,
+                    line=script_line(),
+                    own=operation,
+                    theirs=donors_operation,
+                )
+                self.step_aside(detail)
+                raise StepInterrupted("this group steps aside")
+        # Wait in a barrier, so that a partial member that steps aside opens the failure round
+        # first. A round that another member opened would name the wrong cause, and would not count
+        # the setback. The round aborts the barrier. `is_patient=False` gives the barrier a timeout.
+        group.meet(is_patient=False)
+        raise StepInterrupted("the scripts of the replica groups differ")
+
+    def _donor_address(self, begun: Beginning) -> str:
+        return self._recovery.transfers.address_of(begun.donors[begun.rank])

@@ -1,0 +1,623 @@
+"""Carries a step through the protocol, by making the moves that the member's machine asks for.
+
+The moves are: settle in a quorum (build its process group), recover, reduce, vote and compare. The
+state machine is in core/member/replica.py, and is called `replica` here. The Presence (presence.py)
+owns it, and `presence.changed` is its lock. `Stepper._drive` is the one loop that makes the moves,
+and everything here runs on the training thread.
+
+The longer moves have files of their own: recovering.py settles, taking_over.py recovers, voter.py
+votes, and unequal_digests.py compares. This file keeps the order of the moves, and the reductions.
+
+An *attempt* is one try at a step. A *unit* is the reductions whose results the script gets at once,
+such as those of one backward pass. The *journal* holds the attempt's units (journal.py). A *header*
+is a small reduction that tells every member which samples each has put into the step (header.py).
+
+An *optional* reduction is one that the step can do without. There is one kind: the broadcast of a
+module's buffers before a forward pass (shared_buffers.py). That broadcast works only while all
+members make the same number of forward passes.
+
+`presence.process_group` is the process group that connects this rank with the same rank of the
+other replica groups. But `presence.group_rank` and `presence.group_size` are about this replica
+group.
+
+When a member fails, the thread of the link to the lighthouse aborts the collectives, and the
+machine decides what happens next. No forward or backward pass is repeated, and no result that the
+script already has changes.
+"""
+
+import dataclasses
+import time
+from collections.abc import Callable
+
+from everstep.collectives.process_group import Work
+from everstep.core.member.attempts import Beginning, Outcome
+from everstep.core.member.moves import (
+    Apply,
+    Build,
+    Compare,
+    Move,
+    Recover,
+    Reduce,
+    Return,
+    Vote,
+    Wait,
+)
+from everstep.core.member.replica_events import Applied, ReadyToJoin, Returned, UnitReduced
+from everstep.core.messages import Activity
+from everstep.core.types import Quorum
+from everstep.engine.divergence.comparison import Comparison
+from everstep.engine.joining.recovering import WAIT_SLICE_S, Recovery
+from everstep.engine.member.presence import Presence
+from everstep.engine.reductions.buckets import GradientReduction
+from everstep.engine.reductions.header import Contribution, Contributions, StepHeader, merge_headers
+from everstep.engine.reductions.journal import Reduction, StepJournal
+from everstep.engine.reductions.step_result import StepResult
+from everstep.engine.step.differing_scripts import agree_to_give_up_optional, blame_odd_script
+from everstep.engine.step.running_along import RunningAlong
+from everstep.engine.step.unequal_digests import UnequalDigests
+from everstep.engine.step.voter import AttemptRecord, Voter
+from everstep.errors import GroupDrained, OperationsDiffer, StepInterrupted
+
+# After a wait of this length, the log says what the script waits for.
+LOG_WAIT_AFTER_S = 1.0
+
+_OTHER_FORWARD_PASSES = (
+    "the replica groups make different numbers of forward passes with gradients, so these passes "
+    "can no longer broadcast the module's buffers. From now on a forward pass uses the buffers "
+    "that the first group had at the last step. To avoid that, run any pass that only one group "
+    "makes under torch.no_grad()"
+)
+
+
+@dataclasses.dataclass
+class _HandOver:
+    """The move that gives the script the results of the step's first `units` units.
+
+    Unlike the other moves, it comes from the Stepper and not from the machine.
+    """
+
+    units: int
+
+
+class Stepper:
+    """`begin` begins a step, `append` reduces something in it, and `decide` ends it."""
+
+    def __init__(
+        self,
+        presence: Presence,
+        recovery: Recovery,
+        comparison: Comparison,
+        contribution: Callable[[bool], tuple[Contribution, Reduction | None]],
+        ends_iteration: Callable[[], bool],
+    ) -> None:
+        """`contribution` and `ends_iteration` are callbacks into the Engine.
+
+        `contribution(is_of_backward)` is called for each header. It returns the samples that this
+        rank has drawn, and an extra reduction to make together with the header, or None.
+
+        `ends_iteration()` returns whether the step ends an iteration of the script's loop.
+        """
+        self._presence = presence
+        self._replica = presence.replica  # read under `presence.changed`
+        self._timekeeper = presence.timekeeper
+        self.recovery = recovery
+        self._comparison = comparison
+        self._contribution = contribution
+        self.along = RunningAlong(presence, recovery)
+        self._voter = Voter(presence, self.along, comparison, recovery.lender, ends_iteration)
+        self._unequal_digests = UnequalDigests(presence, self.along, comparison)
+
+        # These belong to the current attempt. `_begun` is None between two attempts.
+        self._begun: Beginning | None = None
+        self._journal = StepJournal(self._note_reduction)
+        self._attempt = AttemptRecord()
+
+        self.has_ever_begun = False
+        # Whether the quorum has a group that has returned after a failure. This is updated at the
+        # end of each attempt, to the same value on all ranks of this group.
+        self.has_returned_members = False
+        # Whether `reduce_optional` may be used. It becomes False for good once the members' scripts
+        # make different numbers of forward passes, or are likely to.
+        self.makes_optional = True
+        # The Engine sets this while the script runs its end-of-epoch code. An attempt that
+        # begins meanwhile does not write the checkpoint that is due.
+        self.postpones_checkpoint = False
+        # The most recently logged reason for the current wait. It is kept so as not to repeat it.
+        self._logged_wait = ""
+
+    # ---- what the Engine calls
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether an attempt has begun, even if nothing has been reduced in it yet."""
+        return self._begun is not None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the attempt has reduced something, and so needs a vote.
+
+        Optional reductions do not count. The first of the other reductions adds a header to the
+        attempt, so this looks for one.
+        """
+        return self._begun is not None and bool(self._attempt.headers)
+
+    @property
+    def is_left_out(self) -> bool:
+        """Whether this group has lost its state since its last step, and has not begun another."""
+        with self._presence.changed:
+            return self.has_ever_begun and self._begun is None and self._replica.lineage is None
+
+    @property
+    def contributions(self) -> Contributions:
+        """What all members contributed to the backward passes whose results the script has."""
+        return merge_headers(self._attempt.headers)
+
+    def current_beginning(self) -> Beginning:
+        """Return the current attempt and its members, or else the one that would begin now."""
+        with self._presence.changed:
+            return self._begun or self._replica.beginning()
+
+    def begin(self) -> bool:
+        """Settle in the quorum, and begin an attempt. Return False if one has begun already.
+
+        This saves a checkpoint, joins, builds a process group and recovers as needed. It is cheap
+        when none of these is needed.
+
+        Exception: a follower begins without settling if its leader has begun the attempt already
+        (`replica.has_leader_begun`). That avoids a deadlock. Suppose that the leader's script is
+        waiting for the follower in a collective of the script's own, and another member fails. The
+        group needs its leader in order to settle in the next quorum. If the follower waited to
+        settle, the two ranks would wait for each other.
+        """
+        if self._begun is not None:
+            return False
+        replica = self._replica
+        if self._presence.group_size > 1 and not replica.lighthouse:
+            # A save may need all ranks of the group, since `state_dict()` may be a collective. But
+            # without a lighthouse, the ranks may learn at different times that the group has left.
+            # One rank could raise GroupDrained below, while another waits for it in a save. To
+            # avoid that hang, all ranks save here, before any of them can raise.
+            self._save_if_due()
+        with self._presence.changed:
+            # Begin no attempt in these two cases:
+            # - `is_leave_requested`: a group of one rank without a lighthouse was asked to leave.
+            #   Any other group passes such a request to its machine, which later sets `has_left`.
+            # - `has_left`: the group has left the job. Exception: a follower still begins an
+            #   attempt that its leader has begun.
+            if self._presence.is_leave_requested or (
+                replica.has_left and not replica.has_leader_begun
+            ):
+                raise GroupDrained
+        if not self.has_ever_begun:
+            self._prepare_to_join()
+        self._save_if_due()
+        # Make moves until this rank is settled. The machine shows that by asking for Reduce.
+        self._drive(lambda move: isinstance(move, Reduce) or replica.has_leader_begun)
+        self._begun = self._presence.begin_attempt()
+        self.along.step_begun(self._begun)
+        return True
+
+    def _save_if_due(self) -> None:
+        if not self.postpones_checkpoint:
+            self.recovery.save_if_due()
+
+    def _prepare_to_join(self) -> None:
+        """Fetch a running job's weights if needed, while the others train on. Then ask to join."""
+        runs_along = self.along.prepare_to_join()
+        self.has_ever_begun = True
+        newest = self.recovery.checkpoints.newest()
+        self._presence.feed(ReadyToJoin(newest, runs_along, self._presence.recovery_address))
+
+    def settle(self) -> None:
+        """Settle again if a failure has come since the current attempt was begun.
+
+        `manager.evaluate` calls this. After such a failure, the other members may be blocked in the
+        current attempt until this member has built the new process group.
+
+        Between two attempts nobody is blocked, and this does nothing. In particular it begins no
+        attempt. The script may have swapped in other weights to evaluate, and `begin` could save
+        those weights or lend them to a joiner.
+        """
+        if self._begun is not None:
+            self._drive(lambda move: isinstance(move, Reduce))
+
+    def append(self, reduction: Reduction, *, is_scripts_own: bool = False) -> None:
+        """Add a reduction to the step. Issue it at once, unless a failure is being handled.
+
+        `is_scripts_own` is True if the script has asked for it, as with `manager.allreduce`.
+        """
+        self.begin()
+        if is_scripts_own:
+            self._attempt.own_reductions += 1
+        self._provide_header(reduction)
+        self._journal.append(reduction)
+        self._issue_if_possible()
+
+    def _provide_header(self, reduction: Reduction) -> None:
+        """Add a header if this reduction is the first of the step, or of a backward pass."""
+        headers = self._attempt.headers
+        bucket = reduction if isinstance(reduction, GradientReduction) else None
+        begins_backward = bucket is not None and self._journal.is_between_units
+        if not headers or begins_backward:
+            header = self._add_header(is_of_backward=begins_backward)
+            # A bucket of gradients carries the header along if its dtype allows, which saves a
+            # collective. Otherwise the header becomes a reduction of its own.
+            is_carried = bucket is not None and bucket.carry(header)
+            if not is_carried:
+                self._journal.append(header)
+        elif bucket is not None:
+            # A later bucket of the pass sends no header. It needs the pass's header to scale its
+            # result, and to know whether this member's gradients count.
+            bucket.header = headers[-1]
+
+    def _issue_if_possible(self) -> None:
+        with self._presence.changed:
+            move = self._replica.next_move()
+            if self._is_decided():
+                return
+        # While a failure is being handled, nothing is issued. `_drive` does that afterwards.
+        if not isinstance(move, Reduce):
+            return
+        # If the earlier reductions were issued in an older quorum, leave the issuing to `_drive`.
+        if self._journal.issued_in not in (None, move.quorum.id):
+            return
+        # Issuing may block until the other members have reached the same reduction. On a GPU it
+        # may also block because the GPU's queue is full, which is no wait for others. There the
+        # process group marks the waits itself.
+        if self._presence.gpu is None:
+            self._timekeeper.mark(Activity.WAITING)
+        with self._presence.parking:
+            self._run_collectives(move.quorum, self._issue)
+
+    def reduce_optional(self, reduction: Reduction) -> None:
+        """Make a reduction that the step can do without, and block until it has ended.
+
+        The reduction needs no header and no vote. If another member issues a different operation
+        at this point, all members skip the optional reduction.
+        """
+        self.begin()
+        # `close` ends the current unit, since an optional reduction is a unit of its own.
+        self._journal.close(is_awaited=False)
+        self._journal.append_optional(reduction)
+        # `is_given` is True once the script has been given every result.
+        self._drive(lambda _: self._journal.is_given)
+
+    def end_unit(self, *, is_awaited: bool) -> None:
+        """End the current unit. The script gets the results of all its reductions together.
+
+        `is_awaited` is True if the script waits for those results before it reduces anything else.
+        """
+        self._journal.close(is_awaited=is_awaited)
+
+    def complete(self) -> None:
+        """Block until the script has every result so far, or this attempt has been decided."""
+        self._journal.close(is_awaited=True)
+        if not self._journal.is_given:
+            self._drive(lambda _: self._journal.is_given)
+
+    def wait_for(self, reduction: Reduction) -> None:
+        """Block until the script has this result and all earlier ones. The step stays open."""
+        self._drive(lambda _: self._journal.has_given(reduction))
+
+    def decide(self, find_objection: Callable[[], str]) -> StepResult:
+        """Vote, and handle any failures, until the step commits or aborts on every member.
+
+        `find_objection` is called once the script has every result. It returns why this rank must
+        vote no, or "".
+        """
+        self.begin()
+        attempt = self._attempt
+        if not attempt.headers:
+            # A step in which nothing was reduced still needs a header, which says who took part.
+            self._journal.append(self._add_header(is_of_backward=False))
+        self.complete()
+        with self._presence.changed:
+            is_decided = self._is_decided()
+        if not is_decided:
+            attempt.objection = find_objection()
+            attempt.is_at_vote = True
+            # Make moves until the attempt is decided.
+            self._drive(lambda _: False)
+        decision = self._end_attempt()
+        if decision.committed:
+            self._presence.steps_file.count(decision.step)
+        return decision
+
+    def _add_header(self, *, is_of_backward: bool) -> StepHeader:
+        """Add a new header to the attempt, and return it. The caller must have it reduced."""
+        # A partial member contributes no samples. It still calls `_contribution`, since that call
+        # also tells the sampler that the batches drawn so far are being reduced.
+        contribution, extra_reduction = self._contribution(is_of_backward)
+        if self.along.is_partial:
+            contribution = Contribution(weight=0)
+        if extra_reduction is not None:
+            self._journal.append(extra_reduction)
+        header = StepHeader(contribution, is_of_backward=is_of_backward)
+        self._attempt.headers.append(header)
+        return header
+
+    # ---- the loop
+
+    def _drive(self, is_reached: Callable[[Move], bool]) -> None:
+        """Make moves until `is_reached` accepts the next one, or the attempt is decided."""
+        presence = self._presence
+        # The thread is marked as WAITING only once there is a move to make. That saves time, since
+        # half of the calls in a step find nothing to do.
+        has_marked_waiting = False
+        waiting_since: float | None = None
+        while True:
+            presence.check()
+            with presence.changed:
+                move = self._next_move(is_reached)
+                if move is None:
+                    self._timekeeper.mark(Activity.COMPUTING)
+                    return
+                if not has_marked_waiting:
+                    has_marked_waiting = True
+                    self._timekeeper.mark(Activity.WAITING)
+                if isinstance(move, Wait):
+                    presence.parking.park()
+                    waiting_since = self._wait(move, waiting_since)
+            if isinstance(move, Wait):
+                # The thread may be held here for a while, so this comes after the lock's release.
+                presence.parking.unpark()
+            elif isinstance(move, _HandOver):
+                self._journal.hand_over(move.units)
+            else:
+                waiting_since = None
+                self._make_move(move)
+
+    def _next_move(self, is_reached: Callable[[Move], bool]) -> Move | _HandOver | None:
+        """Return what to do next, or None if the script may go on. Call this under the lock."""
+        move = self._replica.next_move(at_vote=self._attempt.is_at_vote)
+        self._timekeeper.book(move)
+        # _HandOver and Apply (which loads a fetched state) come first. Every rank of the group must
+        # make these moves, even if the attempt is decided or the group has left.
+        units_due = self._units_to_hand_over()
+        if units_due > self._journal.given:
+            return _HandOver(units_due)
+        if isinstance(move, Apply):
+            return move
+        if self._is_decided() or is_reached(move):
+            return None
+        if self._replica.has_left:
+            raise GroupDrained
+        return move
+
+    def _units_to_hand_over(self) -> int:
+        """Return how many units of this attempt the script should have. Call this under the lock.
+
+        These are the units that the machine has counted as complete. `journal.given` says how many
+        of them the script has already.
+
+        The script must get these units even if the group has been evicted since. The scripts on the
+        group's other ranks may have them already, and may be waiting for this rank's script.
+        """
+        return self._replica.given_in(self._begun.attempt_id) if self._begun is not None else 0
+
+    def _make_move(self, move: Move) -> None:
+        """Make one of the machine's moves, without the lock."""
+        if isinstance(move, Build | Reduce):
+            self._wait_for_own_gpu(move)
+        match move:
+            case Build(quorum, claim):
+                with self._presence.reporting_failure(quorum.id):
+                    self.recovery.settle(quorum, claim, self._journal)
+            case Recover():
+                self._timekeeper.mark(Activity.RECOVERING)
+                self.recovery.take_over.fetch(move)
+                self._timekeeper.mark(Activity.WAITING)
+            case Apply():
+                self._timekeeper.mark(Activity.RECOVERING)
+                self.recovery.take_over.apply()
+                self._presence.feed(Applied())
+                self._timekeeper.mark(Activity.WAITING)
+            case Return():
+                # Earlier, this group stepped aside as a joiner, or left the quorum while it ran
+                # along. Now its script begins a step, so the group may join again.
+                self._presence.feed(Returned())
+            case Reduce(quorum):
+                self._timekeeper.wait_for_reduction()
+                with self._presence.parking:
+                    self._run_collectives(quorum, self._reduce)
+            case Compare(quorum):
+                self._run_collectives(quorum, self._compare)
+            case Vote(quorum, must_be_no):
+                with self._presence.parking:
+                    self._run_collectives(quorum, lambda _: self._vote(quorum, must_be_no))
+
+    def _note_reduction(self, work: Work) -> None:
+        if self._presence.gpu is not None:
+            self._presence.gpu.note_reduction(work)
+
+    def _wait_for_own_gpu(self, next_move: Move) -> None:
+        presence = self._presence
+        if presence.gpu is None:
+            return
+        with presence.parking:
+            has_waited = presence.gpu.wait(meanwhile=presence.check)
+        if has_waited:
+            self._timekeeper.mark(Activity.WAITING)
+            with presence.changed:
+                self._timekeeper.book(next_move)
+
+    def _run_collectives(self, quorum: Quorum, run: Callable[[Quorum], None]) -> None:
+        """Call `run`, and report a failure of its collectives to the machine instead of raising.
+
+        Raises ConfigError if this group's script has issued other operations than the others'.
+        """
+        try:
+            run(quorum)
+        except StepInterrupted as error:
+            # This block always ends in an exception. If that is a StepInterrupted,
+            # `reporting_failure` catches it and passes it to the machine.
+            with self._presence.reporting_failure(quorum.id):
+                if isinstance(error, OperationsDiffer):
+                    # The members have issued different operations. Turning optional reductions off
+                    # may solve that, and `_give_up_optional` raises StepInterrupted if it does so.
+                    # Only groups of one rank try this, since several ranks could learn of the
+                    # mismatch at different times.
+                    if self._presence.group_size == 1:
+                        self._give_up_optional(quorum)
+                    # The mismatch remains, so find the group whose script differs from the others.
+                    blame_odd_script(
+                        self._presence, self.along, self._comparison, quorum, str(error)
+                    )
+                raise
+
+    def _give_up_optional(self, quorum: Quorum) -> None:
+        """Turn optional reductions off if they are why the members' operations differ.
+
+        For example, one member makes an extra forward pass. That member broadcasts its buffers,
+        while the others reduce their gradients.
+
+        The members decide together whether to turn the reductions off. If they do not, this just
+        returns. If they do, this raises StepInterrupted. The error forces a new process group,
+        which is the only way out of an operation that some members have begun already.
+        """
+        # This member's operation in the mismatch is either optional, or required by the step.
+        is_own_operation_required = not self._journal.awaits_optional
+        if not agree_to_give_up_optional(
+            self._presence,
+            self.along,
+            quorum,
+            is_own_operation_required=is_own_operation_required,
+            own_reductions=self._attempt.own_reductions,
+        ):
+            return
+        self.makes_optional = False
+        self._journal.withdraw_optional()
+        if self._presence.process_group.rank == 0:
+            self._presence.log.warning(_OTHER_FORWARD_PASSES)
+        raise StepInterrupted("the groups' scripts make different numbers of forward passes")
+
+    def _wait(self, move: Wait, since: float | None) -> float:
+        """Wait a little for the machine to change. Return the time at which the whole wait began.
+
+        Call this under the lock, which it releases while it waits. `since` is None the first time.
+        """
+        self._presence.check_not_abandoned()
+        now = time.monotonic()
+        if since is None:
+            since = now
+            self._logged_wait = ""
+        elif now - since >= LOG_WAIT_AFTER_S and move.why != self._logged_wait:
+            self._logged_wait = move.why
+            # The group's other ranks wait for the same thing, so only the leader logs it.
+            if self._presence.group_rank == 0:
+                self._presence.log.warning("waiting: %s", move.why)
+        self._presence.changed.wait(WAIT_SLICE_S)
+        return since
+
+    def _issue(self, quorum: Quorum) -> None:
+        self._issue_among_whole_members(quorum)
+        # The thread is marked as COMPUTING only if issuing has succeeded. After a failure it must
+        # stay WAITING: the time accounting uses that mark to compute how long the failure went
+        # undetected.
+        self._timekeeper.mark(Activity.COMPUTING)
+
+    def _issue_among_whole_members(self, quorum: Quorum) -> None:
+        """Issue the pending reductions among all members except the partial ones."""
+        group, whole_quorum = self.along.without_partial_members(quorum)
+        self._journal.issue_pending(group, whole_quorum)
+
+    def _reduce(self, quorum: Quorum) -> None:
+        """Wait for the step's next unit, and report it to the machine.
+
+        The script gets the results once the machine has counted the unit as complete.
+        """
+        self._issue_among_whole_members(quorum)
+        if self._attempt.headers:
+            # The attempt has a header, so it will end in a vote. The vote compares a digest of the
+            # members' weights. Compute the digest now, while the others' data are on their way.
+            self._attempt.weights = self._attempt.weights or self._voter.weights_digest(self._begun)
+        self._journal.wait_next()
+        # The script has `given` units so far, so the unit just reduced has the index `given`.
+        self._presence.feed(UnitReduced(quorum.id, unit=self._journal.given))
+        with self._presence.changed:
+            units_due = self._units_to_hand_over()
+        self._journal.hand_over(units_due)
+
+    def _vote(self, quorum: Quorum, must_be_no: bool) -> None:
+        self._voter.vote(quorum, self._begun, self._attempt, self._journal, must_be_no=must_be_no)
+
+    def _compare(self, quorum: Quorum) -> None:
+        self._unequal_digests.resolve(quorum, lambda: self._voter.weights_digest(self._begun))
+
+    # ---- the end of an attempt
+
+    def _is_decided(self) -> bool:
+        """Return whether the machine has moved past this attempt. Call this under the lock."""
+        return self._begun is not None and self._begun.attempt_id != self._replica.attempt_id
+
+    def _end_attempt(self) -> StepResult:
+        """End the decided attempt, and return the result that all ranks of this group return."""
+        assert self._begun is not None
+        begun = self._begun
+        attempt_id = begun.attempt_id
+        with self._presence.changed:
+            replica = self._replica
+            step = replica.step
+            is_evicted = replica.evictions != attempt_id.evictions
+            # If the vote has let joiners in, they wait until this member settles in the new quorum.
+            lets_in = replica.lets_in and not replica.is_settled
+            is_state_requested = replica.is_state_requested
+            members = () if replica.quorum is None else replica.quorum.members
+        is_committed = not is_evicted and step == attempt_id.step + 1
+        why = "" if is_committed else self._abort_reason(is_evicted)
+        saves = is_committed and self.recovery.checkpoints.is_due(step)
+        own_outcome = Outcome(
+            committed=is_committed,
+            step=step,
+            why=why,
+            saves=saves,
+            lets_in=lets_in,
+            is_asked=is_state_requested,
+            has_returned_members=any(member.has_returned for member in members),
+        )
+        # In a group of several ranks, every rank takes the leader's outcome.
+        outcome = self._presence.agree_on_outcome(own_outcome)
+        self.has_returned_members = outcome.has_returned_members
+        self.along.step_ended(outcome)
+        if outcome.committed:
+            self.recovery.steps_committed += 1
+        contributions = self.contributions if outcome.committed else Contributions()
+        first_reduction_groups = self._first_reduction_groups()
+        self._journal.clear()
+        self._begun = None
+        self._attempt = AttemptRecord()
+        self._timekeeper.step_ended()
+        return StepResult(
+            committed=outcome.committed,
+            # `outcome.step` is -1 if this group has lost its state. Use the attempt's step then.
+            step=max(outcome.step, attempt_id.step),
+            participants=len(contributions),
+            why=outcome.why,
+            contributions=contributions,
+            saves=outcome.saves,
+            is_left_out=outcome.has_lost_state,
+            first_reduction_groups=first_reduction_groups,
+            ran_along=begun.is_partial,
+            lets_in=outcome.lets_in,
+            listeners=begun.partial_members,
+        )
+
+    def _first_reduction_groups(self) -> int:
+        """Return how many groups took part in the attempt's first reduction.
+
+        A script may first reduce a count of tokens, and then call `backward()`. If a group is lost
+        in between, fewer groups contribute gradients than tokens, and advice.py warns of that.
+
+        If the first reduction was of gradients, there is nothing to compare, and this returns 0.
+        """
+        first_header = self._attempt.headers[0]
+        return 0 if first_header.is_of_backward else len(first_header.contributions)
+
+    def _abort_reason(self, is_evicted: bool) -> str:
+        """Return a message that says why the step has not committed."""
+        if is_evicted:
+            return (
+                "the others have gone on without this group, which takes over their state and "
+                "joins them again"
+            )
+        return self._replica.objection or self._attempt.objection or "another member voted no"

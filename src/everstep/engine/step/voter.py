@@ -1,0 +1,155 @@
+"""Casts this rank's vote on a step, and exchanges it with the other members.
+
+The Stepper calls this on the training thread, once the script has every result of the step. The
+rank hands a *ballot* to the member's state machine: its yes or no, with a record of how it has
+computed the step. The ballots of a group's ranks make up the group's *vote*, which travels as a
+few numbers (vote.py). The machine gets the result, and commits or aborts the step.
+
+A *partial* member follows the steps while it copies the state (running_along.py).
+"""
+
+import dataclasses
+from collections.abc import Callable
+
+from everstep.core.member.attempts import Beginning
+from everstep.core.member.moves import Ballot, VoteCast
+from everstep.core.member.partial import Standing
+from everstep.core.messages import Effect
+from everstep.core.types import Quorum
+from everstep.engine.divergence.comparison import NOTHING, Comparison
+from everstep.engine.joining.lending import Lender
+from everstep.engine.member.presence import Presence
+from everstep.engine.reductions.header import StepHeader, merge_headers
+from everstep.engine.reductions.journal import StepJournal
+from everstep.engine.step.running_along import RunningAlong
+from everstep.engine.step.vote import END_OF_STEP, decode_vote, encode_vote
+
+
+@dataclasses.dataclass
+class AttemptRecord:
+    """What the Stepper gathers during one attempt at a step, for the ballot and the result."""
+
+    # A *header* tells all members which samples each has drawn (header.py). The Stepper adds one
+    # for each backward pass whose gradients are reduced. It also adds one if the step begins with
+    # another reduction, such as `manager.allreduce`, or if the step reduces nothing.
+    headers: list[StepHeader] = dataclasses.field(default_factory=list)
+    # The digest of the weights that the step began with, once it is computed.
+    weights: int | None = None
+    # How many reductions the script has started itself, such as with `manager.allreduce`.
+    own_reductions: int = 0
+    # The script has all results, and wants the step decided.
+    is_at_vote: bool = False
+    # Why this rank votes no, or "".
+    objection: str = ""
+
+
+class Voter:
+    """Votes for one rank. It keeps nothing from one vote to the next."""
+
+    def __init__(
+        self,
+        presence: Presence,
+        along: RunningAlong,
+        comparison: Comparison,
+        lender: Lender,
+        ends_iteration: Callable[[], bool],
+    ) -> None:
+        """`ends_iteration` returns whether the step ends an iteration of the script's loop."""
+        self._presence = presence
+        self._along = along
+        self._comparison = comparison
+        self._lender = lender
+        self._ends_iteration = ends_iteration
+
+    def vote(
+        self,
+        quorum: Quorum,
+        begun: Beginning | None,
+        attempt: AttemptRecord,
+        journal: StepJournal,
+        *,
+        must_be_no: bool,
+    ) -> None:
+        """Hand in this rank's ballot. If that completes this group's vote, exchange the votes.
+
+        In a group of several ranks, only rank 0 exchanges the votes.
+
+        `begun` identifies the attempt, and `journal` holds its reductions. The machine sets
+        `must_be_no` if the quorum is too small. Raises StepInterrupted if a collective fails.
+        """
+        objection = attempt.objection
+        if must_be_no and not objection:
+            # Partial members do not count towards min_replicas.
+            _, whole = self._along.without_partial_members(quorum)
+            objection = f"{len(whole.members)} replica groups are fewer than min_replicas"
+        # A *standing* says how far a partial member has got with copying the state.
+        standing = self._along.before_vote(quorum)
+        vote = self._cast_ballot(self._ballot(begun, attempt, journal, objection, standing))
+        if vote is None:
+            return
+        self._presence.timekeeper.wait_for_vote()
+        numbers = encode_vote(vote, self._comparison.settings())
+        process_group = self._presence.process_group
+        # The exchange takes the minimum of each number over all members. `vote.standing` is set
+        # only in a quorum with partial members. There the exchange also collects all standings.
+        if vote.standing is None:
+            ended = decode_vote(quorum.id, process_group.least(END_OF_STEP, numbers))
+        else:
+            minimum, standings = process_group.least_and_each(END_OF_STEP, numbers, vote.standing)
+            ended = decode_vote(quorum.id, minimum, standings)
+        self._presence.feed(ended)
+
+    def _cast_ballot(self, ballot: Ballot) -> VoteCast | None:
+        """Give the machine the ballot. Return the group's vote if this rank must send it now."""
+        vote: VoteCast | None = None
+
+        def cast_ballot(_now: float) -> list[Effect]:
+            nonlocal vote
+            vote, effects = self._presence.replica.cast_ballot(ballot)
+            return effects
+
+        self._presence.run(cast_ballot)
+        return vote
+
+    def _ballot(
+        self,
+        begun: Beginning | None,
+        attempt: AttemptRecord,
+        journal: StepJournal,
+        objection: str,
+        standing: Standing,
+    ) -> Ballot:
+        """Return this rank's ballot, with a record of how the rank has computed the step."""
+        # A *unit* is the reductions whose results the script gets at once. `needed_units` leaves
+        # out the optional ones, which broadcast a module's buffers before a forward pass.
+        first_unit = journal.needed_units[0]
+        contributions = merge_headers(attempt.headers)
+        assert first_unit.issued_in is not None
+        # The digest covers two things: the quorum in which each unit was reduced (`made_by`), and
+        # the samples that the members have contributed (the headers).
+        samples_digest = journal.made_by()
+        for header in attempt.headers:
+            samples_digest = header.digest(samples_digest)
+        return Ballot(
+            objection=objection,
+            reduced_in=first_unit.issued_in,
+            contributors=len(contributions),
+            samples=samples_digest,
+            weights=attempt.weights or self.weights_digest(begun),
+            # A digest of how much each member has drawn. The ranks of a group must agree on it.
+            shares=contributions.shares() if self._presence.group_size > 1 else b"",
+            ends_iteration=self._ends_iteration(),
+            standing=standing,
+            is_asked=self._lender.is_state_requested,
+        )
+
+    def weights_digest(self, begun: Beginning | None) -> int | None:
+        """Return the digest of the part of the weights that this step compares, or None.
+
+        `begun` is None between two attempts.
+        """
+        is_alone_in_quorum = self._presence.process_group.size == 1
+        if is_alone_in_quorum or begun is None or self._along.is_partial:
+            return None
+        digest = self._comparison.digest(begun.attempt_id.step)
+        return None if digest == NOTHING else digest

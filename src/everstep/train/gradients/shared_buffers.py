@@ -1,0 +1,305 @@
+"""Decides when a module's buffers, such as BatchNorm's statistics, are copied between groups.
+
+As under torch's DDP, each group has buffers of its own from one forward pass to the next, and
+`step()` leaves them alone. Of the groups that contributed to the most recent step, the one with the
+lowest rank is the *first group*. (A group that has just rejoined has not contributed yet.) The
+first group's buffers reach the others in two ways:
+
+    sent     A forward pass that trains begins with a broadcast of the current buffers, which are
+             written into the module at once.
+    kept     Before the groups vote on whether a step commits, the first group's buffers are
+             broadcast once more. The others store these values, and write them into the module
+             later, before a forward pass that cannot broadcast.
+
+The *wrapper* is es.DistributedDataParallel, and the *inner module* is the module that it wraps.
+The wrapper makes the broadcast before a pass. The broadcast waits for all ranks of all groups. The
+following kinds of forward pass cannot broadcast, and use the kept values instead:
+
+- A validation through the wrapper. One group may run it alone.
+- A *rollout*: a pass in training mode without gradients, as in reinforcement learning.
+- Every pass, once the groups are known or expected to make different numbers of passes.
+- A pass in a group whose ranks hold different parts of the model. They may be pipeline stages,
+  which run one after another.
+- A direct call of the inner module, in a script that has never called the wrapper. (Once the script
+  has called the wrapper, a direct call shares nothing, as under torch's DDP.)
+
+The kept values never overwrite a buffer that the script has written to since the vote.
+
+Between two steps, buffers differ from group to group, also in a derived model such as an EMA.
+Buffers must therefore never be compared between groups, and a joiner may take them from any member.
+"""
+
+import dataclasses
+
+import torch
+
+from everstep.collectives.torch_private.modules import is_persistent
+from everstep.collectives.torch_private.tensors import writes_to
+from everstep.engine.engine import Engine
+from everstep.engine.ranks.copies import Copies
+from everstep.engine.reductions.module_buffers import Broadcast, ModuleBuffers, Place, buffers_of
+
+# A buffer up to this size counts as small (see `before_vote`).
+SMALL_BYTES = 64 << 10
+
+
+@dataclasses.dataclass
+class _Kept:
+    """Snapshots of the first group's buffers and of this rank's own, both taken at one vote."""
+
+    buffers: ModuleBuffers
+    # This rank's values at the vote. `apply` skips each buffer whose value has changed since.
+    own: torch.Tensor
+    # For each buffer at the vote: the id of its tensor, and torch's count of writes to that tensor.
+    # With these, `apply` also skips a buffer that the script has overwritten with the same value.
+    versions: list[tuple[int, int]]
+    # This is None until the broadcast has arrived.
+    first_groups_snapshot: torch.Tensor | None = None
+    is_applied: bool = False
+
+    def receive(self, first_groups_snapshot: torch.Tensor) -> None:
+        self.first_groups_snapshot = first_groups_snapshot
+
+    def apply(self) -> None:
+        """Write the first group's values to the buffers that are unchanged."""
+        if self.is_applied or self.first_groups_snapshot is None:
+            return
+        self.is_applied = True
+        versions = zip(self.buffers.places, self.versions, _versions_of(self.buffers), strict=True)
+        written = {place.name for place, then, now in versions if then != now}
+        self.buffers.write(
+            self.first_groups_snapshot, skipped=written, unless_changed_since=self.own
+        )
+
+    def allow_apply_again(self) -> None:
+        """Allow `apply` once more, after the buffers were rolled back for an aborted step."""
+        self.is_applied = False
+        self.versions = _versions_of(self.buffers)
+
+
+@dataclasses.dataclass
+class _Step:
+    """What has happened to the buffers since the last vote."""
+
+    # This rank's values before the first pass that trained. They are restored if the step aborts.
+    rollback: torch.Tensor | None = None
+    # Whether the next pass broadcasts. As in torch's DDP, it is False after a pass in `no_sync()`.
+    sends_next: bool = True
+    # A forward pass of this step has broadcast the buffers.
+    has_sent: bool = False
+    # `before_vote` sets this. If the step commits, it becomes `SharedBuffers._kept`.
+    to_keep: _Kept | None = None
+
+
+class SharedBuffers:
+    """The buffers of one wrapped module. Its Reducer calls this at each pass and vote."""
+
+    def __init__(self, engine: Engine, module: torch.nn.Module) -> None:
+        self._engine = engine
+        self._module = module
+        self.all = ModuleBuffers(buffers_of(module))
+        # The buffers that a validation usually needs: the small ones in the `state_dict()`.
+        self._small = ModuleBuffers(filter(_is_small_and_persistent, self.all.places))
+        # Whether the buffers are broadcast in each step. This comes from DDP's options. Even if it
+        # is False, the buffers are restored after an abort.
+        self.are_shared = True
+        # Whether they are broadcast before the first step. This comes from DDP's options too.
+        self.are_shared_at_start = True
+
+        self._step = _Step()
+        # The kept values, from the most recent step that has committed or that the script skipped.
+        self._kept: _Kept | None = None
+        # How the script calls the module, as far as this process has seen.
+        self._is_wrapper_called = False
+        self._is_inner_called = False
+        # Whether the previous pass was a rollout.
+        self._follows_rollout = False
+
+    def state_replaced(self) -> None:
+        """Drop the saved snapshots, since the module has loaded the state of another group."""
+        self._step.rollback = None
+        self._kept = None
+        self._follows_rollout = False
+
+    def before_this_step(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        """Return each buffer that this step may have changed, with its value before the step."""
+        rollback = self._step.rollback
+        return [] if rollback is None else self.all.values_in(rollback)
+
+    # ---- forward passes
+
+    def before_wrapped_pass(self, copies: Copies | None, *, is_syncing: bool) -> None:
+        """Share the buffers before a call of the wrapper.
+
+        `copies` is None unless the ranks of this group hold copies of the module. `is_syncing` is
+        False within `no_sync()`.
+        """
+        self._is_wrapper_called = True
+        if not self._is_training_pass or not self._can_send(copies):
+            self._prepare_without_broadcast()
+            return
+        step = self._step
+        just_saved = self._save_for_rollback()
+        if step.sends_next:
+            own = self.all.snapshot() if just_saved is None else just_saved
+            self._send(own, copies)
+        step.sends_next = is_syncing
+        self._follows_rollout = False
+
+    def before_inner_pass(self) -> None:
+        """Prepare for a direct call of the module, which bypasses the wrapper.
+
+        A hook on the inner module calls this method, so it also runs within each call of the
+        wrapper. That is harmless: `_save_for_rollback` takes only one snapshot in a step.
+        """
+        self._is_inner_called = True
+        if self._is_wrapper_called:
+            # As under torch's DDP, a direct call shares nothing. But it may change the buffers.
+            self._save_for_rollback()
+        else:
+            # Without calls of the wrapper, the kept values are the only way to share the buffers.
+            self._prepare_without_broadcast()
+
+    @property
+    def _is_training_pass(self) -> bool:
+        return self._module.training and torch.is_grad_enabled()
+
+    @property
+    def _is_rollout(self) -> bool:
+        """Whether this pass is in training mode without gradients.
+
+        A rollout changes the buffers. Under torch's DDP the next training pass sees those changes,
+        since DDP skips the broadcast after a pass without gradients. This class also tries to
+        preserve a rollout's changes, in `_write_broadcast` and `_prepare_without_broadcast`.
+        """
+        return self._module.training and not torch.is_grad_enabled()
+
+    def _can_send(self, copies: Copies | None) -> bool:
+        if not self.are_shared:
+            return False
+        holds_part_of_model = copies is None and self._engine.presence.group_size > 1
+        # The broadcast is an *optional* reduction, which a step can do without. It works only while
+        # all groups make the same number of forward passes. Once the numbers differ, or are likely
+        # to, `makes_optional` is False.
+        return not holds_part_of_model and self._engine.stepper.makes_optional
+
+    def _save_for_rollback(self) -> torch.Tensor | None:
+        """Save and return a snapshot at the step's first training pass. Else return None."""
+        if self._step.rollback is not None or not self._is_training_pass:
+            return None
+        self._step.rollback = self.all.snapshot()
+        return self._step.rollback
+
+    def _send(self, own: torch.Tensor, copies: Copies | None) -> None:
+        """Broadcast the buffers from rank 0 within this group, and then from the first group."""
+        # Each of these two broadcasts appends its result here, if it takes place. If both take
+        # place, only the second result is written to the module.
+        received: list[torch.Tensor] = []
+        this_groups_snapshot = own
+        if copies is not None:
+            this_groups_snapshot = _broadcast_from_rank_0(own, copies)
+            received.append(this_groups_snapshot)
+        if not self._engine.is_alone:
+            what = "the buffers for a forward pass"
+            self._engine.reduce_optional(
+                Broadcast(this_groups_snapshot, self._engine.is_first_in, received.append, what)
+            )
+        if not self._engine.stepper.makes_optional:
+            # `reduce_optional` has just found that the groups make different numbers of forward
+            # passes, and has dropped the broadcast.
+            self._prepare_without_broadcast()
+        elif received:
+            self._step.has_sent = True
+            self._write_broadcast(received[-1])
+
+    def _write_broadcast(self, snapshot: torch.Tensor) -> None:
+        """Write a broadcast's values into the module.
+
+        Exception: right after a rollout, skip the small buffers (`self._small`), so that the
+        rollout's changes to them survive. The small buffers are still shared between the groups,
+        because the rollout began by applying the kept values.
+
+        The other buffers are always written, even over a rollout's changes. The kept values often
+        include only the small buffers (see `before_vote`), so the others need this broadcast.
+        """
+        skipped_places = self._small.places if self._follows_rollout else ()
+        self.all.write(snapshot, skipped={place.name for place in skipped_places})
+        if self._kept is not None:
+            # The kept values are older than those just written, so they must not be applied.
+            self._kept.is_applied = True
+
+    def _prepare_without_broadcast(self) -> None:
+        """Prepare a pass that gets no broadcast: save for a rollback, and apply the kept values."""
+        # Within `manager.evaluate`, the module holds the first group's buffers already.
+        if self._engine.is_evaluating:
+            return
+        self._save_for_rollback()
+        # Apply the kept values, except after a rollout, whose changes must stay in the buffers.
+        if self._kept is not None and not self._follows_rollout:
+            self._kept.apply()
+        self._follows_rollout = self._is_rollout
+
+    # ---- votes
+
+    def before_vote(self, copies: Copies | None) -> None:
+        """Start the broadcast of the first group's buffers, for the others to keep.
+
+        A forward pass of this step may have broadcast all buffers already. In that case, only what
+        a validation usually needs is sent again: the small buffers in the `state_dict()`. So a
+        large buffer, such as an attention mask, travels only as often as under torch's DDP.
+        """
+        buffers = self._small if self._step.has_sent else self.all
+        if not len(buffers) or not self.are_shared:
+            return
+        is_alone = self._engine.is_alone
+        if is_alone and copies is None:
+            return
+        own = buffers.snapshot()
+        kept = _Kept(buffers, own, _versions_of(buffers))
+        self._step.to_keep = kept
+        this_groups_snapshot = own if copies is None else _broadcast_from_rank_0(own, copies)
+        if is_alone:
+            kept.receive(this_groups_snapshot)
+        else:
+            what = "the buffers at the end of the step"
+            self._engine.reduce(
+                Broadcast(this_groups_snapshot, self._engine.is_first_in, kept.receive, what)
+            )
+
+    def step_decided(self, keeps_buffers: bool) -> None:
+        """End the step, and roll the buffers back unless `keeps_buffers` is True.
+
+        `keeps_buffers` is True if the step has committed, or if the script has skipped the update.
+        """
+        step = self._step
+        self._step = _Step()
+        if keeps_buffers:
+            self._kept = step.to_keep
+        elif step.rollback is not None:
+            self.all.write(step.rollback)
+            if self._kept is not None:
+                self._kept.allow_apply_again()
+        is_never_called = not self._is_wrapper_called and not self._is_inner_called
+        if is_never_called and self._kept is not None:
+            # The script calls only submodules, whose forward passes this class does not see. So
+            # the kept values must be applied now.
+            self._kept.apply()
+
+
+def _is_small_and_persistent(place: Place) -> bool:
+    tensor = place.tensor()
+    assert tensor is not None
+    is_small = tensor.numel() * tensor.element_size() <= SMALL_BYTES
+    return is_small and is_persistent(place.owner, place.attribute)
+
+
+def _versions_of(buffers: ModuleBuffers) -> list[tuple[int, int]]:
+    tensors = (place.tensor() for place in buffers.places)
+    return [(id(tensor), 0 if tensor is None else writes_to(tensor)) for tensor in tensors]
+
+
+def _broadcast_from_rank_0(own: torch.Tensor, copies: Copies) -> torch.Tensor:
+    """Return the snapshot of rank 0 of this group."""
+    snapshot = own.clone()
+    copies.share([snapshot])
+    return snapshot

@@ -1,0 +1,66 @@
+"""Follows which parameters of a wrapped module are trained, and keeps their buckets and hooks.
+
+Scripts freeze and unfreeze parameters, and GANs do so in every step. All members must freeze the
+same ones. Each set of trained parameters has *buckets* of its own: sets of parameters whose
+gradients are reduced together (buckets.py). Each Reducer (reducer.py) has one `TrainedParameters`.
+"""
+
+import operator
+from collections.abc import Callable
+
+import torch
+from torch.utils.hooks import RemovableHandle
+
+from everstep.engine.reductions.buckets import Bucket, make_buckets
+
+_requires_grad = operator.attrgetter("requires_grad")
+
+
+class TrainedParameters:
+    """One module's parameters, of which those with `requires_grad` are trained."""
+
+    def __init__(
+        self, parameters: list[torch.nn.Parameter], on_gradient: Callable[[torch.Tensor], None]
+    ) -> None:
+        """A hooked parameter is passed to `on_gradient` whenever autograd has added to `.grad`."""
+        self._parameters = parameters
+        self._on_gradient = on_gradient
+        # A cache of buckets. The key is the `requires_grad` flags of all parameters.
+        self._buckets_for: dict[tuple[bool, ...], list[Bucket]] = {}
+        self._hooked_ids: set[int] = set()
+        self._hooks: list[RemovableHandle] = []
+
+    def buckets(self) -> list[Bucket]:
+        """Return the buckets of the parameters that are trained now, and hook these parameters."""
+        is_trained = tuple(map(_requires_grad, self._parameters))
+        if is_trained not in self._buckets_for:
+            trained = [parameter for parameter in self._parameters if parameter.requires_grad]
+            for parameter in trained:
+                self.hook(parameter)
+            # The buckets get the flags, so that members can check that they froze the same layers.
+            self._buckets_for[is_trained] = make_buckets(trained, is_trained)
+        return self._buckets_for[is_trained]
+
+    def hook(self, parameter: torch.Tensor) -> None:
+        if id(parameter) in self._hooked_ids:
+            return
+        self._hooked_ids.add(id(parameter))
+        hook = parameter.register_post_accumulate_grad_hook(self._on_gradient)  # type: ignore[no-untyped-call]
+        self._hooks.append(hook)
+
+    def remove_hooks(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+
+    def flags(self) -> str:
+        """Return a digit for each parameter: "1" if it is trained, and "0" if it is frozen."""
+        return "".join("1" if parameter.requires_grad else "0" for parameter in self._parameters)
+
+    def take_over(self, flags: str) -> int:
+        """Freeze and unfreeze as another member's `flags()` say. Return how many have changed."""
+        own_flags = self.flags()
+        if own_flags == flags:
+            return 0
+        for parameter, is_trained in zip(self._parameters, flags, strict=True):
+            parameter.requires_grad_(is_trained == "1")
+        return sum(own != loaded for own, loaded in zip(own_flags, flags, strict=True))
