@@ -6,8 +6,8 @@ import random
 import pytest
 
 from everstep.engine.reductions.header import Contribution
-from everstep.train.sample_stream import slots_of
-from everstep.train.shard_queue import ShardQueue
+from everstep.train.data.sample_stream import slots_of
+from everstep.train.data.shard_queue import ShardQueue
 
 
 @pytest.mark.parametrize("seed", range(60))

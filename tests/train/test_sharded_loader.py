@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import everstep as es
 from everstep.errors import ConfigError
-from everstep.train.open_shard import pack, unpack
+from everstep.train.data.open_shard import pack, unpack
 from tests.kit.groups import run_groups
 from tests.launcher.agents import script, start_agent
 from tests.support.processes import Spawner

@@ -10,7 +10,7 @@ from torch.optim import lr_scheduler
 
 import everstep as es
 from everstep.train.manager import engine_of
-from everstep.train.scheduler_states import SchedulerStates
+from everstep.train.optim.scheduler_states import SchedulerStates
 from tests.kit.loop import make_step, sgd, wrap
 
 

@@ -198,7 +198,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         """Make the scheduler for Everstep's optimizer, and not for accelerate's wrapper of it.
 
         The trainer steps the scheduler even after an aborted step. Everstep's optimizer undoes
-        that, but only for the schedulers that were made for it (train/scheduler_search.py).
+        that, but only for the schedulers that were made for it (train/optim/scheduler_search.py).
         """
         return original(num_training_steps, optimizer or self._trainer.optimizer.optimizer)
 

@@ -20,7 +20,7 @@ from everstep.engine.ranks.inner_parallelism import (
     is_tensor_parallel,
 )
 from everstep.errors import ConfigError
-from everstep.train.ddp_options import parse_options
+from everstep.train.gradients.ddp_options import parse_options
 from everstep.train.gradients.reducer import (
     BeforeForward as BeforeForward,
 )  # older pickles name it here

@@ -24,8 +24,8 @@ from everstep.settings.config import JoinMode
 from everstep.train.ddp import DistributedDataParallel
 from everstep.train.gradients.reducer import BeforeForward
 from everstep.train.manager import Manager, engine_of
+from everstep.train.optim.registered_optimizer import register_optimizer
 from everstep.train.optimizer import Optimizer
-from everstep.train.registered_optimizer import register_optimizer
 
 Parameters = list[torch.nn.Parameter]
 

@@ -29,7 +29,7 @@ from everstep.settings.checks import check_count, check_flag
 from everstep.settings.config import join_mode
 from everstep.train import formats
 from everstep.train.members_group import MembersGroup
-from everstep.train.registered_optimizer import register_optimizer
+from everstep.train.optim.registered_optimizer import register_optimizer
 from everstep.train.script_loop import IsMain, Steps
 
 STEPS_MAX = 1 << 48

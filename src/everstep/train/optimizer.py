@@ -19,14 +19,14 @@ from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.state.live_state import Stateful
 from everstep.errors import ConfigError
 from everstep.settings.checks import check_flag
-from everstep.train.edited_settings import EditedSettings, settings_of
-from everstep.train.fed_parameters import FedParameters
 from everstep.train.manager import Manager, engine_of
-from everstep.train.optimizer_checks import check_optimizer, check_schedulers
-from everstep.train.optimizer_state import TensorSettings, load_state_of, name_of, state_of
-from everstep.train.scheduler_states import SchedulerStates
-from everstep.train.script_schedulers import ScriptSchedulers
-from everstep.train.sendable_settings import as_builtin
+from everstep.train.optim.edited_settings import EditedSettings, settings_of
+from everstep.train.optim.fed_parameters import FedParameters
+from everstep.train.optim.optimizer_checks import check_optimizer, check_schedulers
+from everstep.train.optim.optimizer_state import TensorSettings, load_state_of, name_of, state_of
+from everstep.train.optim.scheduler_states import SchedulerStates
+from everstep.train.optim.script_schedulers import ScriptSchedulers
+from everstep.train.optim.sendable_settings import as_builtin
 
 # `step()` advances the schedulers that were passed as `schedulers=`. A script that advances them
 # too gets a ConfigError, once it has done so this many times in a row.

@@ -27,11 +27,11 @@ from everstep.errors import ConfigError
 from everstep.settings.checks import check_count, check_flag
 from everstep.train import formats
 from everstep.train.batch_sources import add_source, check_not_replaced, in_steps
+from everstep.train.data.rank_blocks import RankBlocks
+from everstep.train.data.sample_order import SampleOrder
+from everstep.train.data.sample_stream import find_overlap
+from everstep.train.data.sampler_progress import SamplerProgress
 from everstep.train.manager import Manager, engine_of
-from everstep.train.rank_blocks import RankBlocks
-from everstep.train.sample_order import SampleOrder
-from everstep.train.sample_stream import find_overlap
-from everstep.train.sampler_progress import SamplerProgress
 
 # `next()` returns this when a loader has no more batches.
 _END = object()

@@ -18,11 +18,11 @@ from everstep.errors import ConfigError
 from everstep.settings.checks import check_count
 from everstep.train import formats
 from everstep.train.batch_sources import add_source, check_not_replaced, in_steps
-from everstep.train.loader_states import LoaderStates
+from everstep.train.data.loader_states import LoaderStates
+from everstep.train.data.open_shard import LoaderState, OpenShard
+from everstep.train.data.sample_stream import find_overlap, slots_of
+from everstep.train.data.shard_queue import ShardQueue
 from everstep.train.manager import Manager, engine_of
-from everstep.train.open_shard import LoaderState, OpenShard
-from everstep.train.sample_stream import find_overlap, slots_of
-from everstep.train.shard_queue import ShardQueue
 
 Shard = TypeVar("Shard")
 

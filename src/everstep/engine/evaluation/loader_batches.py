@@ -1,7 +1,7 @@
 """Loads chosen batches of a script's DataLoader, without loading the batches between them.
 
 `indices_of` lists the samples of each batch, and `loader_like` makes a loader for some of these
-lists. An evaluation loads a group's share that way, and train/open_shard.py a shard's batches.
+lists. An evaluation loads a group's share that way, and train/data/open_shard.py a shard's batches.
 """
 
 from collections.abc import Iterable

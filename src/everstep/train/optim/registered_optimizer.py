@@ -6,9 +6,9 @@ from typing import Any
 import torch
 
 from everstep.engine.engine import Engine
-from everstep.train.optimizer_state import load_exactly
-from everstep.train.scheduler_states import FURTHER, SchedulerStates
-from everstep.train.sendable_settings import sendable_state_dict
+from everstep.train.optim.optimizer_state import load_exactly
+from everstep.train.optim.scheduler_states import FURTHER, SchedulerStates
+from everstep.train.optim.sendable_settings import sendable_state_dict
 
 
 def register_optimizer(

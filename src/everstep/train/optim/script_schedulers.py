@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from everstep.train.scheduler_states import FollowedScheduler, SchedulerStates, are_equal
+from everstep.train.optim.scheduler_states import FollowedScheduler, SchedulerStates, are_equal
 
 
 @dataclasses.dataclass(frozen=True)

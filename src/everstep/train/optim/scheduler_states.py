@@ -26,9 +26,9 @@ from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
 from everstep.engine.engine import Engine
 from everstep.recovery.layout import check_travels
-from everstep.train.edited_settings import flatten_setting
-from everstep.train.optimizer_checks import required_arguments
-from everstep.train.scheduler_search import SchedulerSearch
+from everstep.train.optim.edited_settings import flatten_setting
+from everstep.train.optim.optimizer_checks import required_arguments
+from everstep.train.optim.scheduler_search import SchedulerSearch
 
 # The key of the further schedulers in an optimizer's state. It is absent if there are none.
 FURTHER = "further_schedulers"

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from everstep.train.sendable_settings import as_builtin
+from everstep.train.optim.sendable_settings import as_builtin
 
 SETTINGS_SHOWN_MAX = 4
 

@@ -8,7 +8,7 @@ import torch
 
 from everstep.errors import ConfigError
 from everstep.train.members_group import MembersGroup
-from everstep.train.optimizer_state import is_zero_redundancy
+from everstep.train.optim.optimizer_state import is_zero_redundancy
 
 
 def check_optimizer(optimizer: Any) -> None:

@@ -21,8 +21,13 @@ import xxhash
 
 from everstep.engine.engine import Engine
 from everstep.engine.reductions.header import Contribution
-from everstep.train.sample_stream import slots_of
-from everstep.train.sampler_progress import SamplerProgress, Share, block_number, blocks_for_slot
+from everstep.train.data.sample_stream import slots_of
+from everstep.train.data.sampler_progress import (
+    SamplerProgress,
+    Share,
+    block_number,
+    blocks_for_slot,
+)
 
 _DIGEST_MASK = (1 << 63) - 1
 

@@ -23,7 +23,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from everstep.engine.reductions.header import Contribution, Contributions
-from everstep.train.sample_stream import SampleStream
+from everstep.train.data.sample_stream import SampleStream
 
 
 class Share(NamedTuple):

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from everstep.train.sendable_settings import sendable_state_dict, with_own_dtypes
+from everstep.train.optim.sendable_settings import sendable_state_dict, with_own_dtypes
 
 
 def is_zero_redundancy(optimizer: torch.optim.Optimizer) -> bool:
