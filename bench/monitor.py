@@ -88,7 +88,7 @@ while True:
 
 
 class Child:
-    """A rank: as launcher/death_watch.py has it, and its output."""
+    """A rank: as launcher/workers/death_watch.py has it, and its output."""
 
     def __init__(self, source: str, environment: dict[str, str], *args: str) -> None:
         self.started_at = time.monotonic()

@@ -27,8 +27,8 @@ from everstep.core.member.transitions import TRANSITIONS, Transition
 from everstep.core.rendezvous import node as nodes
 from everstep.core.rendezvous import rendezvous_nodes
 from everstep.core.types import Action, LineageEntry, MemberId, Phase, QuorumId, Report, genesis
-from everstep.launcher.option_declaration import Option
-from everstep.launcher.option_table import OPTIONS
+from everstep.launcher.config.option_declaration import Option
+from everstep.launcher.config.option_table import OPTIONS
 from everstep.link import auth, codec, retries, server, traffic
 
 DOCS = Path(__file__).parent

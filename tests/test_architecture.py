@@ -214,7 +214,7 @@ ALLOWED: list[tuple[Rule, str, str]] = [
         "import random\nr = random.Random(7)\nr.random()",
     ),
     (rules.simulator_depends_on_its_seed_alone, "simulator/__main__.py", "import time"),
-    (rules.torch_stays_in_its_folders, "launcher/store_host.py", "import torch"),
+    (rules.torch_stays_in_its_folders, "launcher/workers/store_host.py", "import torch"),
     (rules.torch_stays_in_its_folders, "train/a.py", "import torch"),
     (
         rules.tensors_name_their_device,

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from everstep.errors import ConfigError, LighthouseRefused
-from everstep.launcher.report import Failure, read_error
+from everstep.launcher.workers.report import Failure, read_error
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
 from tests.link.parties import Party

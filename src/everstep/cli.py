@@ -2,7 +2,7 @@
 
 `everstep --help` has three headings. The subcommands under "run" are in this file, those under
 "look" in commands/queries.py, and those under "act" in commands/orders.py. `everstep run` and
-`everstep config` have their own parser, in launcher/command_line.py.
+`everstep config` have their own parser, in launcher/config/command_line.py.
 
 Each function imports what it needs only when it runs, so that `--help` answers at once.
 """
@@ -92,8 +92,8 @@ def main() -> None:
 
 def _run(arguments: list[str]) -> int:
     """Carry out `everstep run` or `everstep config show`, and return the exit code."""
-    from everstep.launcher import options
-    from everstep.launcher.settings import settings_of
+    from everstep.launcher.config import options
+    from everstep.launcher.config.settings import settings_of
     from everstep.logs import configure_logging
 
     if arguments[0] == "config":
@@ -109,7 +109,7 @@ def _run(arguments: list[str]) -> int:
 
 
 def _explain(arguments: list[str]) -> int:
-    from everstep.launcher.command_line import explanation
+    from everstep.launcher.config.command_line import explanation
 
     if len(arguments) != 1 or arguments[0] in ("-h", "--help"):
         raise ConfigError("say which option: everstep config explain max-restarts")
@@ -143,7 +143,7 @@ def lighthouse(args: Namespace) -> None:
 def doctor(args: Namespace) -> int:
     """Check this machine, and exit with 1 if a job would fail on it."""
     from everstep.commands.doctor import examine
-    from everstep.launcher.node_health import Subject
+    from everstep.launcher.health.node_health import Subject
     from everstep.link.subscribe import target
 
     lighthouse_target = None

@@ -12,8 +12,8 @@ import pytest
 
 from everstep.core.types import host_and_port
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
-from everstep.launcher.embedded import target_of
-from everstep.launcher.failover import access_to_lighthouse
+from everstep.launcher.hosting.embedded import target_of
+from everstep.launcher.hosting.failover import access_to_lighthouse
 from everstep.lighthouse.app import Lighthouse
 from everstep.link import local_lighthouses, subscribe
 from everstep.link.http_requests import connect, request

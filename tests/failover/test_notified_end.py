@@ -6,8 +6,8 @@ import logging
 import pytest
 
 from everstep.errors import ConfigError, LighthouseUnreachable
-from everstep.launcher.embedded import target_of
-from everstep.launcher.notifier import Notifier
+from everstep.launcher.hosting.embedded import target_of
+from everstep.launcher.reports.notifier import Notifier
 from everstep.link.operate import job_status
 from tests.failover.test_doors import DEADLINE_S, agents, party
 from tests.support.waiting import wait_until

@@ -7,8 +7,8 @@ import pytest
 from everstep.core.failover.letters import Peer
 from everstep.core.failover.voters import next_voters, wanted_voters
 from everstep.errors import ConfigError
-from everstep.launcher.failover_news import log_which_node_is_needed
-from everstep.launcher.meeting import Failover
+from everstep.launcher.config.meeting import Failover
+from everstep.launcher.hosting.failover_news import log_which_node_is_needed
 from everstep.settings.host_lists import scheduled_hosts
 from tests.launcher.typed import TOKEN, settings
 

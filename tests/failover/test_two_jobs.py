@@ -7,7 +7,7 @@ import pytest
 
 from everstep.core.failover.council_inputs import CouncilConfig
 from everstep.core.failover.letters import Peer
-from everstep.launcher import embedded
+from everstep.launcher.hosting import embedded
 from everstep.lighthouse.failover import FailoverNode, new_agent_id
 from tests.failover.test_doors import DEADLINE_S
 from tests.launcher.typed import TOKEN, settings

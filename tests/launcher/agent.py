@@ -5,7 +5,7 @@ import signal
 import sys
 from pathlib import Path
 
-from everstep.launcher.starter import Standbys, Starter
+from everstep.launcher.workers.starter import Standbys, Starter
 from tests.launcher.workers import Scripts, environment
 
 

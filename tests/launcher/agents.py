@@ -10,8 +10,8 @@ from pathlib import Path
 
 from everstep.core.restarts.restart_policy import BudgetPolicy
 from everstep.errors import ConfigError
+from everstep.launcher.config.settings import settings_of
 from everstep.launcher.run import run
-from everstep.launcher.settings import settings_of
 from tests.support.processes import Spawned, Spawner
 
 ROOT = Path(__file__).parent.parent.parent

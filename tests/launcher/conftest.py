@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from everstep.launcher.death_watch import WatchedProcess
-from everstep.launcher.interpreter import Launch
-from everstep.launcher.settings import RunAs
-from everstep.launcher.starter import Standbys, Starter
+from everstep.launcher.config.settings import RunAs
+from everstep.launcher.workers.death_watch import WatchedProcess
+from everstep.launcher.workers.interpreter import Launch
+from everstep.launcher.workers.starter import Standbys, Starter
 from tests.launcher.workers import Scripts, Worker, without_python
 
 

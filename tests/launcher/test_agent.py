@@ -21,8 +21,8 @@ import pytest
 
 from everstep.core.rendezvous.node_messages import NodeHealth, NodeSpec
 from everstep.core.status.events import EventKind
-from everstep.launcher.automatic_groups import groups_of_workers
-from everstep.launcher.worker_logs import WorkerLogs
+from everstep.launcher.config.automatic_groups import groups_of_workers
+from everstep.launcher.workers.worker_logs import WorkerLogs
 from everstep.lighthouse.app import Lighthouse
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget

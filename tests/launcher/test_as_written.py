@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from everstep.errors import ConfigError
-from everstep.launcher import option_kinds as kinds
-from everstep.launcher.option_declaration import Option
-from everstep.launcher.option_table import OPTIONS
-from everstep.launcher.options import ParsedOptions, read
+from everstep.launcher.config import option_kinds as kinds
+from everstep.launcher.config.option_declaration import Option
+from everstep.launcher.config.option_table import OPTIONS
+from everstep.launcher.config.options import ParsedOptions, read
 from everstep.settings import spelling
 from tests.launcher.typed import settings, values
 from tests.support.editors import SAVED, WRAPPED

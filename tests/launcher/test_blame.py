@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.launcher.report import Failure, read_error
+from everstep.launcher.workers.report import Failure, read_error
 
 WRITES_ITS_ERROR = """
 from everstep.monitor.error_file import write_error

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from everstep.exit_codes import ExitCode
-from everstep.launcher.option_table import OPTIONS
+from everstep.launcher.config.option_table import OPTIONS
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import quickest
 

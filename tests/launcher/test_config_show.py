@@ -2,7 +2,7 @@
 
 import json
 
-from everstep.launcher import options
+from everstep.launcher.config import options
 
 
 def test_in_a_worker_the_variables_of_its_job_are_not_shown_as_settings(capsys):

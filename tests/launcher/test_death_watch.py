@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from everstep.launcher.death_watch import ExitStatus, find_counter, is_dying, oom_kills
-from everstep.launcher.settings import RunAs
-from everstep.launcher.starter import Starter
+from everstep.launcher.config.settings import RunAs
+from everstep.launcher.workers.death_watch import ExitStatus, find_counter, is_dying, oom_kills
+from everstep.launcher.workers.starter import Starter
 from tests.launcher.workers import Scripts, Worker, nothing_left
 from tests.support import proc
 from tests.support.waiting import quickest, wait_until

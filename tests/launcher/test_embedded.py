@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from everstep.errors import ConfigError
-from everstep.launcher.embedded import lighthouse_of
+from everstep.launcher.hosting.embedded import lighthouse_of
 from tests.launcher.typed import settings
 
 

@@ -8,7 +8,7 @@ import pytest
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE
 from everstep.core.restarts.restart_config import RestartPolicyName
 from everstep.errors import ConfigError
-from everstep.launcher.option_table import OPTIONS
+from everstep.launcher.config.option_table import OPTIONS
 from tests.launcher.typed import settings, values
 
 SECTION = """

@@ -11,7 +11,7 @@ import yaml
 
 from everstep import cli
 from everstep.exit_codes import ExitCode
-from everstep.launcher.settings import JobSettings
+from everstep.launcher.config.settings import JobSettings
 from tests.launcher.typed import settings, values
 
 ROOT = Path(__file__).parents[2]

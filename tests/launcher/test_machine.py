@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from everstep.launcher.machine import (
+from everstep.launcher.config.machine import (
     cpus_near_gpus,
     cuda_devices,
     is_this_host,

@@ -11,7 +11,7 @@ import pytest
 from everstep.core.lighthouse.leaving import GRACE_S
 from everstep.engine.member.group_presence import ABANDONED_S
 from everstep.exit_codes import ExitCode
-from everstep.launcher.settings import SHUTDOWN_TIMEOUT_S
+from everstep.launcher.config.settings import SHUTDOWN_TIMEOUT_S
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
 from tests.launcher.agents import run_command, script, stderr_of

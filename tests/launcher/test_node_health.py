@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from everstep.core.rendezvous.rendezvous_nodes import REASON_CHARS_MAX
-from everstep.launcher.health_verdict import NodeHealth
-from everstep.launcher.node_health import Finding, Subject
+from everstep.launcher.health.health_verdict import NodeHealth
+from everstep.launcher.health.node_health import Finding, Subject
 from tests.launcher.agents import script, start_agent, stderr_of
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until

@@ -11,9 +11,9 @@ import pytest
 
 from everstep.core.rendezvous.ranks import RankPolicy
 from everstep.errors import ConfigError
+from everstep.launcher.config.settings import settings_of
+from everstep.launcher.health.start_checks import check_start
 from everstep.launcher.run import run as run_launcher
-from everstep.launcher.settings import settings_of
-from everstep.launcher.start_checks import check_start
 from tests.launcher.agents import QUIET, run_command, script, stderr_of
 from tests.launcher.typed import TOKEN, settings
 from tests.support.processes import Spawner

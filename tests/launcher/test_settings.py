@@ -8,8 +8,8 @@ import pytest
 from everstep.core.rendezvous.ranks import RankPolicy
 from everstep.core.restarts.restart_config import RestartPolicyName
 from everstep.errors import ConfigError
-from everstep.launcher.launched import launched
-from everstep.launcher.settings import JobSettings, RunAs
+from everstep.launcher.config.launched import launched
+from everstep.launcher.config.settings import JobSettings, RunAs
 from everstep.settings.receiver import Receiver, receiver
 from tests.launcher.typed import TOKEN, settings
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from everstep.launcher.interpreter import WorkerNotStarted
-from everstep.launcher.settings import RunAs
-from everstep.launcher.starter import Standbys, Starter
-from everstep.launcher.store_host import StoreHost
+from everstep.launcher.config.settings import RunAs
+from everstep.launcher.workers.interpreter import WorkerNotStarted
+from everstep.launcher.workers.starter import Standbys, Starter
+from everstep.launcher.workers.store_host import StoreHost
 from tests.launcher.workers import DEADLINE_S, Scripts, Worker, environment, nothing_left
 from tests.support import proc
 from tests.support.ports import reserved_port

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch.distributed.run import get_args_parser
 
-from everstep.launcher.option_declaration import Option
-from everstep.launcher.option_table import BY_NAME, OPTIONS
+from everstep.launcher.config.option_declaration import Option
+from everstep.launcher.config.option_table import BY_NAME, OPTIONS
 from everstep.settings.torch_version import release_of
 from tests.launcher.typed import values
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from everstep.errors import ConfigError
-from everstep.launcher.option_table import OPTIONS
+from everstep.launcher.config.option_table import OPTIONS
 from tests.launcher.typed import values
 
 

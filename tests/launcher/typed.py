@@ -3,9 +3,9 @@
 import shlex
 from collections.abc import Mapping
 
-from everstep.launcher.machine import Machine
-from everstep.launcher.options import ParsedOptions, read
-from everstep.launcher.settings import JobSettings, job_settings
+from everstep.launcher.config.machine import Machine
+from everstep.launcher.config.options import ParsedOptions, read
+from everstep.launcher.config.settings import JobSettings, job_settings
 
 HERE = ("localhost", "127.0.0.1", "::1", "here", "10.0.0.1")
 TOKEN = {"EVERSTEP_TOKEN": "a token of a job"}

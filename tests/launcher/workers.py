@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType
 
-from everstep.launcher.death_watch import ExitStatus, WatchedProcess
-from everstep.launcher.interpreter import Launch
-from everstep.launcher.settings import RunAs
-from everstep.launcher.starter import Starter
+from everstep.launcher.config.settings import RunAs
+from everstep.launcher.workers.death_watch import ExitStatus, WatchedProcess
+from everstep.launcher.workers.interpreter import Launch
+from everstep.launcher.workers.starter import Starter
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 30.0

@@ -5,7 +5,7 @@ import contextlib
 import pytest
 
 from everstep.errors import ConfigError
-from everstep.launcher.failover import access_to_lighthouse
+from everstep.launcher.hosting.failover import access_to_lighthouse
 from everstep.lighthouse.app import Lighthouse
 from everstep.link import local_jobs, local_lighthouses, subscribe
 from everstep.link.local_lighthouses import LocalLighthouse

@@ -6,9 +6,9 @@ import pytest
 
 from everstep.core.status.alarms import Alarm, AlarmCause
 from everstep.errors import ConfigError
-from everstep.launcher import options
-from everstep.launcher.launched import launched
-from everstep.launcher.settings import settings_of
+from everstep.launcher.config import options
+from everstep.launcher.config.launched import launched
+from everstep.launcher.config.settings import settings_of
 from everstep.link.notify import NotDelivered, Notification, Sender, deliver, payload
 from everstep.settings.receiver import Receiver, receiver
 from tests.support.webhook import SECRET, webhook

@@ -24,7 +24,7 @@ OPTION_LINE = r"^ {1,3}(-.*?)(?: {2}|$)"
 
 def offered(pages: str) -> set[str]:
     """Return the lines of the installed release. `pages` is the text of its manual."""
-    from everstep.launcher.options import OPTIONS
+    from everstep.launcher.config.options import OPTIONS
 
     lines = set(_commands(()))
     for option in OPTIONS:
@@ -87,7 +87,7 @@ def why_broken(line: str) -> str:
 
 @functools.cache
 def _parser_of_run(prog: str) -> argparse.ArgumentParser:
-    from everstep.launcher.command_line import make_parser
+    from everstep.launcher.config.command_line import make_parser
 
     return make_parser(prog)
 
@@ -119,8 +119,8 @@ def _has_command(text: str) -> bool:
 
 
 def _has_default(text: str) -> bool:
-    from everstep.launcher.former_options import FORMER_OPTIONS
-    from everstep.launcher.option_table import OPTIONS
+    from everstep.launcher.config.former_options import FORMER_OPTIONS
+    from everstep.launcher.config.option_table import OPTIONS
 
     name, _, default = text.partition(" = ")
     (option,) = [option for option in (*OPTIONS, *FORMER_OPTIONS) if option.name == name]
@@ -130,8 +130,8 @@ def _has_default(text: str) -> bool:
 
 
 def _reads_variable(name: str) -> bool:
-    from everstep.launcher.former_options import FORMER_OPTIONS
-    from everstep.launcher.option_table import OPTIONS
+    from everstep.launcher.config.former_options import FORMER_OPTIONS
+    from everstep.launcher.config.option_table import OPTIONS
 
     of_options = {option.variable for option in (*OPTIONS, *FORMER_OPTIONS)}
     return name in of_options or f'"{name}"' in _source()

@@ -12,8 +12,8 @@ from collections import defaultdict
 import pytest
 
 from everstep import cli
-from everstep.launcher.command_line import make_parser
-from everstep.launcher.option_table import BY_NAME
+from everstep.launcher.config.command_line import make_parser
+from everstep.launcher.config.option_table import BY_NAME
 from tests.releases import recorded
 
 WITH_OPTIONS_OF_RUN = ("run", "config show")

@@ -21,9 +21,9 @@ from everstep.compat.releases import say_outdated
 from everstep.core.lighthouse.agents import worker_name
 from everstep.core.node_messages import CloseScope, NodeSpec
 from everstep.core.rendezvous.node_messages import Fence
-from everstep.launcher import command_line, options
-from everstep.launcher.embedded import lighthouse_of, with_token
-from everstep.launcher.settings import settings_of
+from everstep.launcher.config import command_line, options
+from everstep.launcher.config.settings import settings_of
+from everstep.launcher.hosting.embedded import lighthouse_of, with_token
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient

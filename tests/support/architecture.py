@@ -59,7 +59,7 @@ TENSOR_MAKERS = (
     *("arange", "empty", "empty_strided", "eye", "full", "linspace", "ones", "tensor", "zeros"),
     *("rand", "randint", "randn", "randperm"),
 )
-TORCH_FILES = frozenset({f"src/{PACKAGE}/launcher/store_host.py"})
+TORCH_FILES = frozenset({f"src/{PACKAGE}/launcher/workers/store_host.py"})
 TORCH_PRIVATE_FOLDER = f"src/{PACKAGE}/collectives/torch_private/"
 ENVIRONMENT_FILES = frozenset(
     f"src/{PACKAGE}/{name}.py"
@@ -178,12 +178,12 @@ WALL_CLOCK_FILES = frozenset(
             "lighthouse/event_stream",
             "lighthouse/journal",
             "lighthouse/job",
-            "launcher/workers",
-            "launcher/started_worker",
+            "launcher/workers/workers",
+            "launcher/workers/started_worker",
         ),
         *(
-            "launcher/node_health",
-            "launcher/launched",
+            "launcher/health/node_health",
+            "launcher/config/launched",
             "monitor/error_file",
             "engine/member/job_time",
         ),

@@ -17,8 +17,8 @@ from urllib.parse import urlsplit
 from everstep import __version__
 from everstep.core.messages import PROTOCOL_VERSION, are_compatible
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
-from everstep.launcher.machine import torch_accelerator
-from everstep.launcher.node_health import Finding, Subject, clock, disk, gpus, shared_memory
+from everstep.launcher.config.machine import torch_accelerator
+from everstep.launcher.health.node_health import Finding, Subject, clock, disk, gpus, shared_memory
 from everstep.link.dial import LinkTarget
 from everstep.link.operate import lighthouse_status
 from everstep.settings.hosts import LIGHTHOUSE_PORT

@@ -32,7 +32,7 @@ MOVED = {
     "everstep.peer_auth": "everstep.net.peer_auth",
     "everstep.local_lighthouses": "everstep.link.local_lighthouses",
     "everstep.subscribe": "everstep.link.subscribe",
-    "everstep.node_health": "everstep.launcher.node_health",
+    "everstep.node_health": "everstep.launcher.health.node_health",
     "everstep.torch_version": "everstep.settings.torch_version",
     # What a script of release 0.3 has pickled names these: a wrapped module, or a StepResult.
     "everstep.engine.reducer": "everstep.train.gradients.reducer",

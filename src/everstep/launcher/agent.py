@@ -56,20 +56,20 @@ from everstep.core.restarts.restart_events import (
 from everstep.core.restarts.restart_policy import RestartMachine
 from everstep.core.status.node_news import NodeNews, Order, OrderKind
 from everstep.launcher.agent_signals import AgentSignals
-from everstep.launcher.failure_news import FailureNews
-from everstep.launcher.final_report import FinalReport
+from everstep.launcher.config.machine import cpus_near_gpus, cuda_devices, torch_accelerator
+from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.group_rendezvous import Event, GroupRendezvous, NeededIn
-from everstep.launcher.health_verdict import NodeHealth
-from everstep.launcher.machine import cpus_near_gpus, cuda_devices, torch_accelerator
-from everstep.launcher.node_health import quick_checks
-from everstep.launcher.notifier import Notifier
-from everstep.launcher.report import Failure
-from everstep.launcher.settings import JobSettings
-from everstep.launcher.starter import Starter
-from everstep.launcher.store_host import StoreHost
-from everstep.launcher.worker_logs import make_log_folder
-from everstep.launcher.worker_variables import agent_hosts_store
-from everstep.launcher.workers import GroupWorkers, LocalNode
+from everstep.launcher.health.health_verdict import NodeHealth
+from everstep.launcher.health.node_health import quick_checks
+from everstep.launcher.reports.failure_news import FailureNews
+from everstep.launcher.reports.final_report import FinalReport
+from everstep.launcher.reports.notifier import Notifier
+from everstep.launcher.workers.report import Failure
+from everstep.launcher.workers.starter import Starter
+from everstep.launcher.workers.store_host import StoreHost
+from everstep.launcher.workers.worker_logs import make_log_folder
+from everstep.launcher.workers.worker_variables import agent_hosts_store
+from everstep.launcher.workers.workers import GroupWorkers, LocalNode
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget
 from everstep.link.seat import SeatClient

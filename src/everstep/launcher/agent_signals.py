@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 
 from everstep.core.restarts.restart_events import DrainRequested
-from everstep.launcher.settings import JobSettings
+from everstep.launcher.config.settings import JobSettings
 from everstep.monitor.saves import ONE_SHUTDOWN_S
 
 # If a signal ends a program, a shell reports this base plus the signal's number as the exit code.

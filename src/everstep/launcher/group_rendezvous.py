@@ -29,12 +29,12 @@ from everstep.core.restarts.restart_events import (
     RoundOver,
 )
 from everstep.errors import EverstepError, NodeNeededElsewhere, RendezvousEnded, RendezvousTimedOut
-from everstep.launcher.health_verdict import NodeHealth
-from everstep.launcher.launched import launched
-from everstep.launcher.meeting import Failover
-from everstep.launcher.settings import JobSettings
-from everstep.launcher.store_host import StoreHost
-from everstep.launcher.worker_variables import agent_hosts_store
+from everstep.launcher.config.launched import launched
+from everstep.launcher.config.meeting import Failover
+from everstep.launcher.config.settings import JobSettings
+from everstep.launcher.health.health_verdict import NodeHealth
+from everstep.launcher.workers.store_host import StoreHost
+from everstep.launcher.workers.worker_variables import agent_hosts_store
 from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
 from everstep.link.operate import job_status

@@ -22,22 +22,22 @@ from pathlib import Path
 from everstep.core.restarts.budget import BudgetPolicy
 from everstep.core.restarts.restart_events import CODE_OK
 from everstep.errors import ConfigError, RendezvousEnded
-from everstep.launcher import automatic_groups
 from everstep.launcher.agent import Agent, link_target
-from everstep.launcher.cordon import cordon_if_excluded
-from everstep.launcher.embedded import (
+from everstep.launcher.config import automatic_groups
+from everstep.launcher.config.settings import JobSettings, RunAs
+from everstep.launcher.health.cordon import cordon_if_excluded
+from everstep.launcher.health.start_checks import check_start
+from everstep.launcher.hosting.embedded import (
     url_for_named_groups,
     url_for_workers,
     wait_for_other_nodes,
     with_token,
 )
-from everstep.launcher.failover import Access, access_to_lighthouse
-from everstep.launcher.failover_news import log_which_node_is_needed
-from everstep.launcher.notifier import Notifier
-from everstep.launcher.settings import JobSettings, RunAs
-from everstep.launcher.start_checks import check_start
-from everstep.launcher.starter import Standbys, Starter
-from everstep.launcher.worker_variables import common_environment
+from everstep.launcher.hosting.failover import Access, access_to_lighthouse
+from everstep.launcher.hosting.failover_news import log_which_node_is_needed
+from everstep.launcher.reports.notifier import Notifier
+from everstep.launcher.workers.starter import Standbys, Starter
+from everstep.launcher.workers.worker_variables import common_environment
 from everstep.link.seat import SeatClient
 from everstep.monitor.reader import Monitor
 

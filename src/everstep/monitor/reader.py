@@ -59,7 +59,7 @@ class Monitor:
     """Watches the ranks of one node, on a thread of its own that runs within the `with` block.
 
     A `rank` here is an id that the caller chooses for a worker, not its rank in torch. The agent
-    takes a new one for each process that it starts (launcher/workers.py).
+    takes a new one for each process that it starts (launcher/workers/workers.py).
     """
 
     def __init__(self, settings: MonitorSettings) -> None:

@@ -12,7 +12,7 @@ from everstep.monitor.processes import process as read_from_proc
 
 
 class Watched(Protocol):
-    """A rank's process. WatchedProcess in launcher/death_watch.py implements this."""
+    """A rank's process. WatchedProcess in launcher/workers/death_watch.py implements this."""
 
     # Before the monitor ends the process, it stores the reason here.
     why_ended: str

@@ -1,6 +1,6 @@
 """Asks torch's private `_get_logical_cpus_to_bind_to` which CPUs are near each GPU.
 
-launcher/machine.py runs this in a subprocess, because an agent does not import torch.
+launcher/config/machine.py runs this in a subprocess, because an agent does not import torch.
 """
 
 import functools

@@ -1,7 +1,7 @@
 """Decides when to notify a person about a job: only if they can do something, and not often.
 
 A *receiver* is the URL or command that gets notifications. An *asker* is an agent that polls for
-the alarms that are due, and sends them (launcher/notifier.py). The lighthouse records what it has
+the alarms that are due, and sends them (launcher/reports/notifier.py). The lighthouse records what it has
 handed out, so a receiver gets each alarm once, however many agents ask for it. An agent that gets
 no answer raises the alarm LIGHTHOUSE_GONE by itself.
 

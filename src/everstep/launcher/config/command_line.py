@@ -1,0 +1,183 @@
+"""The command line of `everstep run`: its parser, and its help."""
+
+import argparse
+import difflib
+import shutil
+import textwrap
+from collections.abc import Sequence
+from typing import Any, NoReturn
+
+from everstep.launcher.config.former_options import FORMER_OPTIONS
+from everstep.launcher.config.option_declaration import Option
+from everstep.launcher.config.option_table import BY_NAME, OPTIONS, SCRIPT, SCRIPT_ARGS
+from everstep.settings import spelling
+from everstep.settings.abbreviations import KEPT_FOR_RUN, AbbreviatingParser
+from everstep.settings.rendezvous_conf import check_key
+
+HELP_ALL = "--help-all"
+# This command takes the options of `everstep run` too, and so it uses the same parser.
+SHOW_COMMAND = "everstep config show"
+HELP_COLUMN = 26
+HELP_WIDTH_MIN = 60
+HELP_WIDTH_MAX = 110
+EXAMPLES = """\
+Two replica groups on this machine; one trains on while the other restarts:
+  everstep run --replica-groups 2 --max-restarts 10 train.py --lr 3e-4
+On each of several machines, one group with all its GPUs:
+  everstep run --lighthouse HOST:PORT --token-file token --replica-groups 1 \\
+      --nproc-per-node gpu --max-restarts 10 train.py"""
+SHOW_INTRODUCTION = "--json prints one JSON object; with --origin it says where each value is from."
+TORCHRUN_IN_ONE_LINE = (
+    "All of torchrun's options work: --nnodes, --nproc-per-node, --tee and the rest."
+)
+WHERE_TO_READ_ON = f"{HELP_ALL} explains every option, and `everstep help run` prints the manual."
+
+
+def parse(arguments: Sequence[str], prog: str) -> dict[str, str | tuple[str, ...]]:
+    """Return the text of each given option, by its name. A switch that is given has the text "1".
+
+    If the command line is malformed, the process exits with 2.
+    """
+    found = vars(make_parser(prog, shows_all=HELP_ALL in arguments).parse_args(arguments))
+    # The script's arguments count as given only if the script is. Otherwise their empty list would
+    # override the arguments in a config file.
+    script_arguments = tuple(found.pop(SCRIPT_ARGS, ()))
+    if SCRIPT in found:
+        found[SCRIPT_ARGS] = script_arguments
+    return found
+
+
+def make_parser(prog: str = "everstep run", *, shows_all: bool = False) -> argparse.ArgumentParser:
+    """Make a parser like torchrun's, which leaves all values as text.
+
+    SCRIPT is optional here, since a config file may name it.
+    """
+    parser = _Parser(prog, shows_all)
+    parser.add_argument("-h", "--help", HELP_ALL, action="help")
+    if prog == SHOW_COMMAND:
+        parser.add_argument("--json", action="store_const", const="1")
+        parser.add_argument("--origin", action="store_const", const="1")
+    for option in (*OPTIONS, *FORMER_OPTIONS):
+        if option.is_switch:
+            parser.add_argument(*option.flags, dest=option.name, action="store_const", const="1")
+        else:
+            parser.add_argument(*option.flags, dest=option.name)
+    parser.add_argument(SCRIPT, nargs="?")
+    parser.add_argument(SCRIPT_ARGS, nargs=argparse.REMAINDER)
+    return parser
+
+
+class _Parser(AbbreviatingParser):
+    kept_abbreviations = KEPT_FOR_RUN
+
+    def __init__(self, prog: str, shows_all: bool) -> None:
+        super().__init__(
+            prog=prog,
+            usage=f"{prog} [OPTIONS] SCRIPT [ARGUMENTS]",
+            argument_default=argparse.SUPPRESS,
+            add_help=False,
+        )
+        self._shows_all = shows_all
+
+    def format_help(self) -> str:
+        introduction = SHOW_INTRODUCTION if self.prog == SHOW_COMMAND else EXAMPLES
+        parts = [self.format_usage().strip(), introduction]
+        parts.append(_section("Everstep's options", "everstep", in_full=self._shows_all))
+        if self._shows_all:
+            parts.append(_section("torchrun's options", "torchrun", in_full=True))
+            parts.append(_section("Rank monitoring", "ft_launcher", in_full=True))
+            ignored = ", ".join(option.flag for option in OPTIONS if not option.has_effect)
+            parts.append(_wrapped(f"Accepted without effect: {ignored}"))
+        else:
+            parts.append(f"{TORCHRUN_IN_ONE_LINE}\n{WHERE_TO_READ_ON}")
+        return "\n\n".join(parts) + "\n"
+
+    def _get_option_tuples(self, option_string: str) -> list[Any]:
+        """Return the option that an abbreviation stands for. This overrides a method of argparse.
+
+        A kept abbreviation comes first. Otherwise torchrun's options take precedence, so that an
+        abbreviation that works there also works here.
+        """
+        # Each match begins with its argparse action. Several spellings of one option count once.
+        matches = {match[0].dest: match for match in super()._get_option_tuples(option_string)}
+        torchrun_matches = [
+            match
+            for name, match in matches.items()
+            if name in BY_NAME and BY_NAME[name].tool == "torchrun"
+        ]
+        candidates = torchrun_matches or list(matches.values())
+        # argparse also looks at the words behind SCRIPT. In `train.py --log 10` it would reject the
+        # script's `--log` as ambiguous. So an ambiguous abbreviation matches nothing here.
+        return candidates if len(candidates) == 1 else []
+
+    def error(self, message: str) -> NoReturn:
+        """Add "did you mean" suggestions to argparse's error about unknown options."""
+        if message.startswith("unrecognized arguments: "):
+            flags = [flag for option in OPTIONS for flag in option.flags]
+            unknown = [word.partition("=")[0] for word in message.split() if word.startswith("--")]
+            nearest = [
+                near.replace("_", "-")
+                for name in unknown
+                for near in difflib.get_close_matches(name.lower(), flags, n=1)
+            ]
+            if nearest:
+                message += f"; did you mean {', '.join(nearest)}?"
+        # The constant SCRIPT is "training_script". Show the name that the usage line has instead.
+        super().error(message.replace(SCRIPT, "SCRIPT"))
+
+
+def completion(shell: str) -> str:
+    """Return this shell's tab-completion script for `everstep run`: options and file names."""
+    flags = " ".join(flag for option in OPTIONS if option.has_effect for flag in option.usual_flags)
+    if shell == "tcsh":
+        return f"complete everstep 'C/-/({flags})/' 'n/*/f/'\n"
+    if shell == "zsh":
+        return f"#compdef everstep\n_alternative 'options:option:({flags})' 'files:file:_files'\n"
+    return f"complete -o default -W '{flags}' everstep\n"
+
+
+def explanation(key: str) -> str:
+    """Return the help for one option. Raises ConfigError if there is no such option.
+
+    `key` may lack the prefix `ft_`, as the keys in a file's section `fault_tolerance` do.
+    """
+    known = {option.name: option for option in (*OPTIONS, *FORMER_OPTIONS)}
+    name = spelling.key(key.removeprefix("--"))
+    if name not in known and f"ft_{name}" in known:
+        name = f"ft_{name}"
+    check_key(prefix="", key=name, known=known)
+    option = known[name]
+    lines = [_entry(option, in_full=True)]
+    if not option.has_effect:
+        lines.append(f"{'':{HELP_COLUMN}}It is accepted without effect.")
+    if option.variable:
+        lines.append(f"{'':{HELP_COLUMN}}Variable: {option.variable}.")
+    return "\n".join(lines)
+
+
+def _section(title: str, tool: str, in_full: bool) -> str:
+    """Return the help for the options of one tool: "everstep", "torchrun" or "ft_launcher"."""
+    shown = [option for option in OPTIONS if option.tool == tool and option.has_effect]
+    if not in_full:
+        shown = [option for option in shown if not option.is_rare]
+    return "\n".join([f"{title}:", *(_entry(option, in_full) for option in shown)])
+
+
+def _entry(option: Option, in_full: bool) -> str:
+    """Return the help for one option, with its flags on the left and its text on the right."""
+    text = option.full_help if in_full else option.help
+    default = "off" if option.is_switch else (option.default_in_words or option.default)
+    if default and "Default:" not in text:
+        text += f" Default: {default}."
+    head = f"  {', '.join(option.usual_flags)} {option.metavar}".rstrip()
+    indent = " " * HELP_COLUMN
+    if len(head) + 2 > HELP_COLUMN:
+        return f"{head}\n{_wrapped(text, indent, indent)}"
+    return _wrapped(text, head.ljust(HELP_COLUMN), indent)
+
+
+def _wrapped(text: str, first_indent: str = "", indent: str = "") -> str:
+    width = min(max(shutil.get_terminal_size().columns, HELP_WIDTH_MIN), HELP_WIDTH_MAX)
+    return textwrap.fill(
+        text, width, initial_indent=first_indent, subsequent_indent=indent, break_on_hyphens=False
+    )

@@ -1,0 +1,91 @@
+"""Supports the old names of `everstep run` options, and the TOML config files, of release 0.1.0.
+
+The old options are read like all others: from the command line, a variable or a file. The help does
+not show them. Using one gives a warning that names its replacement.
+"""
+
+import datetime
+import sys
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from everstep.compat.releases import say_outdated
+from everstep.errors import ConfigError
+from everstep.launcher.config import option_kinds
+from everstep.launcher.config.option_declaration import Option
+from everstep.settings import spelling
+
+if TYPE_CHECKING:
+    from everstep.launcher.config.options import RawOption
+
+NO_TEMPLATE = Option(
+    name="no_template",
+    tool="everstep",
+    kind=spelling.FLAG,
+    default="0",
+    help="The former name of --no-standby.",
+)
+RANK_ASSIGNMENT = Option(
+    name="rank_assignment",
+    tool="everstep",
+    kind=spelling.choice("previous", "infrastructure", "topology"),
+    help="The former name of `ranks` in --rdzv-conf.",
+)
+FORMER_OPTIONS = (NO_TEMPLATE, RANK_ASSIGNMENT)
+
+
+def with_current_names(given: Mapping[str, "RawOption"]) -> dict[str, "RawOption"]:
+    """Return the given options, with each old one added under its new name. Raises ConfigError."""
+    current = dict(given)
+    if no_template := given.get(NO_TEMPLATE.name):
+        # Parse the value only to check it, so that an error names the old option.
+        NO_TEMPLATE.kind.parse(no_template.value, _flag_with_origin(NO_TEMPLATE, no_template))
+        say_outdated(_flag_with_origin(NO_TEMPLATE, no_template), "write --no-standby")
+        current.setdefault("no_standby", no_template)
+    if assignment := given.get(RANK_ASSIGNMENT.name):
+        current["rdzv_conf"] = _with_ranks(given.get("rdzv_conf"), assignment)
+    return current
+
+
+def _with_ranks(conf: "RawOption | None", assignment: "RawOption") -> "RawOption":
+    """Return --rdzv-conf with the value of the old --rank-assignment added as `ranks`."""
+    named = _flag_with_origin(RANK_ASSIGNMENT, assignment)
+    ranks = str(RANK_ASSIGNMENT.kind.parse(assignment.value, named))
+    say_outdated(named, f"write --rdzv-conf ranks={ranks}")
+    settings = option_kinds.SETTINGS.parse(conf.value, "--rdzv-conf") if conf else {}
+    if spelling.word(settings.get("ranks", ranks)) != ranks:
+        raise ConfigError(
+            f"{named}={ranks} and --rdzv-conf ranks={settings['ranks']} contradict each other; "
+            "give one"
+        )
+    return (conf or assignment)._replace(value={**settings, "ranks": ranks})
+
+
+def _flag_with_origin(option: Option, raw: "RawOption") -> str:
+    return f"{option.flag} ({raw.origin})"
+
+
+def toml_table(text: str, where: str) -> object:
+    """Parse TOML, and return every value as a string, as it would be read from a YAML file."""
+    if sys.version_info >= (3, 11):
+        import tomllib
+    else:
+        import tomli as tomllib
+
+    try:
+        # A script's argument 3e-4 must not become 0.0003.
+        return _as_text(tomllib.loads(text, parse_float=str))
+    except (tomllib.TOMLDecodeError, RecursionError) as error:
+        raise ConfigError(
+            f"{where} is no TOML: {error}. Write a time or a path in single quotes, as in '10s'"
+        ) from error
+
+
+def _as_text(value: object) -> object:
+    if isinstance(value, dict):
+        return {key: _as_text(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_as_text(item) for item in value]
+    if isinstance(value, datetime.date | datetime.time):
+        return value.isoformat()
+    return str(value).lower() if isinstance(value, bool) else str(value)

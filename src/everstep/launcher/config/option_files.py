@@ -1,0 +1,235 @@
+"""Reads the config files that `--config` and `--ft-cfg-path` name.
+
+Each value is returned as `Written`: text, or a list or table of texts. options.py parses them.
+"""
+
+import logging
+import re
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from everstep.errors import ConfigError
+from everstep.launcher.config import option_kinds
+from everstep.launcher.config.former_options import FORMER_OPTIONS, toml_table
+from everstep.launcher.config.option_table import BY_NAME, SCRIPT, SCRIPT_ARGS
+from everstep.settings import spelling
+from everstep.settings.rendezvous_conf import check_key
+from everstep.settings.spelling import NO_BREAK_SPACE, OFF, Written
+
+SECTION = "fault_tolerance"
+FILE_BYTES_MAX = 16 << 20
+# Text pasted from a web page may have no-break spaces where YAML needs spaces: in the indentation,
+# and after a line's first colon or dash. YAML would treat them as letters, and so would read an
+# indented key as a top-level one.
+PASTED_SYNTAX = re.compile(r"(?m)^[ \xa0]*(?:(?:[\w-]+:|-)[ \xa0]+)?")
+NULL_WORDS = ("null", "Null", "NULL", "~")
+
+log = logging.getLogger("everstep.launcher")
+
+
+class Unquoted(str):
+    """A value that has no quotes in the file.
+
+    All values are read as text. This type tells YAML's null, a bare `null`, from the text "null".
+    """
+
+    __slots__ = ()
+
+
+def config_file(path: str) -> dict[str, Written]:
+    """Return the values in the file of `--config`, by option name.
+
+    Raises ConfigError if the file is unreadable or malformed, or has an unknown key.
+    """
+    where = f"--config {path}"
+    parse = toml_table if path.lower().endswith(".toml") else _parse_yaml
+    table = parse(_read_text(path, where), where)
+    if not isinstance(table, dict):
+        found = "a list" if isinstance(table, list) else "plain text"
+        raise ConfigError(
+            f"{where} must be a table of options (`nnodes: 2`), not {found}. A file is read as "
+            "TOML only if its name ends with .toml"
+        )
+    options = {key: value for key, value in table.items() if spelling.key(key) != SECTION}
+    section = _top_level_section(table)
+    known = {*BY_NAME, *(option.name for option in FORMER_OPTIONS), SCRIPT, SCRIPT_ARGS}
+    in_section = {} if section is None else _section_values(section, where)
+    return in_section | _table_values(options, where, prefix="", known=known - {"config"})
+
+
+def ft_file(path: str, may_lack_section: bool) -> dict[str, Written]:
+    """Return the values in the section `fault_tolerance` of a YAML file, by option name.
+
+    Raises ConfigError if the file is unreadable or invalid. A file that is not empty must have the
+    section, unless `may_lack_section` is set.
+    """
+    where = f"--ft-cfg-path {path}"
+    table = _parse_yaml(_read_text(path, where), where)
+    section = _find_section(table)
+    if section is None:
+        if table and not may_lack_section:
+            raise ConfigError(
+                f"{where} has no section {SECTION}, at any depth: add one, or give "
+                "--ignore-missing-fault-tol-cfg"
+            )
+        return {}
+    return _section_values(section, where)
+
+
+def _section_values(section: object, where: str) -> dict[str, Written]:
+    if not isinstance(section, dict):
+        raise ConfigError(f"{where}: {SECTION} must be a table")
+    known = {name.removeprefix("ft_") for name in BY_NAME if name.startswith("ft_")} - {"cfg_path"}
+    return _table_values(section, f"{where}: {SECTION}", "ft_", known)
+
+
+def _find_section(table: object) -> object:
+    """Return the first section `fault_tolerance` at any depth, as NVIDIA's launcher finds it.
+
+    The result is {} for an empty section, and None if there is no such section.
+    """
+    if isinstance(table, dict):
+        if (found := _top_level_section(table)) is not None:
+            return found
+        table = list(table.values())
+    if isinstance(table, list):
+        for item in table:
+            if (found := _find_section(item)) is not None:
+                return found
+    return None
+
+
+def _top_level_section(table: Mapping[str, object]) -> object:
+    """Return the table's entry `fault_tolerance`: {} if it is empty, and None if it is missing."""
+    for name, value in table.items():
+        if spelling.key(name) == SECTION:
+            return {} if not value or _is_null(value) else value
+    return None
+
+
+def _table_values(
+    table: Mapping[str, object], where: str, prefix: str, known: Collection[str]
+) -> dict[str, Written]:
+    """Return the table's values by option name, which is the key with `prefix` before it."""
+    found: dict[str, Written] = {}
+    for key, value in table.items():
+        check_key(f"{where}: ", spelling.key(key), known)
+        name = prefix + spelling.key(key)
+        written = _one_value(name, value, f"{where}: {spelling.key(key)}")
+        if written is None:
+            continue
+        # Two spellings, such as `max-restarts` and `max_restarts`, name the same option.
+        if found.get(name, written) != written:
+            log.warning("%s has %s twice; the last one counts", where, key)
+        found[name] = written
+    return found
+
+
+def _one_value(name: str, value: object, where: str) -> Written | None:
+    """Return the file's value for the option `name`, or None if the file says that it is not set.
+
+    Raises ConfigError for a list or a table that the option cannot take.
+    """
+    other_kinds: dict[str, spelling.Kind[object]] = {
+        SCRIPT: spelling.PATH,
+        SCRIPT_ARGS: option_kinds.SCRIPT_ARGUMENTS,
+    }
+    other_kinds |= {option.name: option.kind for option in FORMER_OPTIONS}
+    kind = BY_NAME[name].kind if name in BY_NAME else other_kinds[name]
+    if _is_null(value):
+        # For a time limit, null means "no limit" and not "unset", as in NVIDIA's launcher.
+        return "null" if kind is spelling.LIMIT else None
+    if kind is option_kinds.HEALTH_CHECK and isinstance(value, Unquoted):
+        # YAML 1.1 takes `off` for a boolean, so a program that rewrites the file makes it `false`.
+        # That must not be run as the shell command `false`, which would exclude every node.
+        return OFF if value.lower() == "false" else str(value)
+    if isinstance(value, str):
+        return str(value)
+    if isinstance(value, list) and kind.read_list is not None and _are_texts(value):
+        return tuple(map(str, value))
+    if isinstance(value, dict) and kind.read_table is not None and _are_texts(value.values()):
+        return _entries_as_text(value, has_limits=kind is option_kinds.SECTIONS, where=where)
+    if name in BY_NAME and not BY_NAME[name].has_effect:
+        # This option is accepted but ignored, so a placeholder can stand for its value.
+        return "(a list or table)"
+    shape = "list" if isinstance(value, list) else "table"
+    if _are_texts(value.values() if isinstance(value, dict) else value):
+        raise ConfigError(f"{where} is {value!r}; give {kind.expected}")
+    raise ConfigError(f"{where} is a {shape} with lists or tables in it; give {kind.expected}")
+
+
+def _entries_as_text(table: Mapping[str, str], has_limits: bool, where: str) -> dict[str, str]:
+    """Return a table's entries as text.
+
+    An entry whose value is null is dropped, unless `has_limits` says that the values are time
+    limits. There null means "no limit", so the entry is kept.
+    """
+    found = {}
+    for key, value in table.items():
+        # This catches a decimal comma: YAML reads {step: 1,5} as the two keys `step` and `5`.
+        if key[:1].isdecimal() and not value:
+            raise ConfigError(f"{where}: {key} has no value; write a fraction as 1.5, not as 1,5")
+        if not _is_null(value):
+            found[str(key)] = str(value)
+        elif has_limits:
+            found[str(key)] = "null"
+    return found
+
+
+def _are_texts(values: Any) -> bool:
+    return all(isinstance(value, str) for value in values)
+
+
+def _is_null(value: object) -> bool:
+    return isinstance(value, Unquoted) and spelling.trimmed(value) in NULL_WORDS
+
+
+def _read_text(path: str, where: str) -> str:
+    try:
+        with open(path, "rb") as file:
+            content = file.read(FILE_BYTES_MAX + 1)
+    except OSError as error:
+        raise ConfigError(f"{where} cannot be read: {error.strerror}") from error
+    if len(content) > FILE_BYTES_MAX:
+        raise ConfigError(
+            f"{where} has more than {FILE_BYTES_MAX >> 20} MiB; is it the right file?"
+        )
+    try:
+        return spelling.decoded(content)
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        raise ConfigError(f"{where} is no text in line {line}: save it as UTF-8") from error
+
+
+def _parse_yaml(text: str, where: str) -> object:
+    """Parse YAML, and leave values as text: YAML 1.1 takes `1:4` for 64, and `no` for false."""
+    import yaml
+
+    class Loader(yaml.BaseLoader):
+        def construct_scalar(self, node: Any) -> str:
+            value = str(super().construct_scalar(node))
+            # `style` is the value's quote character, or the `|` or `>` of a block, or else None.
+            return value if node.style else Unquoted(value)
+
+        def construct_mapping(self, node: Any, deep: bool = False) -> dict[Any, Any]:
+            seen = set()
+            for key in (key.value for key, _ in node.value if isinstance(key, yaml.ScalarNode)):
+                if key in seen:
+                    log.warning("%s has %s twice; the last one counts", where, key)
+                seen.add(key)
+            return super().construct_mapping(node, deep)
+
+    text = PASTED_SYNTAX.sub(lambda blanks: blanks[0].replace(NO_BREAK_SPACE, " "), text)
+    try:
+        try:
+            found = yaml.load(text, Loader=Loader)
+        except yaml.YAMLError:
+            # PyYAML refuses a tab at the end of a line, where nobody can see it. So try again
+            # without the blanks at the ends of lines.
+            found = yaml.load(re.sub(r"[^\S\r\n]+(?=[\r\n]|\Z)", "", text), Loader=Loader)
+    except (yaml.YAMLError, RecursionError, ValueError) as error:
+        reason = " ".join(str(error).replace('in "<unicode string>", ', "in ").split())
+        if re.search(r"(?m)^ *\t", text):
+            reason += "; indent with blanks, not with tabs"
+        raise ConfigError(f"{where} is no YAML: {reason}") from error
+    return {} if not found or _is_null(found) else found

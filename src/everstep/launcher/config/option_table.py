@@ -1,0 +1,525 @@
+"""Every option of `everstep run`: its name, the kind of its value, its default and its purpose.
+
+Options are declared in EverstepOptions, TorchrunOptions and FtLauncherOptions. To add an option,
+add an attribute to one of these classes. The parser, the help, the environment variables, the keys
+of config files and the tables in docs/ are all generated from them.
+option_declaration.py explains the arguments of `option`. `switch(text)` is short for
+`option(FLAG, text, default="0")`.
+
+An option with `has_effect=False` is accepted but ignored. Its help says why it is not needed.
+"""
+
+import dataclasses
+from collections.abc import Iterator, Mapping
+from typing import Literal
+
+from everstep.launcher.config import option_kinds as kinds
+from everstep.launcher.config.option_declaration import Option, option, switch
+from everstep.settings.addresses import PORT
+from everstep.settings.receiver import SHARE
+from everstep.settings.spelling import (
+    BARE,
+    COUNT,
+    FLAG,
+    ITEMS,
+    LIMIT,
+    NAME,
+    NUMBER,
+    PATH,
+    SECONDS,
+    VERBATIM,
+    WORD,
+    choice,
+)
+
+# The keys of the script and of its arguments, in a config file and in the parsed command line.
+SCRIPT = "training_script"
+SCRIPT_ARGS = "training_script_args"
+
+RESTART_POLICY = choice("any-failed", "min-healthy", "group")
+
+
+class EverstepOptions:
+    """Our own options. Their variables begin with EVERSTEP_."""
+
+    replica_groups: int | Literal["auto"] | None = option(
+        kinds.COUNT_OR_AUTO,
+        "Replica groups on this node, which split its GPUs. With auto, each node is a group, "
+        "or each worker if there is one node.",
+        metavar="N|auto",
+        # "One world" means a job without replica groups, as under torchrun.
+        default_in_words="auto if the script trains copies of one model, else one world",
+    )
+    replica_group_id: str | None = option(
+        NAME,
+        "The name of this node's replica group. Several groups are called NAME-0, NAME-1 and "
+        "so on.",
+        metavar="NAME",
+        default_in_words="0, 1, 2 and so on",
+    )
+    num_replica_groups: int | None = option(
+        COUNT,
+        "How many groups the first step waits for, on all nodes together.",
+        # Nodes "have ranks" when --node-rank or a scheduler numbers them. If the job needs 4 nodes
+        # for its groups and 6 are started, nodes 4 and 5 wait as spares (named_groups.py).
+        more_help="If nodes have ranks, groups beyond this number are spares.",
+        metavar="N",
+        default_in_words="the groups of this node, if it is the only one",
+    )
+    share_devices: bool = switch("Every replica group sees all devices of this node.")
+    restart_policy: str | None = option(
+        RESTART_POLICY,
+        "What a failure restarts: group, any-failed (all workers) or min-healthy (all, once "
+        "too few nodes are healthy).",
+        metavar="POLICY",
+        default_in_words="group with replica groups, else any-failed",
+    )
+    health_check: str | None = option(
+        kinds.HEALTH_CHECK,
+        "A command that exits with 0 if this node is healthy.",
+        more_help="It runs before the node joins, and after each failure of a worker here. If it "
+        "fails, the node is excluded until `everstep nodes admit`. `off` also turns off the quick "
+        "checks of disk, shared memory and GPUs.",
+        metavar="COMMAND",
+        default_in_words="quick checks only",
+    )
+    max_node_failures: int = option(
+        COUNT,
+        "Exclude this node after N failures within an hour; 0 means never.",
+        more_help="This includes failures of its workers and crashes of the node.",
+        metavar="N",
+        default="0",
+    )
+    cordon_nodes: int = option(
+        COUNT,
+        "Have Slurm or Kubernetes keep new work off the first N nodes that the job excludes.",
+        more_help="Slurm drains such a node, and on Kubernetes it gets a taint and a condition.",
+        is_rare=True,
+        metavar="N",
+        default="0",
+    )
+    node_name: str | None = option(
+        NAME,
+        "This machine's name in the status and among the excluded nodes.",
+        more_help="In a pod, set it to the name of the pod's node.",
+        is_rare=True,
+        metavar="NAME",
+        default_in_words="--local-addr, or the host's name",
+    )
+    lighthouse: str | None = option(
+        kinds.LIGHTHOUSES,
+        "The address of a lighthouse that is already running.",
+        more_help="A plain number is a port on this machine.",
+        metavar="HOST:PORT",
+        default_in_words="a node of the job runs one",
+    )
+    # If the user gives neither --failover nor --no-failover, meeting.py decides. For example, it
+    # turns failover on for a job that has `--replica-groups auto` and three or more nodes.
+    # `default="0"` is here only because a FLAG without a default would need a value after it.
+    failover: bool = option(
+        FLAG,
+        "If the lighthouse's node is lost, another of three or more nodes takes over.",
+        more_help="`everstep help failover` says how.",
+        default="0",
+        default_in_words="on for --replica-groups auto from three nodes on",
+        is_rare=True,
+    )
+    no_failover: bool = option(
+        FLAG,
+        "Keep the lighthouse on the first node, as EVERSTEP_FAILOVER=0 does.",
+        default="0",
+        is_rare=True,
+    )
+    token_file: str | None = option(
+        PATH,
+        "The file of the job token, with mode 0600.",
+        metavar="PATH",
+        default_in_words="EVERSTEP_TOKEN",
+    )
+    tls_ca: str | None = option(
+        PATH,
+        "The certificate authority of an https lighthouse, as PEM.",
+        metavar="PATH",
+        default_in_words="the system's",
+    )
+    notify: str | None = option(
+        VERBATIM,
+        "A webhook or a shell command that is told when the job needs a person, or has ended.",
+        more_help="The command reads the text from its standard input. Other users of a machine "
+        "can read a command line, so give a URL in the variable.",
+        metavar="URL|COMMAND",
+        default_in_words="none",
+        is_secret=True,
+    )
+    notify_goodput: float = option(
+        SHARE,
+        "Notify when the goodput of the last hour falls below this; 0 means never.",
+        metavar="SHARE",
+        default="0.8",
+        is_rare=True,
+    )
+    restart_on_hang: bool = option(
+        FLAG,
+        "Restart the workers when a script without a Manager hangs.",
+        more_help="This makes 3 the default of --max-restarts.",
+        default="0",
+    )
+    # Without this option, --restart-on-hang tells a hang from long work, such as a validation.
+    # Ranks "stand still" when their stacks do not change and they do no I/O. If all do, they get a
+    # minute, or longer if the script has paused for long before. Ranks get 30 minutes if they are
+    # busy but make no step, or if they have made only a few steps so far (core/hangs/stalls.py).
+    hang_timeout: float | None = option(
+        LIMIT,
+        "The time without an optimizer step after which --restart-on-hang acts.",
+        metavar="SECONDS",
+        default_in_words="when all ranks have stood still for a minute, or after 30 minutes",
+        is_rare=True,
+    )
+    no_step_watch: bool = option(
+        FLAG,
+        "Do not count the optimizer steps of a script without a Manager, and report no stalls.",
+        default="0",
+        is_rare=True,
+    )
+    # A *standby*, or "spare interpreter", is a Python process that has imported torch and waits to
+    # become a restarted worker (starter.py).
+    no_standby: bool = option(
+        FLAG, "Keep no spare interpreters, which makes restarts slower.", default="0", is_rare=True
+    )
+    preload: tuple[str, ...] = option(
+        ITEMS,
+        "Modules that the spare interpreters import in advance.",
+        metavar="A,B",
+        default="",
+        default_in_words="none",
+        is_rare=True,
+    )
+    log_level: str = option(
+        choice("debug", "info", "warning", "error"),
+        "debug, info, warning or error.",
+        more_help="It applies to the agent. debug adds the messages between groups, nodes and the "
+        "lighthouse.",
+        metavar="LEVEL",
+        default="info",
+    )
+    config: str | None = option(
+        PATH,
+        "A YAML or TOML file of options.",
+        metavar="PATH",
+        default_in_words="none",
+    )
+
+
+class TorchrunOptions:
+    """The options of torchrun, with its defaults and its environment variables (PET_*)."""
+
+    nnodes: tuple[int, int] = option(
+        kinds.NODES,
+        "The number of nodes, as N or MIN:MAX. With --replica-groups N, it is the number for "
+        "one group.",
+        default="1:1",
+    )
+    nproc_per_node: str = option(
+        WORD,
+        "The number of workers on each node, or auto, gpu or cpu. With --replica-groups N, it "
+        "is the number for one group.",
+        default="1",
+    )
+    rdzv_backend: str = option(
+        WORD,
+        "static, c10d or everstep. With each of them, the nodes meet at a lighthouse.",
+        default="static",
+    )
+    rdzv_endpoint: str = option(
+        BARE,
+        "The HOST:PORT where nodes meet. That node's agent runs the lighthouse, unless one is "
+        "already running there. With failover, it may name several nodes, as A,B,C:PORT.",
+        default="",
+    )
+    rdzv_id: str = option(
+        NAME,
+        "The job's name at the lighthouse. Default: EVERSTEP_JOB_ID, else `default`. A job on "
+        "a single node with its own lighthouse gets a random name.",
+        # "none" is torchrun's default, and is not used. Without --rdzv-id, settings.py chooses the
+        # name as the help above says.
+        default="none",
+    )
+    rdzv_conf: Mapping[str, str] = option(
+        kinds.SETTINGS,
+        "More settings, as KEY=VALUE,KEY=VALUE. `everstep help rdzv-conf` lists the keys.",
+        default="",
+    )
+    standalone: bool = switch("Meet on this node alone, or at --lighthouse if that is given.")
+    node_rank: int = option(
+        COUNT,
+        "This node's rank, with any backend. With the static backend, node 0 runs the lighthouse.",
+        default="0",
+    )
+    master_addr: str = option(
+        BARE,
+        "The address of node 0 for the static backend, and the workers' MASTER_ADDR.",
+        default="127.0.0.1",
+    )
+    master_port: int | None = option(
+        PORT,
+        "The workers' MASTER_PORT, 29500 by default. The lighthouse listens 10,000 below it, "
+        "or 10,000 above if it is at most 20000.",
+    )
+    local_addr: str | None = option(
+        kinds.OPTIONAL_HOST,
+        "The address at which other nodes reach this one. Default: the one from which it "
+        "reaches the lighthouse.",
+    )
+    max_restarts: int | Literal["auto"] = option(
+        kinds.COUNT_OR_AUTO,
+        "How often failed workers are restarted. All groups of a node share this budget. auto "
+        "restarts them as long as the job makes progress, and is the default for automatic "
+        "replica groups.",
+        default="0",
+    )
+    monitor_interval: float = option(
+        SECONDS, "Deaths are noticed as they happen.", default="0.1", has_effect=False
+    )
+    start_method: str = option(
+        choice("spawn", "fork", "forkserver"),
+        "Scripts are started as `python SCRIPT`.",
+        default="spawn",
+        has_effect=False,
+    )
+    role: str = option(NAME, "The workers' role.", default="default")
+    module: bool = switch("Run SCRIPT as a module, like `python -m`.")
+    no_python: bool = switch("Run SCRIPT as a program, without Python.")
+    run_path: bool = switch("Run SCRIPT as a Python script, even with --no-python or -m.")
+    virtual_local_rank: bool = switch("Set LOCAL_RANK to 0, and show each worker only its own GPU.")
+    numa_binding: str | None = option(
+        choice("node", "socket", "exclusive", "core-complex"),
+        "Bind each worker to the CPUs near its GPU.",
+    )
+    signals_to_handle: tuple[int, ...] = option(
+        kinds.SIGNALS,
+        "The signals that are passed on to the workers.",
+        default="SIGTERM,SIGINT,SIGHUP,SIGQUIT",
+    )
+    shutdown_timeout: float | None = option(
+        SECONDS,
+        "Seconds from the first signal to SIGKILL. Default: TORCH_ELASTIC_SHUTDOWN_TIMEOUT, "
+        "else 30, and longer while a checkpoint is written.",
+    )
+    log_dir: str | None = option(PATH, "The folder for the workers' logs.")
+    redirects: Mapping[int, int] = option(
+        kinds.STREAMS,
+        "The streams that go to files: 0 none, 1 stdout, 2 stderr, 3 both. RANK:N,RANK:N sets "
+        "them for each rank.",
+        default="0",
+    )
+    tee: Mapping[int, int] = option(
+        kinds.STREAMS,
+        "The streams that go to files and to the console, written as for --redirects.",
+        default="0",
+    )
+    log_line_prefix_template: str = option(
+        VERBATIM,
+        "What stands before each line of --tee. It may use ${hostname}, ${rank}, ${local_rank} and "
+        "${role_name}. Default: TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE.",
+        default="",
+    )
+    local_ranks_filter: frozenset[int] | None = option(
+        kinds.RANKS, "The ranks whose output the console shows, as RANK,RANK.", default=""
+    )
+    duplicate_stdout_filters: tuple[str, ...] = option(
+        kinds.FILTERS,
+        "Lines of stdout with one of these words also go to a separate file.",
+        default="",
+    )
+    duplicate_stderr_filters: tuple[str, ...] = option(
+        kinds.FILTERS,
+        "Lines of stderr with one of these words also go to a separate file.",
+        default="",
+    )
+    logs_specs: str | None = option(
+        VERBATIM,
+        "--log-dir, --redirects, --tee and the filters say where output goes.",
+        has_effect=False,
+    )
+    event_log_handler: str = option(
+        VERBATIM, "`everstep events` tells what happens.", default="null", has_effect=False
+    )
+    exit_barrier_timeout: float | None = option(
+        SECONDS, "A node that has finished waits for the others while they work.", has_effect=False
+    )
+    print_completion: str | None = option(
+        choice("bash", "zsh", "tcsh"),
+        "Print a script with which bash, zsh or tcsh completes these options, and exit.",
+    )
+
+
+class FtLauncherOptions:
+    """The options of NVIDIA's ft_launcher, and our own options for detecting hung ranks."""
+
+    workers_stop_timeout: float | None = option(SECONDS, "Another name for --shutdown-timeout.")
+    term_timeout: float | None = option(
+        SECONDS,
+        "Seconds that the workers have to leave after a signal to the agent. Default: "
+        "--shutdown-timeout.",
+    )
+    ft_cfg_path: str | None = option(
+        PATH, "A YAML file with a section `fault_tolerance`, at any depth."
+    )
+    ignore_missing_fault_tol_cfg: bool = switch(
+        "The file of --ft-cfg-path need not have that section."
+    )
+    # A rank that exceeds one of the limits below counts as hung. A *section* is a named part of the
+    # script, such as "save". A *learned* limit comes from the times that the ranks have taken so
+    # far (core/hangs/limits.py).
+    ft_initial_rank_heartbeat_timeout: float | None = option(
+        LIMIT,
+        "The limit from the script's start to its first heartbeat or section.",
+    )
+    ft_rank_heartbeat_timeout: float | None = option(
+        LIMIT, "The limit between two heartbeats. Default: learned."
+    )
+    ft_rank_section_timeouts: Mapping[str, float | None] = option(
+        kinds.SECTIONS,
+        "The limits of sections, as NAME:SECONDS,NAME:null. Other sections' limits are learned.",
+        default="",
+    )
+    ft_rank_out_of_section_timeout: float | None = option(
+        LIMIT, "The limit between two sections. Default: learned."
+    )
+    ft_safety_factor: float = option(
+        NUMBER, "A learned limit is this factor times the longest recent interval.", default="5"
+    )
+    ft_rank_termination_signal: int = option(
+        kinds.SIGNAL,
+        "The signal for a hung rank's process group. SIGKILL follows after --ft-kill-after.",
+        default="SIGKILL",
+    )
+    # A script can *calculate* limits from its own measurements, with a RankMonitorClient.
+    ft_timeouts: str = option(
+        choice("auto", "given"),
+        "With auto, missing limits are learned. With given, only limits that you set or "
+        "calculate apply.",
+        default="auto",
+    )
+    ft_learned_timeout_floor: float = option(
+        SECONDS, "The lowest learned limit of a section.", default="10"
+    )
+    # The time between heartbeats, or outside of sections, is called *mixed*: any code of the script
+    # may run in it. Its length is hard to predict, so its floor is higher.
+    ft_learned_mixed_timeout_floor: float = option(
+        SECONDS, "The lowest learned limit between heartbeats and outside sections.", default="300"
+    )
+    ft_stopped_timeout: float | None = option(
+        LIMIT, "The limit for a process that a signal has stopped.", default="30"
+    )
+    ft_uninterruptible_timeout: float | None = option(
+        LIMIT, "The limit for a process that is blocked on a disk or a driver.", default="600"
+    )
+    ft_suspect_share: float = option(
+        NUMBER, "The share of its limit after which a rank is reported as suspect.", default="0.5"
+    )
+    ft_kill_after: float = option(
+        SECONDS, "Seconds from --ft-rank-termination-signal to SIGKILL.", default="10"
+    )
+    ft_max_no_progress_cycles: int = option(
+        COUNT,
+        "Give a group up after this many starts in a row without progress; 0 means never.",
+        default="3",
+    )
+    ft_restart_policy: str | None = option(RESTART_POLICY, "Another name for --restart-policy.")
+    ft_use_infra_group_rank: bool | None = option(
+        FLAG, "True means --rdzv-conf ranks=infrastructure, and false means ranks=previous."
+    )
+    ft_control_only: bool = switch(
+        "This is not supported. Run `everstep lighthouse` on that host instead."
+    )
+
+
+# These keys of NVIDIA's ft_launcher are accepted and ignored. They configure features that are
+# automatic in Everstep, work differently, or do not exist.
+IGNORED_FT_KEYS = (
+    "log_level",
+    "rdzv_impl",
+    "workload_check_interval",
+    "restart_check_interval",
+    "skip_section_response",
+    "segment",
+    "numa_bind_strict",
+    "node_health_check_interval",
+    "node_health_check_endpoint",
+    "segment_health_check_dir",
+    "enable_nic_healthcheck",
+    "enable_nic_monitor",
+    "pci_topo_file",
+    "link_down_path_template",
+    "link_state_path_template",
+    "enable_dist_storage_healthcheck",
+    "storage_healthcheck_path",
+    "storage_health_check_path",
+    "num_warmup_iterations",
+    "min_progress_iterations",
+    "checkpoint_iteration_file",
+    "install_exception_hook",
+    "timeout_dump_enabled",
+    "timeout_dump_tools",
+    "timeout_dump_sections",
+    "timeout_dump_local_root",
+    "timeout_dump_capture_timeout",
+    "timeout_dump_max_capture_bytes",
+    "timeout_dump_poll_interval",
+    "timeout_dump_upload_attempts",
+    "timeout_dump_shutdown_grace",
+    "timeout_dump_pyspy",
+    "timeout_dump_gdb",
+    "timeout_dump_cuda_gdb",
+    "timeout_dump_cuda_gdb_mode",
+    "timeout_dump_gdb_command_file",
+    "timeout_dump_cuda_gdb_command_file",
+    "no_restart_exit_code",
+    "check_remaining_processes",
+    "gpu_memory_reclaim_timeout",
+    "gpu_memory_tolerance_mb",
+    "gpu_memory_poll_interval",
+    "per_cycle_applog_prefix",
+    "nvrx_logfile",
+    "enable_log_server",
+    "log_server_port",
+    "log_aggregator_count",
+    "log_leaf_max_queue_chunks",
+    "log_server_log_prefix",
+    "log_server_graceful_shutdown_timeout",
+    "cycle_info_dir",
+    "cycle_info_job_id",
+    "cycle_info_end_reports",
+    "attribution_endpoint",
+    "attribution_startup_timeout",
+    "attribution_llm_api_key_file",
+    "attribution_llm_base_url",
+    "attribution_llm_model",
+    "attribution_analysis_backend",
+    "attribution_compute_timeout",
+    "attribution_log_level",
+    "attribution_export_url",
+    "attribution_stop_action",
+)
+
+
+def _declared_in(declarations: type, tool: str) -> Iterator[Option]:
+    for name, declared in vars(declarations).items():
+        if isinstance(declared, Option):
+            yield dataclasses.replace(declared, name=name, tool=tool)
+
+
+def _ignored_ft_option(key: str) -> Option:
+    return Option(
+        name=f"ft_{key}", tool="ft_launcher", kind=VERBATIM, help="Needless here.", has_effect=False
+    )
+
+
+OPTIONS = (
+    *_declared_in(TorchrunOptions, "torchrun"),
+    *_declared_in(EverstepOptions, "everstep"),
+    *_declared_in(FtLauncherOptions, "ft_launcher"),
+    *map(_ignored_ft_option, IGNORED_FT_KEYS),
+)
+BY_NAME = {each.name: each for each in OPTIONS}

@@ -1,0 +1,254 @@
+"""Reads the value of each option of `everstep run`, and records where it came from.
+
+The order of precedence is: command line, environment, config files, default. Only the winning value
+is parsed, and an invalid one raises ConfigError. option_table.py lists the options. No torch is
+needed.
+"""
+
+import enum
+import json
+import logging
+import sys
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from everstep.core.commands import shell_command
+from everstep.errors import ConfigError
+from everstep.launcher.config import command_line, option_files
+from everstep.launcher.config.former_options import FORMER_OPTIONS, with_current_names
+from everstep.launcher.config.option_declaration import Option
+from everstep.launcher.config.option_kinds import AUTO, FILTERS, SCRIPT_ARGUMENTS, SETTINGS
+from everstep.launcher.config.option_table import (
+    BY_NAME,
+    OPTIONS,
+    SCRIPT,
+    SCRIPT_ARGS,
+    EverstepOptions,
+    FtLauncherOptions,
+    TorchrunOptions,
+)
+from everstep.settings import receiver, spelling
+from everstep.settings.spelling import Written
+from everstep.settings.worker_environment import without_job
+
+COMMAND_LINE = "command line"
+# These loggers report protocol details. Below WARNING they are shown only with `--log-level debug`.
+PROTOCOL_LOGGERS = ("everstep.lighthouse", "everstep.link", "everstep.rendezvous")
+
+
+class RawOption(NamedTuple):
+    """A value as it was written. Its origin is COMMAND_LINE, or names a variable or a file."""
+
+    value: Written
+    origin: str
+
+
+class ParsedOptions(TorchrunOptions, EverstepOptions, FtLauncherOptions):
+    """The options of `everstep run`, each as an attribute, such as `options.nnodes`.
+
+    The constructor raises ConfigError for an invalid value.
+    """
+
+    def __init__(self, given: Mapping[str, RawOption]) -> None:
+        # `given` may also hold the script, its arguments, and old names (former_options.py).
+        # `_given` keeps only the options of option_table.py, while `_origins` covers all entries.
+        self._given = {name: raw for name, raw in given.items() if name in BY_NAME}
+        self._origins = {name: raw.origin for name, raw in given.items()}
+        for option in OPTIONS:
+            setattr(self, option.name, self._read(option))
+        script = given.get(SCRIPT, RawOption("", "default"))
+        arguments = given.get(SCRIPT_ARGS, RawOption((), "default"))
+        # The script is "" if none was given.
+        self.script = spelling.PATH.parse(script.value, f"{SCRIPT} ({script.origin})")
+        self.script_args = SCRIPT_ARGUMENTS.parse(
+            arguments.value, f"{SCRIPT_ARGS} ({arguments.origin})"
+        )
+
+    @property
+    def min_nodes(self) -> int:
+        return self.nnodes[0]
+
+    @property
+    def max_nodes(self) -> int:
+        return self.nnodes[1]
+
+    @property
+    def has_explicit_groups(self) -> bool:
+        """Whether the options ask for groups by number or name. `auto` and 0 do not count."""
+        if self.replica_groups == AUTO:
+            return False
+        return bool(self.replica_groups or self.replica_group_id)
+
+    def is_given(self, name: str) -> bool:
+        return name in self._given
+
+    def is_on_command_line(self, name: str) -> bool:
+        return self.origin(name) == COMMAND_LINE
+
+    def raw(self, name: str) -> RawOption:
+        """Return the option's value as it was written, or else its default."""
+        return self._given.get(name) or RawOption(BY_NAME[name].default or "", "default")
+
+    def origin(self, name: str) -> str:
+        """Return where an option, the script or its arguments were given."""
+        return self._origins.get(name, "default")
+
+    def named(self, name: str) -> str:
+        """Return how a message names the option: "--nnodes", or "--nnodes (PET_NNODES)".
+
+        The parentheses name the variable or the file that has set the option, if one has.
+        """
+        flag = BY_NAME[name].flag
+        if not self.is_given(name) or self.raw(name).origin == COMMAND_LINE:
+            return flag
+        return f"{flag} ({self.raw(name).origin})"
+
+    def _read(self, option: Option) -> object:
+        if not self.is_given(option.name) and option.default is None:
+            return None
+        if option.is_secret and not isinstance(self.raw(option.name).value, str):
+            # The usual error message would print the secret value.
+            raise ConfigError(f"{self.named(option.name)} must be one text, not a list or a table")
+        return option.kind.parse(self.raw(option.name).value, self.named(option.name))
+
+
+def read(
+    arguments: Sequence[str], environ: Mapping[str, str], prog: str = "everstep run"
+) -> ParsedOptions:
+    """Read the options from the command line, the environment and any config files.
+
+    Raises ConfigError if a value or a file is invalid.
+    """
+    in_environment = _in_environment(environ)
+    in_line = _with_origin(command_line.parse(arguments, prog), COMMAND_LINE)
+    in_line_or_environment = in_environment | in_line
+    in_files: dict[str, RawOption] = {}
+    if "config" in in_line_or_environment:
+        path = spelling.PATH.parse(in_line_or_environment["config"].value, "--config")
+        in_files = _with_origin(option_files.config_file(path), path)
+    # The file of `--ft-cfg-path` is read second, because the file of `--config` may give its path.
+    # Where both files set an option, the second one wins.
+    given = in_files | in_line_or_environment
+    if "ft_cfg_path" in given:
+        path = spelling.PATH.parse(given["ft_cfg_path"].value, "--ft-cfg-path")
+        raw_flag = given.get("ignore_missing_fault_tol_cfg", RawOption("0", "default")).value
+        may_lack_section = spelling.FLAG.parse(raw_flag, "--ignore-missing-fault-tol-cfg")
+        in_files |= _with_origin(option_files.ft_file(path, may_lack_section), path)
+    options = ParsedOptions(with_current_names(in_files | in_line_or_environment))
+    _check_that_nodes_can_meet(options, environ)
+    return options
+
+
+def _with_origin(written: Mapping[str, Written], origin: str) -> dict[str, RawOption]:
+    return {name: RawOption(value, origin) for name, value in written.items()}
+
+
+def _in_environment(environ: Mapping[str, str]) -> dict[str, RawOption]:
+    return {
+        option.name: RawOption(environ[option.variable], option.variable)
+        for option in (*OPTIONS, *FORMER_OPTIONS)
+        if option.variable and spelling.variable(environ, option.variable)
+    }
+
+
+def _check_that_nodes_can_meet(options: ParsedOptions, environ: Mapping[str, str]) -> None:
+    """Refuse to run if the environment speaks of several nodes, but no option says where they meet.
+
+    An older Kubernetes PyTorchJob sets RANK and WORLD_SIZE, but no variable of our options. Without
+    this check, each of its pods would train alone.
+    """
+    rank = spelling.unquoted(environ.get("RANK", ""))
+    size = spelling.unquoted(environ.get("WORLD_SIZE", "1"))
+    has_meeting_option = any(
+        map(options.is_given, ("nnodes", "standalone", "rdzv_endpoint", "lighthouse"))
+    )
+    if rank and size != "1" and not has_meeting_option:
+        raise ConfigError(
+            f"RANK={rank} and WORLD_SIZE={size} are set, and nothing says where the nodes meet: "
+            "give --nnodes, --node-rank, --master-addr and --master-port, or --standalone if this "
+            "node is alone"
+        )
+
+
+def show(arguments: Sequence[str], environ: Mapping[str, str]) -> None:
+    """Run `everstep config show`: print each option's value, and where it came from."""
+    # If this runs within a worker, ignore the variables that tie that worker to its job.
+    options = read(arguments, without_job(environ), command_line.SHOW_COMMAND)
+    # `--json` and `--origin` belong to this command alone, so `options` does not have them.
+    switches = command_line.parse(arguments, command_line.SHOW_COMMAND)
+    if "json" in switches:
+        _show_as_json(options, with_origin="origin" in switches)
+        return
+    width = max(len(option.flag) for option in OPTIONS)
+    for option in OPTIONS:
+        written, origin = options.raw(option.name)
+        shown = _shown(getattr(options, option.name), written)
+        if option.is_secret and shown:
+            shown = receiver.HIDDEN
+        sys.stdout.write(f"{option.flag:{width}}  {shown}  ({origin})\n")
+    script = shell_command(options.script, *options.script_args) if options.script else ""
+    sys.stdout.write(f"{SCRIPT:{width}}  {script}\n")
+
+
+def _show_as_json(options: ParsedOptions, with_origin: bool) -> None:
+    found = {option.name: _as_json(options, option) for option in OPTIONS}
+    found |= {SCRIPT: options.script or None, SCRIPT_ARGS: options.script_args}
+    origins = {name: options.origin(name) for name in found}
+    # Two options are also shown under their former names, as release 0.1.0 showed them.
+    found |= {"no_template": options.no_standby, "rank_assignment": options.rdzv_conf.get("ranks")}
+    origins |= {"no_template": origins["no_standby"], "rank_assignment": origins["rdzv_conf"]}
+    if with_origin:
+        found = {name: {"value": value, "origin": origins[name]} for name, value in found.items()}
+    sys.stdout.write(json.dumps(found, indent=2) + "\n")
+
+
+def _as_json(options: ParsedOptions, option: Option) -> object:
+    """Return an option's value for JSON.
+
+    Numbers, flags and lists of strings keep their type. Any other value becomes text.
+    """
+    value = getattr(options, option.name)
+    if value is None and not options.is_given(option.name):
+        return option.default
+    if option.is_secret:
+        return receiver.HIDDEN
+    if isinstance(value, int | float) and not isinstance(value, enum.Enum):
+        return value
+    if option.kind in (spelling.ITEMS, FILTERS):
+        return value
+    written = options.raw(option.name).value
+    if isinstance(written, Mapping):
+        sign = "=" if option.kind is SETTINGS else ":"
+        return ",".join(f"{key}{sign}{text}" for key, text in written.items())
+    return _shown(value, written)
+
+
+def _shown(value: object, written: Written) -> str:
+    """Format a simple value as it was parsed, and any other as the user wrote it."""
+    if isinstance(value, bool):
+        return str(int(value))
+    if isinstance(value, float):
+        return f"{value:.12g}"
+    if type(value) in (str, int):
+        return str(value)
+    if isinstance(written, Mapping):
+        return "{" + ", ".join(f"{key}: {text}" for key, text in written.items()) + "}"
+    return spelling.unquoted(written) if isinstance(written, str) else ",".join(written)
+
+
+def apply_log_options(options: ParsedOptions) -> None:
+    """Set the level of the agent's log, and warn of the options that have no effect."""
+    level = getattr(logging, options.log_level.upper())
+    logging.getLogger("everstep").setLevel(level)
+    if level > logging.DEBUG:
+        for name in PROTOCOL_LOGGERS:
+            logging.getLogger(name).setLevel(max(level, logging.WARNING))
+    ignored = [
+        f"{options.named(option.name)} ({option.help.removesuffix('.')})"
+        for option in OPTIONS
+        if not option.has_effect and options.is_given(option.name)
+    ]
+    if ignored:
+        logging.getLogger("everstep.launcher").warning(
+            "without effect here: %s", ", ".join(ignored)
+        )

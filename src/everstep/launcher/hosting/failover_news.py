@@ -1,0 +1,160 @@
+"""Logs whether a job depends on a single node, and stores the addresses of the job's voters.
+
+The *lighthouse* is the server that coordinates a job. Under failover, the job's agents (its
+`everstep run` processes) form a *council*, whose *voters* elect the agent that runs the lighthouse.
+Their addresses are stored on this machine, so that a restarted agent can find the job again.
+"""
+
+import contextlib
+import dataclasses
+import logging
+import threading
+from collections.abc import Iterator
+
+import msgspec
+
+from everstep.core.failover.letters import JobPhase, Peer
+from everstep.core.types import host_and_port
+from everstep.errors import ConfigError
+from everstep.launcher.config.meeting import FAILOVER_NODES_MIN, Failover
+from everstep.launcher.config.settings import JobSettings
+from everstep.lighthouse.failover import FailoverNode, Standing
+from everstep.link import known_nodes
+from everstep.link.dial import LinkTarget
+from everstep.link.known_nodes import KnownNodes
+
+POLL_S = 0.25
+# Voters change one at a time, so they are logged only after this many polls without a change.
+STEADY_POLLS = 4
+# A warning is logged once the council has had no leader for this long. An election takes less.
+WARN_LEADERLESS_AFTER_S = 4.0
+
+log = logging.getLogger("everstep.launcher")
+
+
+def log_which_node_is_needed(settings: JobSettings) -> None:
+    """Log whether a job of replica groups depends on one node. Call this when the job starts."""
+    meeting = settings.meeting
+    # `endpoints` has the addresses at which an agent runs the lighthouse for other nodes.
+    if not meeting.endpoints:
+        # Either the lighthouse runs outside of the agents, or this is the job's only node.
+        if settings.options.failover and meeting.lighthouse is not None:
+            log.info("failover is off, since this job has a lighthouse of its own")
+        return
+    # The message below is for a job of several nodes without failover. With failover, the answer
+    # depends on the current voters, so CouncilNews logs it.
+    if meeting.is_alone or meeting.failover is not Failover.OFF:
+        return
+    remedy = "give --failover on three or more nodes"
+    # At this point, automatic groups are not yet listed in `settings.replica_groups`.
+    are_groups_automatic = not settings.replica_groups
+    # With automatic groups, failover is the default from three nodes on, and needs no option.
+    if are_groups_automatic and settings.node.max_nodes == 2:
+        remedy = "use three or more nodes"
+    host, _ = host_and_port(meeting.endpoints[0])
+    log.info(
+        "this job needs the node %s: if that dies, the others wait until it is back. To avoid "
+        "that, %s, or run `everstep lighthouse` elsewhere and give --lighthouse",
+        host,
+        remedy,
+    )
+
+
+class CouncilNews:
+    """Watches this agent's council from a thread, logs what changes, and stores its addresses."""
+
+    def __init__(self, node: FailoverNode, target: LinkTarget, known: KnownNodes) -> None:
+        self._node = node
+        self._target = target
+        # The job's entry in link/known_nodes.py. It is written again whenever the voters change.
+        self._known = known
+        # A job may begin without replica groups, and get failover only if it restarts as groups.
+        # Until that restart, launcher/hosting/failover.py keeps this True: nothing is logged, and no voter
+        # is stored.
+        self.is_quiet = False
+        self._leader: Peer | None = None
+        self._voters: tuple[Peer, ...] = ()
+        self._polls_without_change = 0
+        self._logged_voters_line = ""
+        self._logged_why_leaderless = ""
+        self._has_warned_of_disk = False
+
+    @contextlib.contextmanager
+    def watching(self) -> Iterator[None]:
+        stop = threading.Event()
+
+        def watch() -> None:
+            while not stop.wait(POLL_S):
+                self._poll(self._node.standing())
+
+        thread = threading.Thread(target=watch, name="everstep-council-news", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            thread.join()
+
+    def forget_job(self, *, finished_with: str) -> None:
+        """Drop the stored voters, since the job has ended. Call this after the `watching` block.
+
+        `finished_with` is the council's id if the training is complete, and "" otherwise. The id is
+        stored, so that the next agent on this machine stays out of the finished council.
+        """
+        self._store(msgspec.structs.replace(self._known, voters=(), finished_with=finished_with))
+
+    def _poll(self, standing: Standing) -> None:
+        if standing.voters == self._voters:
+            self._polls_without_change += 1
+        else:
+            self._polls_without_change = 0
+        self._voters = standing.voters
+        if self.is_quiet or standing.phase is JobPhase.ENDED:
+            return
+        voters = tuple(voter.address for voter in standing.voters)
+        if voters and voters != self._known.voters:
+            self._store(msgspec.structs.replace(self._known, voters=voters))
+        if standing.leader is None:
+            self._warn_if_leaderless(standing)
+            return
+        has_leader_changed = self._leader not in (None, standing.leader)
+        has_warned_of_no_leader = bool(self._logged_why_leaderless)
+        if has_leader_changed or has_warned_of_no_leader:
+            log.info("the lighthouse runs on %s now", standing.leader.address)
+        self._leader = standing.leader
+        self._logged_why_leaderless = ""
+        if self._polls_without_change >= STEADY_POLLS:
+            self._log_voters(standing.leader, voters)
+
+    def _warn_if_leaderless(self, standing: Standing) -> None:
+        why = standing.why_nobody_leads
+        is_news = (
+            standing.without_leader_s >= WARN_LEADERLESS_AFTER_S
+            and why != self._logged_why_leaderless
+        )
+        has_found_council = bool(standing.council)
+        if is_news and has_found_council:
+            self._logged_why_leaderless = why
+            log.warning("no lighthouse leads: %s", why)
+
+    def _log_voters(self, leader: Peer, voters: tuple[str, ...]) -> None:
+        text = (
+            f"this job needs the node {leader.address}, which runs its lighthouse. Once the job "
+            "has three nodes, any of them may fail"
+        )
+        if len(voters) >= FAILOVER_NODES_MIN:
+            urls = ",".join(f"http://{address}" for address in voters)
+            command = dataclasses.replace(self._target, url=urls).command("status")
+            text = f"any node of this job may fail; to see its status, run: {command}"
+        if text != self._logged_voters_line:
+            self._logged_voters_line = text
+            log.info("%s", text)
+
+    def _store(self, known: KnownNodes) -> None:
+        self._known = known
+        try:
+            known_nodes.remember(known)
+        except ConfigError as error:
+            if not self._has_warned_of_disk:
+                self._has_warned_of_disk = True
+                log.warning("this machine cannot remember the job's other nodes: %s", error)

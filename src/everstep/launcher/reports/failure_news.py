@@ -1,0 +1,91 @@
+"""Builds the report of a failure of this node's workers, and logs each failure of the job once.
+
+The agent (agent.py) reports a failure to the lighthouse, the server that coordinates the job. The
+lighthouse announces it to every node as an *incident*, and each node logs that, this one included.
+If the lighthouse is unreachable, the agent logs its own failure directly.
+"""
+
+import collections
+import logging
+import socket
+
+from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
+from everstep.core.restarts.restart_events import ReportFailure
+from everstep.launcher.config.settings import JobSettings
+from everstep.launcher.workers.report import Failure, last_words
+
+# The number of recent incidents that are remembered, so that each is logged only once.
+INCIDENTS_MAX = 1024
+
+log = logging.getLogger("everstep.launcher")
+
+
+class FailureNews:
+    """Remembers what has been reported and logged, so that nothing is said twice."""
+
+    def __init__(self, settings: JobSettings) -> None:
+        self._settings = settings
+        # Exceptions that ended workers before their first step, and were reported in full already.
+        self._reported_causes: set[str] = set()
+        self._logged_incidents: collections.deque[Incident] = collections.deque(
+            maxlen=INCIDENTS_MAX
+        )
+        # The text of the latest failure that `log_directly` has logged. That failure is not logged
+        # again when the lighthouse sends it back as an incident.
+        self._logged_failure = ""
+
+    def make_report(
+        self, failure: ReportFailure, first: Failure | None, restarts_used: int
+    ) -> WorkersFailed:
+        """Return the message for the lighthouse.
+
+        `failure` says what the restart policy has decided. `first` is the worker that failed first.
+        """
+        who = f"group {failure.group}" if failure.group else "a worker"
+        what = f"{who} died ({self._cause_to_report(failure, first)})"
+        return WorkersFailed(
+            group=failure.group,
+            what=what,
+            then=failure.then,
+            ends_with=failure.ends_with,
+            cause=failure.why,
+            host=socket.gethostname(),
+            is_restarted=failure.is_restarted,
+            restarts=restarts_used,
+            restarts_max=self._settings.node.max_restarts,
+            log=first.files.log if first is not None else "",
+            last_words=last_words(first) if first is not None else "",
+        )
+
+    def _cause_to_report(self, failure: ReportFailure, first: Failure | None) -> str:
+        """Return the CAUSE in the line "group 1 died (CAUSE)". Usually that is `failure.why`.
+
+        With `--max-restarts auto`, a script that raises before its first step may do so at every
+        start. Such an exception is spelled out only the first time. When it is raised again, the
+        line reads "group 1 died (of the same exception)".
+        """
+        if not self._settings.has_automatic_restarts or not failure.is_before_first_step:
+            return failure.why
+        if first is None or first.raised is None:
+            return failure.why
+        is_new = first.cause not in self._reported_causes
+        self._reported_causes.add(first.cause)
+        return failure.why if is_new else "of the same exception"
+
+    def log_directly(self, report: WorkersFailed) -> None:
+        """Log a failure of this node whose report cannot reach the lighthouse now."""
+        self._logged_failure = f"{report.what}; {report.then}"
+        log.info("%s", self._logged_failure)
+
+    def log_incident(self, incident: Incident) -> bool:
+        """Log an incident, and return whether it is new.
+
+        Each group on this node has its own link to the lighthouse, and each link delivers a copy of
+        the incident. Only the first copy counts as new.
+        """
+        if incident in self._logged_incidents:
+            return False
+        self._logged_incidents.append(incident)
+        if incident.text != self._logged_failure:
+            log.info("%s", incident.text)
+        return True

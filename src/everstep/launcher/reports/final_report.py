@@ -1,0 +1,159 @@
+"""What `everstep run` prints when its workers have ended, and the exit code that goes with it.
+
+While the job runs, the agent (agent.py) notes here which workers have failed, and why each replica
+group has ended on this node. At the end this is printed, followed by the notes that the workers
+have left in the agent's temporary folder (monitor/agent_notes.py). report.py formats the table of
+failed workers.
+
+A job without replica groups counts as one group, whose name is "".
+"""
+
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from everstep.core.restarts.restart_events import (
+    CODE_DO_NOT_RESTART,
+    CODE_DRAINED,
+    CODE_OK,
+    GroupEnded,
+)
+from everstep.exit_codes import ExitCode
+from everstep.launcher.config.option_table import OPTIONS
+from everstep.launcher.config.settings import JobSettings
+from everstep.launcher.workers.report import (
+    CODE_USAGE,
+    Failure,
+    copy_error_file,
+    failure_table,
+    first_failure,
+)
+from everstep.monitor import agent_notes
+
+
+class FinalReport:
+    """Collects how the workers and groups of this node have ended, and prints that in `conclude`.
+
+    Any thread may call `note_closed_manager`. All else belongs to the thread of the agent's loop.
+    """
+
+    def __init__(self, settings: JobSettings, scratch: Path) -> None:
+        self._settings = settings
+        self._scratch = scratch
+        # The failures of each group since its latest start on this node.
+        self._failures: dict[str, list[Failure]] = {}
+        # The groups that have ended for another reason than success.
+        self._ended_groups_by_reason: dict[str, list[str]] = {}
+        # These keys of `_ended_groups_by_reason` only repeat why another node or group has ended.
+        self._secondhand_reasons: set[str] = set()
+        # The groups in which a script closed its es.Manager without an error, and exited cleanly.
+        self._groups_with_closed_manager: set[str] = set()
+        # Those of them that have then ended with CODE_OK. Their training is complete.
+        self._groups_finished: list[str] = []
+
+    # ---- while the job runs
+
+    def note_failure(self, failure: Failure) -> None:
+        self._failures.setdefault(failure.group, []).append(failure)
+
+    def first_failure_of(self, group: str) -> Failure | None:
+        """Return the likely root cause among the failures since the group's latest start."""
+        failures = self._failures.get(group)
+        return first_failure(failures) if failures else None
+
+    def forget_failures(self, group: str) -> None:
+        """Forget the failures of a group whose workers start again."""
+        self._failures.pop(group, None)
+
+    def note_closed_manager(self, group: str) -> None:
+        """Note that a worker has closed its es.Manager without an error, and exited cleanly."""
+        self._groups_with_closed_manager.add(group)
+
+    def note_end(self, ended: GroupEnded) -> bool:
+        """Note why a group has ended on this node. Return whether it has completed the training."""
+        if ended.is_closed_by_others:
+            self._secondhand_reasons.add(ended.why)
+        # `why` is "" if all went well.
+        if ended.why:
+            self._ended_groups_by_reason.setdefault(ended.why, []).append(ended.group)
+        elif ended.code == CODE_OK and ended.group in self._groups_with_closed_manager:
+            self._groups_finished.append(ended.group)
+            return True
+        return False
+
+    def forget_end(self, group: str) -> None:
+        """Forget why a group had ended, since an operator has revived it."""
+        remaining: dict[str, list[str]] = {}
+        for why, groups in self._ended_groups_by_reason.items():
+            if others := [other for other in groups if other != group]:
+                remaining[why] = others
+        self._ended_groups_by_reason = remaining
+
+    # ---- at the end
+
+    def conclude(self, code: int) -> int:
+        """Print how the job went. Return the exit code, given the restart policy's `code`."""
+        if code not in (CODE_OK, CODE_DRAINED):
+            self._print_failures()
+        if workers_message := agent_notes.last_line(self._scratch):
+            sys.stderr.write(f"everstep: {workers_message}\n")
+        if why_checkpoint_is_missing := agent_notes.unsaved(self._scratch):
+            sys.stderr.write(f"everstep: {why_checkpoint_is_missing}\n")
+        saved_step = agent_notes.saved_step(self._scratch)
+        has_stopped_early = code in (CODE_OK, CODE_DRAINED) and not self._groups_with_closed_manager
+        if saved_step is not None and has_stopped_early:
+            sys.stderr.write(
+                f"everstep: saved step {saved_step}; the same command goes on from there\n"
+            )
+        # One group may have failed for good while another has completed the training. The job then
+        # counts as a success, since a user who allows restarts expects failures.
+        if self._groups_finished and code == CODE_DO_NOT_RESTART:
+            code = CODE_OK
+        # A job whose last checkpoint is missing is no success.
+        if why_checkpoint_is_missing and code == CODE_OK:
+            return ExitCode.USER_CODE
+        return code
+
+    def _print_failures(self) -> None:
+        """Print why the job has failed: the table of failed workers, and why each group ended."""
+        failures = [failure for group in self._failures.values() for failure in group]
+        if failures:
+            sys.stderr.write("\n" + failure_table(self._settings.options.script, failures) + "\n")
+            copy_error_file(
+                first_failure(failures),
+                self._settings.environment.get("TORCHELASTIC_ERROR_FILE", ""),
+            )
+        # Omit reasons that repeat why another node or group has ended, unless nothing else is left.
+        firsthand = {
+            why: groups
+            for why, groups in self._ended_groups_by_reason.items()
+            if why not in self._secondhand_reasons
+        }
+        for why, groups in (firsthand or self._ended_groups_by_reason).items():
+            who = f"{_group_names(groups)}: " if groups[0] else ""
+            sys.stderr.write(f"everstep: {who}{why}\n")
+        if self._groups_finished:
+            sys.stderr.write(
+                f"everstep: {_group_names(self._groups_finished)} finished: the training is "
+                "complete\n"
+            )
+        if any(failure.status.code == CODE_USAGE for failure in failures):
+            # The script may have refused options that were meant for `everstep run`.
+            _print_misplaced_options(self._settings.options.script_args)
+        sys.stderr.flush()
+
+
+def _print_misplaced_options(arguments: Sequence[str]) -> None:
+    """Name those of the script's arguments that are options of `everstep run`, if there are any."""
+    our_flags = {option.flag for option in OPTIONS}
+    misplaced_flags = [word for word in arguments if word.partition("=")[0] in our_flags]
+    if misplaced_flags:
+        sys.stderr.write(
+            "everstep: options of `everstep run` go before the script: "
+            f"{' '.join(misplaced_flags)}\n"
+        )
+
+
+def _group_names(groups: list[str]) -> str:
+    word = "groups" if len(groups) > 1 else "group"
+    return f"{word} {', '.join(groups)}"

@@ -1,0 +1,261 @@
+"""Tells people why workers failed: each cause in one line, and torchrun's table of failures.
+
+The *root cause* is the earliest failure. The time of an exception is when the worker wrote its
+error file (monitor/error_file.py, or torch's `@record`). The time of any other death is when the
+agent saw it.
+"""
+
+import contextlib
+import dataclasses
+import datetime
+import itertools
+import json
+import os
+import re
+import shutil
+import socket
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from everstep.core.hangs.stacks import own_line
+from everstep.launcher.workers.blame import Blame, blame_for
+from everstep.launcher.workers.death_watch import ExitStatus
+from everstep.launcher.workers.output_stream import LAST_WORDS_CHARS_MAX
+from everstep.launcher.workers.worker_logs import WorkerFiles
+
+ERROR_BYTES_MAX = 1 << 20
+CAUSE_CHARS_MAX = 600
+NOT_AVAILABLE = "<N/A>"
+TABLE_WIDTH = 60
+FRAME = re.compile(r'^[ |]*File "(?P<file>.+)", line (?P<line>\d+).*\n', re.MULTILINE)
+TRACEBACK_HEADING = re.compile(r"Traceback \(most recent call last\):.*")
+# torch's message begins with these words when it re-raises the exception of a DataLoader's worker.
+DATALOADER_RERAISE = re.compile(r"\W*Caught \w+ in ")
+# This matches the module before the name of an exception, as in "json.decoder.JSONDecodeError".
+MODULE_PREFIX = re.compile(r"^(\w+\.)+(?=[A-Z]\w*(:|$))")
+# A script exits with this code if it does not understand its command line. So does an interpreter
+# that cannot find its script.
+CODE_USAGE = 2
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Raised:
+    """An exception that has ended a script."""
+
+    # This is one line, such as "ValueError: bad record, train.py:48". It is for people.
+    cause: str
+    blame: Blame
+    stack: str
+    at: float  # seconds since the epoch
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Failure:
+    """Describes a worker that has ended badly, or is about to."""
+
+    group: str
+    rank: int
+    local_rank: int
+    # It is 0 for a worker that could not be started.
+    pid: int = 0
+    status: ExitStatus = dataclasses.field(default_factory=ExitStatus)
+    # When the agent saw the process end, in seconds since the epoch. See also `began_at`.
+    at: float
+    raised: Raised | None = None
+    files: WorkerFiles = dataclasses.field(default_factory=WorkerFiles)
+    # Why the worker could not be started, or why the agent ended it. It is "" in all other cases.
+    detail: str = ""
+    # The agent had sent the worker a signal before the worker failed.
+    was_asked_to_end: bool = False
+
+    @property
+    def began_at(self) -> float:
+        """The time of the failure: when the worker raised, or else when its process ended."""
+        return min(self.at, self.raised.at) if self.raised is not None else self.at
+
+    @property
+    def cause(self) -> str:
+        """The cause of the failure, in one line."""
+        if self.raised is not None:
+            return self.raised.cause
+        return self.detail or self.status.describe()
+
+    @property
+    def would_fail_again(self) -> bool:
+        """Whether the script or its command line seems to be wrong, so that no restart helps."""
+        was_never_started = self.pid == 0
+        has_raised_mistake = self.raised is not None and self.raised.blame.is_mistake
+        return was_never_started or self.status.code == CODE_USAGE or has_raised_mistake
+
+    @property
+    def is_of_the_script(self) -> bool:
+        """Whether the worker raised an exception that no peer or network seems to have caused."""
+        return self.raised is not None and not self.raised.blame.is_external
+
+
+def first_failure(failures: Sequence[Failure]) -> Failure:
+    """Return the likely root cause: the earliest failure.
+
+    A worker that the agent had asked to end has probably failed because of that. So it is chosen
+    only if there is no other.
+    """
+    return min(failures, key=lambda failure: (failure.was_asked_to_end, failure.began_at))
+
+
+def last_words(failure: Failure) -> str:
+    """Return the end of the worker's traceback or, if it has none, the end of its output."""
+    if failure.raised is not None:
+        return failure.raised.stack.strip()[-LAST_WORDS_CHARS_MAX:]
+    return failure.files.last_words()
+
+
+def log_tail(path: str) -> str:
+    """Return the end of a file, or "" if it is unreadable or is no regular file."""
+    with contextlib.suppress(OSError):
+        if not os.path.isfile(path):
+            return ""
+        with open(path, "rb") as file:
+            size = os.fstat(file.fileno()).st_size
+            file.seek(-min(LAST_WORDS_CHARS_MAX, size), os.SEEK_END)
+            return file.read().decode(errors="replace").strip()
+    return ""
+
+
+def read_error(path: str) -> Raised | None:
+    """Return the exception in a worker's error file, or None if that is missing or malformed."""
+    try:
+        with open(path, encoding="utf-8", errors="replace") as file:
+            at = os.fstat(file.fileno()).st_mtime
+            content: Any = json.loads(file.read(ERROR_BYTES_MAX))
+        # In torch's format this entry is either a string, or a table such as
+        # {"message": "ValueError: bad record", "extraInfo": {"py_callstack": "Traceback ..."}}.
+        entry = content["message"]
+        if isinstance(entry, dict):
+            type_and_text = entry.get("message")
+            exception_text = str(type_and_text).partition(": ")[2]
+            extra = entry.get("extraInfo")
+            if not isinstance(extra, dict):
+                extra = {}
+            stack = extra.get("py_callstack") or type_and_text or NOT_AVAILABLE
+            related_types = [str(name) for name in extra.get("everstep_types", [])]
+        else:
+            exception_text = ""
+            stack = entry
+            related_types = []
+        printed, where = _last_exception(_without_quoted_frames(str(stack), exception_text))
+        return Raised(
+            cause=_cause_line(printed, where),
+            blame=blame_for(printed, related_types),
+            stack=str(stack),
+            at=at,
+        )
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
+
+def _without_quoted_frames(stack: str, text: str) -> str:
+    """Return the stack without the frames that the exception's own `text` quotes.
+
+    Suppose that a script raises `OSError(f"cannot read a.bin: {traceback.format_exc()}")`. Then the
+    last frames in `stack` are part of that message. `_last_exception` takes what follows the last
+    frame, so it would find only the quoted exception, and "cannot read a.bin" would be lost.
+
+    When a DataLoader re-raises its worker's exception, the quoted exception is the one that
+    matters. So in that case the frames stay.
+    """
+    stack = stack.rstrip()
+    text = text.rstrip()
+    frames = [*FRAME.finditer(text)]
+    if not frames or not stack.endswith(text) or DATALOADER_RERAISE.match(text):
+        return stack
+    before_frames = TRACEBACK_HEADING.sub("", text[: frames[0].start()])
+    after_frames = text[frames[-1].end() :].splitlines()
+    # Skip the last frame's source code, which is indented.
+    quoted_exception = itertools.dropwhile(lambda line: line.startswith(" "), after_frames)
+    return stack.removesuffix(text) + " ".join([before_frames, *quoted_exception])
+
+
+def _last_exception(stack: str) -> tuple[str, str]:
+    """Return the exception that a traceback ends with, and the script's own innermost line.
+
+    A DataLoader re-raises its worker's exception with the original traceback in the message. The
+    original exception then comes last in `stack`, so it is the one that is returned.
+    """
+    frames = [*FRAME.finditer(stack)]
+    lines = stack[frames[-1].end() :].splitlines() if frames else stack.splitlines()
+    # Skip the last frame's source line, and the ^^^ markers under it.
+    while lines and (not lines[0].strip() or lines[0].startswith(" ")):
+        del lines[0]
+    printed = " ".join(" ".join(lines).split())
+    printed = MODULE_PREFIX.sub("", printed).removeprefix("SystemExit: ")
+    where = own_line([(frame["file"], frame["line"]) for frame in reversed(frames)])
+    return printed, where
+
+
+def _cause_line(message: str, where: str) -> str:
+    """Return the line that tells people of an exception, and where in the script it was raised."""
+    if message.isdigit():
+        message = f"exit code {message}"
+    # Cut a long message in the middle: its start has the problem, and its end the remedy.
+    if len(message) > CAUSE_CHARS_MAX:
+        message = f"{message[: CAUSE_CHARS_MAX // 2]} … {message[-CAUSE_CHARS_MAX // 2 :]}"
+    return f"{message}, {where}" if where else message
+
+
+def failure_table(name: str, failures: Sequence[Failure]) -> str:
+    """Return a table of the failures, in torchrun's form. `name` is the script that was run."""
+    first = first_failure(failures)
+    others = [
+        _table_entry(number, failure, root=first)
+        for number, failure in enumerate(failures)
+        if failure is not first
+    ]
+    return "\n".join(
+        [
+            "=" * TABLE_WIDTH,
+            f"{name} FAILED",
+            "-" * TABLE_WIDTH,
+            "Failures:",
+            *(others or ["  <NO_OTHER_FAILURES>"]),
+            "-" * TABLE_WIDTH,
+            "Root Cause (first observed failure):",
+            _table_entry(failures.index(first), first, root=first),
+            "=" * TABLE_WIDTH,
+        ]
+    )
+
+
+def copy_error_file(failure: Failure, target: str) -> None:
+    """Copy the failure's error file, if it has one, to the path `target`, unless that is "".
+
+    Whoever starts the agent can ask for this copy by setting the agent's TORCHELASTIC_ERROR_FILE.
+    """
+    with contextlib.suppress(OSError):
+        if failure.files.error_file and target and Path(failure.files.error_file).exists():
+            shutil.copyfile(failure.files.error_file, target)
+
+
+def _table_entry(number: int, failure: Failure, root: Failure) -> str:
+    """Return the table's entry for `failure`. `root` is the root cause among all failures."""
+    is_root = failure is root
+    status = failure.status
+    # As in torchrun's table, a death by signal N is shown as the exit code -N.
+    code = -status.signal if status.signal is not None else status.code
+    shown_code = NOT_AVAILABLE if code is None else code
+    # Only the root cause has its traceback here, and only if the console has not shown it.
+    stack = ""
+    if is_root and failure.raised is not None and not failure.files.is_shown:
+        stack = failure.raised.stack.strip()
+    fields = {
+        "cause": "the same" if not is_root and failure.cause == root.cause else failure.cause,
+        "time": datetime.datetime.fromtimestamp(int(failure.began_at)).isoformat(sep="_"),
+        "host": socket.gethostname(),
+        "group": failure.group,
+        "rank": f"{failure.rank} (local_rank: {failure.local_rank})",
+        "exitcode": f"{shown_code} (pid: {failure.pid}) {status.signal_name}".rstrip(),
+        "log": failure.files.log,
+        "traceback": stack.replace("\n", "\n  "),
+    }
+    lines = [f"  {name:10}: {text}" for name, text in fields.items() if text]
+    return "\n".join([f"[{number}]:", *lines])

@@ -1,0 +1,97 @@
+"""One worker process that the agent has started: its output, and what is known of its end.
+
+The *agent* is a node's `everstep run`. Its GroupWorkers (workers.py) keeps a StartedWorker for each
+worker. A worker that raises an exception writes it to its *error file*. So if that file exists, the
+worker is exiting already, even if its process still runs.
+"""
+
+import dataclasses
+import os
+import socket
+import time
+from pathlib import Path
+
+from everstep.launcher.workers.death_watch import ExitStatus, WatchedProcess
+from everstep.launcher.workers.report import Failure, log_tail, read_error
+from everstep.launcher.workers.worker_logs import WorkerFiles
+from everstep.monitor.processes import stat
+
+STDOUT = 1
+STDERR = 2
+# This is the index of the exit status among the fields that follow the name in /proc/PID/stat.
+EXIT_CODE_FIELD = 49
+
+
+@dataclasses.dataclass(kw_only=True)
+class StartedWorker:
+    """A worker, from its start until after its end."""
+
+    # What people call the worker, such as "rank 1 of group 0".
+    display_name: str
+    name_at_lighthouse: str
+    group: str
+    # The worker's rank in its group, and its index among the group's workers on this node.
+    rank: int
+    local_rank: int
+    process: WatchedProcess
+    files: WorkerFiles
+    # The worker writes to this file how far it has trained (monitor/steps_file.py).
+    steps_file: Path
+    # The id by which the rank monitor (monitor/reader.py), which detects hangs, knows the worker.
+    monitor_id: int
+    died_at: float | None = None  # seconds since the epoch
+    # None while the worker runs. While it dies, this is the exit status that /proc shows. Once it
+    # is reaped, this is its final exit status.
+    status: ExitStatus | None = None
+    was_asked_to_end: bool = False
+
+    def has_raised(self) -> bool:
+        return os.path.exists(self.files.error_file)
+
+    def has_failed(self) -> bool:
+        """Return whether the worker has ended badly, or has raised an exception and still runs."""
+        if self.status is not None:
+            return not self.status.is_clean
+        return self.has_raised()
+
+    def failure(self) -> Failure:
+        """Describe the worker's end, as far as it is known by now."""
+        return Failure(
+            group=self.group,
+            rank=self.rank,
+            local_rank=self.local_rank,
+            pid=self.process.pid,
+            status=self.status or ExitStatus(),
+            at=self.died_at or time.time(),
+            raised=read_error(self.files.error_file),
+            files=self.files,
+            detail=self.process.why_ended,
+            was_asked_to_end=self.was_asked_to_end,
+        )
+
+    def output_tail(self) -> str:
+        """Return the end of the worker's output, under a heading with its rank and host."""
+        tails = [(stream.destination, stream.tail()) for stream in self.files.streams]
+        # A stream that bypasses the agent may still go to a file, as with `everstep run > out.log`.
+        # /proc shows which file that is.
+        paths = [os.path.realpath(f"/proc/{self.process.pid}/fd/{fd}") for fd in (STDOUT, STDERR)]
+        tails += [(path, log_tail(path)) for path in dict.fromkeys(paths)]
+        parts = [f"{where}:\n{tail}" for where, tail in tails if tail]
+        if not parts:
+            parts.append(
+                "it has written nothing, or only to a pipe that it inherited from the agent: with "
+                "`everstep run --tee 3`, that output is shown here too"
+            )
+        heading = f"== {self.display_name} on {socket.gethostname()}"
+        return "\n\n".join([heading, *parts])
+
+
+def dying_status(pid: int) -> ExitStatus:
+    """Return the exit status of a process that is ending, as far as /proc shows it already."""
+    fields = stat(f"/proc/{pid}/stat")
+    if not fields:
+        return ExitStatus()
+    # As in wait(2), the lowest 7 bits are the signal, and the second byte is the exit code.
+    status = int(fields[EXIT_CODE_FIELD])
+    signal_number = status & 0x7F
+    return ExitStatus(signal=signal_number) if signal_number else ExitStatus(code=status >> 8)

@@ -1,0 +1,382 @@
+"""Starts the workers of one replica group on this node, stops them, and reports how each has ended.
+
+A worker's end is reported twice. The lighthouse (the job's coordinating server) is told as soon as
+the worker begins to die. The main loop of the agent (this node's `everstep run`) gets the exit
+status later, once the kernel has freed the worker's memory.
+
+worker_variables.py says which environment variables the workers get, and started_worker.py holds
+what is known of each.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import itertools
+import logging
+import os
+import secrets
+import signal
+import socket
+import string
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from everstep.core.lighthouse.agents import worker_name
+from everstep.core.rendezvous.node_messages import RoundInfo
+from everstep.core.restarts.restart_events import StartWorkers, Stop, WorkerGone
+from everstep.launcher.config.settings import JobSettings, RunAs
+from everstep.launcher.workers.death_watch import ExitStatus
+from everstep.launcher.workers.interpreter import Launch, WorkerNotStarted
+from everstep.launcher.workers.rank_findings import pass_on_finding
+from everstep.launcher.workers.report import Failure, first_failure
+from everstep.launcher.workers.started_worker import STDERR, StartedWorker, dying_status
+from everstep.launcher.workers.starter import Starter
+from everstep.launcher.workers.step_watch import StepWatch, with_plugin
+from everstep.launcher.workers.worker_logs import WorkerLogs
+from everstep.launcher.workers.worker_variables import local_rank_on_node, rank_environment
+from everstep.link.node import NodeClient
+from everstep.monitor.events import WorkloadAction
+from everstep.monitor.page_reader import PageReader
+from everstep.monitor.reader import Monitor
+from everstep.monitor.steps_file import read_progress
+
+# To *fence* a worker is to kill it because the job has gone on without it. The kill is delayed by
+# this time, in which the worker may begin to exit by itself (see `GroupWorkers.fence`).
+FENCE_GRACE_S = 0.2
+# The maximum number of workers whose output `output_tails` returns.
+LOGS_MAX = 16
+
+log = logging.getLogger("everstep.monitor")
+# This generates the workers' ids for the rank monitor (monitor/reader.py), which detects hangs.
+_monitor_ids = itertools.count()
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class LocalNode:
+    """What the workers of all groups on this node share."""
+
+    settings: JobSettings
+    # The lighthouse's address.
+    lighthouse: str
+    starter: Starter
+    monitor: Monitor
+    # The agent's folder for files that it exchanges with the workers.
+    scratch: Path
+    log_folder: Path | None
+    # With `--numa-binding`, this has the CPUs for each GPU's worker.
+    cpus_by_gpu: tuple[frozenset[int], ...]
+    # Any thread may call these: when a worker has ended, and when its script asks for an action.
+    on_gone: Callable[[WorkerGone, Failure | None], None]
+    on_request: Callable[[WorkloadAction, str], None]
+
+
+class GroupWorkers:
+    """The workers of one group on this node, from one start until they have ended.
+
+    Call `start` once and `stop` any number of times, both on the same thread. Any thread may call
+    `fence`, `vouch` and `output_tails`. The node's `on_gone` is called for every worker, even for
+    one that could not be started.
+
+    A worker that raises an exception writes it to its *error file*. So if that file exists, the
+    worker is exiting already. It then has `shutdown_timeout_s` to print, flush and clean up, and
+    gets no signal in that time.
+    """
+
+    def __init__(
+        self, node: LocalNode, client: NodeClient, start: StartWorkers, round_: RoundInfo
+    ) -> None:
+        assert round_.workers is not None, "the lighthouse has numbered them"
+        self._node = node
+        self._client = client
+        self._start = start
+        self._round = round_
+        # The rank of this node's first worker (`base_rank`), and the group's `world_size`.
+        self._ranks = round_.workers
+        # Every worker that was started, by its name at the lighthouse. Ended workers stay in here.
+        self._workers: dict[str, StartedWorker] = {}
+        self.logs = WorkerLogs(
+            node.settings, node.log_folder, start.group, start.restarts, self._ranks.base_rank
+        )
+        # This reports a stall in the optimizer steps of a script that has no es.Manager.
+        self.steps = StepWatch(node.settings, node.monitor, client, round_)
+
+    def start(self) -> None:
+        started = []
+        # In this file, `local_rank` is a worker's index among its group's workers on this node. The
+        # worker's environment variable LOCAL_RANK may differ from it (see `_start_one`).
+        for local_rank in range(self._node.settings.node.local_world_size):
+            worker = self._start_one(local_rank)
+            if worker is not None:
+                started.append(worker)
+        # Close the agent's copies of the descriptors that the workers write their output to.
+        self.logs.started()
+        self.steps.start()
+        # Watch the workers only once all have started. Otherwise a worker that exits at once would
+        # cause the others to be stopped while they are still starting.
+        for worker in started:
+            worker.process.watch(
+                functools.partial(self._on_death, worker), functools.partial(self._on_exit, worker)
+            )
+
+    def stop(self, how: Stop, signal_number: int = signal.SIGTERM) -> None:
+        """Ask the running workers to end with the signal `signal_number`, or kill them."""
+        # Workers that are being stopped make no steps, which must not be reported as a stall.
+        self.steps.mark_stopping()
+        for reader in self._page_readers():
+            reader.note_signalled()
+        for worker in self._running():
+            if how is Stop.KILL:
+                worker.process.signal_group(signal.SIGKILL)
+            elif not worker.has_raised():
+                worker.was_asked_to_end = True
+                if self._node.settings.run_as is RunAs.COMMAND:
+                    # A program, such as a shell, may not pass the signal on to its children.
+                    worker.process.signal_group(signal_number)
+                else:
+                    # Signal only the script. It would fail if its DataLoader's workers ended first.
+                    worker.process.signal(signal_number)
+                # A process that is suspended, as by SIGSTOP, would not handle the signal.
+                worker.process.signal_group(signal.SIGCONT)
+
+    def kill_as_failure(self, why: str) -> None:
+        """Kill one worker for `everstep kill`. The job reacts as it would to a real crash."""
+        if running := self._running():
+            victim = running[0].process
+            victim.why_ended = why
+            victim.signal_group(signal.SIGKILL)
+
+    def is_saving(self) -> bool:
+        """Return whether a worker writes a checkpoint, and asks not to be killed yet."""
+        return any(reader.is_saving(time.monotonic()) for reader in self._page_readers())
+
+    def offers_to_save(self) -> bool:
+        """Return whether a worker has a Checkpointer."""
+        return any(reader.offers_to_save for reader in self._page_readers())
+
+    def _page_readers(self) -> list[PageReader]:
+        readers = (self._node.monitor.reader_of(worker.monitor_id) for worker in self._running())
+        return [reader for reader in readers if reader is not None]
+
+    def _running(self) -> list[StartedWorker]:
+        # The list is a copy, since another thread may be adding workers.
+        workers = list(self._workers.values())
+        return [worker for worker in workers if not worker.process.is_reaped]
+
+    def fence(self, name: str) -> None:
+        """Kill the named worker, if it belongs to this start: the job has gone on without it."""
+        worker = self._workers.get(name)
+        if worker is not None:
+            log.debug("worker fenced worker=%s: the others went on without it", name)
+            # The lighthouse has told the worker too, so the worker may be about to raise an
+            # exception. Give it a moment to write its error file. If `_kill_fenced` finds that
+            # file, it lets the worker clean up.
+            _call_later(FENCE_GRACE_S, self._kill_fenced, worker)
+
+    def _kill_fenced(self, worker: StartedWorker) -> None:
+        """Kill a fenced worker, unless it runs an `es.restartable` function and restarts itself.
+
+        A worker that is cleaning up after an exception is killed only after `shutdown_timeout_s`.
+        """
+        if self._node.monitor.restarts_itself(worker.monitor_id):
+            return
+        if worker.has_raised():
+            _call_later(
+                self._node.settings.shutdown_timeout_s, worker.process.signal_group, signal.SIGKILL
+            )
+        else:
+            worker.process.why_ended = "it did not answer, and the others went on without it"
+            worker.process.signal_group(signal.SIGKILL)
+
+    def vouch(self, name: str) -> str:
+        """Answer the lighthouse's question whether the named worker's process still lives.
+
+        Return its state letter from /proc, such as R, S or D, or "" if it is gone.
+        """
+        worker = self._workers.get(name)
+        return worker.process.state() if worker is not None else ""
+
+    def output_tails(self) -> str:
+        """Return what each running worker has written last. This reads files, and may be slow."""
+        tails = [worker.output_tail() for worker in self._running()[:LOGS_MAX]]
+        return "\n\n".join(tails) or "no worker of this group runs here now"
+
+    # ---- starting
+
+    def _start_one(self, local_rank: int) -> StartedWorker | None:
+        """Start one worker. If that fails, tell the agent that it is gone, and return None."""
+        settings = self._node.settings
+        monitor = self._node.monitor
+        group = self._start.group
+        rank = self._ranks.base_rank + local_rank
+        files = self.logs.files(local_rank)
+        # This random id and the pid form the worker's name at the lighthouse.
+        worker_id = secrets.token_hex(8)
+        monitor_id = next(_monitor_ids)
+        steps_file = self._node.scratch / f"steps-{worker_id}"
+        environment = rank_environment(
+            settings, self._node.lighthouse, self._start, self._round, local_rank
+        )
+        environment |= monitor.environment(monitor_id)
+        environment |= {
+            "TORCHELASTIC_ERROR_FILE": files.error_file,
+            "EVERSTEP_WORKER": worker_id,
+            "EVERSTEP_STEPS_FILE": str(steps_file),
+            "EVERSTEP_AGENT_FOLDER": str(self._node.scratch),
+        }
+        # A script that fails before its first step tends to print the same traceback on every rank
+        # at every restart. Have the traceback shown only once, unless the worker's stderr goes to a
+        # log file (`files.log`).
+        if settings.has_automatic_restarts and not files.log:
+            environment["EVERSTEP_SHOW_ONCE"] = "1"
+        # The worker writes to `steps_file` how far it has trained. If the file cannot be made, the
+        # agent treats the worker as if it had made no step.
+        with contextlib.suppress(OSError):
+            steps_file.touch()
+        display_name = self._display_name(local_rank)
+        self.steps.add(display_name, monitor_id, steps_file)
+        if settings.run_as is RunAs.COMMAND and not settings.options.no_step_watch:
+            # With this plugin, any Python that the command starts counts its optimizer steps.
+            environment = with_plugin(environment, self._node.scratch)
+        # `index_on_node` is the worker's LOCAL_RANK, and usually equals `local_rank`. The exception
+        # is `--replica-groups auto`, which may make each of 4 workers a group of its own. Then
+        # `local_rank` is 0 for all four, and `index_on_node` runs from 0 to 3.
+        index_on_node = local_rank_on_node(settings, group, local_rank)
+        launch = Launch(
+            run_as=settings.run_as,
+            target=settings.options.script,
+            args=tuple(
+                string.Template(arg).safe_substitute(local_rank=index_on_node)
+                for arg in settings.options.script_args
+            ),
+            environment=environment,
+            cwd=os.getcwd(),
+            stdout=files.stdout,
+            stderr=files.stderr,
+            cpus=self._cpus(index_on_node),
+        )
+        try:
+            process = self._node.starter.start(launch)
+        except WorkerNotStarted as error:
+            self.steps.remove(display_name)
+            monitor.remove_rank(monitor_id)
+            failure = Failure(
+                group=group, rank=rank, local_rank=local_rank, at=time.time(), detail=str(error)
+            )
+            self._report_gone(local_rank, failure.status, failure, root_cause=failure)
+            return None
+        # The rank monitor gets the worker's stderr, to write the stacks there if the worker hangs.
+        stderr = STDERR if files.stderr is None else files.stderr
+        on_finding = functools.partial(
+            pass_on_finding, display_name, self._client, self._node.on_request
+        )
+        monitor.add_rank(monitor_id, process, on_finding, stderr, display_name)
+        name_at_lighthouse = worker_name(worker_id, process.pid)
+        worker = StartedWorker(
+            display_name=display_name,
+            name_at_lighthouse=name_at_lighthouse,
+            group=group,
+            rank=rank,
+            local_rank=local_rank,
+            process=process,
+            files=files,
+            steps_file=steps_file,
+            monitor_id=monitor_id,
+        )
+        self._workers[name_at_lighthouse] = worker
+        self._client.worker_started(name_at_lighthouse)
+        return worker
+
+    def _cpus(self, index_on_node: int) -> frozenset[int]:
+        """Return the CPUs near the GPU of the worker whose LOCAL_RANK is `index_on_node`.
+
+        An empty set means that the worker is not bound to CPUs.
+        """
+        settings = self._node.settings
+        cpus_by_gpu = self._node.cpus_by_gpu
+        gpu = index_on_node
+        if settings.devices:
+            # The node's GPUs are split among its groups, and `devices` lists each group's share.
+            # With 4 GPUs to a group, LOCAL_RANK 1 of the second group uses the node's GPU 5.
+            gpu += settings.replica_groups.index(self._start.group) * len(settings.devices[0])
+        return cpus_by_gpu[gpu] if gpu < len(cpus_by_gpu) else frozenset()
+
+    def _display_name(self, local_rank: int) -> str:
+        """Return what people call a worker, such as "rank 1 of group 0"."""
+        group = f" of group {self._start.group}" if self._start.group else ""
+        return f"rank {self._ranks.base_rank + local_rank}{group}"
+
+    # ---- ending; the thread that watches a worker calls these methods
+
+    def _on_death(self, worker: StartedWorker, at: float) -> None:
+        """Tell the lighthouse that the worker is dying. `at` is on the monotonic clock."""
+        worker.status = dying_status(worker.process.pid)
+        worker.died_at = time.time() - (time.monotonic() - at)
+        is_clean = worker.status.is_clean
+        self._client.worker_ended(
+            worker.name_at_lighthouse, worker.failure().cause, is_clean=is_clean
+        )
+
+    def _on_exit(self, worker: StartedWorker, status: ExitStatus) -> None:
+        """Tell the agent that the worker has been reaped, and how far it had trained."""
+        self.steps.remove(worker.display_name)
+        self._node.monitor.remove_rank(worker.monitor_id)
+        worker.status = status
+        failure = None
+        root_cause = None
+        if not status.is_clean:
+            failure = worker.failure()
+            # The root cause may be another worker, which failed earlier and is still cleaning up.
+            failed = [other for other in self._workers.values() if other.has_failed()]
+            root_cause = first_failure([other.failure() for other in failed])
+        self._report_gone(
+            worker.local_rank, status, failure, root_cause, **_progress_in(worker.steps_file)
+        )
+
+    def _report_gone(
+        self,
+        local_rank: int,
+        status: ExitStatus,
+        failure: Failure | None,
+        root_cause: Failure | None,
+        **progress: Any,
+    ) -> None:
+        """Report a worker's end to the agent.
+
+        `failure` is this worker's own failure. `root_cause` is the first failure among the group's
+        workers on this node, and may be the same. Both are None after a clean exit.
+        """
+        detail = ""
+        raised = ""
+        if root_cause is not None:
+            rank = f"rank {root_cause.rank}: " if self._ranks.world_size > 1 else ""
+            detail = f"{rank}{root_cause.cause}, {socket.gethostname()}"
+            # Pass the exception on, unless a lost peer or the network seems to have caused it.
+            if root_cause.is_of_the_script:
+                raised = root_cause.cause
+        gone = WorkerGone(
+            group=self._start.group,
+            start_number=self._start.start_number,
+            local_rank=local_rank,
+            code=status.code,
+            signal=status.signal,
+            detail=detail,
+            would_fail_again=root_cause is not None and root_cause.would_fail_again,
+            raised=raised,
+            **progress,
+        )
+        self._node.on_gone(gone, failure)
+
+
+def _call_later(after_s: float, call: Callable[..., None], argument: object) -> None:
+    timer = threading.Timer(after_s, call, (argument,))
+    timer.daemon = True
+    timer.start()
+
+
+def _progress_in(path: Path) -> dict[str, Any]:
+    """Return WorkerGone's progress fields from a steps file, or {} if there was no Manager."""
+    progress = read_progress(path)
+    return progress._asdict() if progress is not None else {}
