@@ -20,8 +20,9 @@ from everstep import cli, exit_codes
 from everstep.commands import declaration
 from everstep.commands.job_options import JOB_OPTIONS
 from everstep.core import messages, types
-from everstep.core.lighthouse import agents, roster, worker_book
-from everstep.core.lighthouse.decision import resolve
+from everstep.core.lighthouse.failures import agents
+from everstep.core.lighthouse.failures.decision import resolve
+from everstep.core.lighthouse.state import roster, worker_book
 from everstep.core.member import replica
 from everstep.core.member.transitions import TRANSITIONS, Transition
 from everstep.core.rendezvous import node as nodes

@@ -27,7 +27,7 @@ IDS = [path.relative_to(ROOT).as_posix() for path in DOCS]
 # Their Python blocks run, each after the first block of the first page.
 PAGES_THAT_RUN = ("training-loop", "data", "checkpoints", "diloco", "from-torchft")
 STEPS = 20
-CORE = [ROOT / "src/everstep/core", *(ROOT / "src/everstep/core").glob("*/")]
+CORE = [ROOT / "src/everstep/core", *(ROOT / "src/everstep/core").glob("**/")]
 
 
 @dataclasses.dataclass(frozen=True)

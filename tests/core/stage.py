@@ -8,7 +8,6 @@ Idea: etcd raft's data-driven tests.
 import dataclasses
 from collections.abc import Callable
 
-from everstep.core.lighthouse.job_config import JobConfig
 from everstep.core.lighthouse.lighthouse import (
     DrainGroup,
     Event,
@@ -16,6 +15,7 @@ from everstep.core.lighthouse.lighthouse import (
     LinkMessage,
     StartNewHistory,
 )
+from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.member.moves import Ballot, Build, VoteCast
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig

@@ -3,11 +3,11 @@
 import msgspec
 import pytest
 
-from everstep.core.lighthouse.agents import WORKERS_MAX
-from everstep.core.lighthouse.failure_detector import Doubt, FailureDetector, Suspicion
-from everstep.core.lighthouse.job_config import JobConfig
+from everstep.core.failure_detector import Doubt, FailureDetector, Suspicion
+from everstep.core.lighthouse.failures.agents import WORKERS_MAX
 from everstep.core.lighthouse.lighthouse import LighthouseMachine, LinkMessage
-from everstep.core.lighthouse.worker_book import KEPT_MAX, WorkerBook
+from everstep.core.lighthouse.state.job_config import JobConfig
+from everstep.core.lighthouse.state.worker_book import KEPT_MAX, WorkerBook
 from everstep.core.messages import Cause, Close, Effect, Publish
 from everstep.core.rendezvous.node import ENDED_KEPT_MAX, NodeMachine
 from everstep.core.rendezvous.node_messages import NodeHello, NodeSpec, WorkerEnded, WorkersRunning

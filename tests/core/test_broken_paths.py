@@ -2,7 +2,12 @@
 
 import pytest
 
-from everstep.core.lighthouse.broken_paths import KEPT_MAX, PAUSE_MAX_S, PROBATION_S, BrokenPaths
+from everstep.core.lighthouse.state.broken_paths import (
+    KEPT_MAX,
+    PAUSE_MAX_S,
+    PROBATION_S,
+    BrokenPaths,
+)
 from everstep.core.types import MemberId
 
 A, B, C, D = (MemberId(name, number) for number, name in enumerate("abcd", start=1))

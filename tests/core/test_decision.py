@@ -5,7 +5,7 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.core.lighthouse.decision import (
+from everstep.core.lighthouse.failures.decision import (
     Lost,
     Pending,
     Resolution,

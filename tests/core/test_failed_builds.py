@@ -2,8 +2,8 @@
 
 import pytest
 
-from everstep.core.lighthouse.broken_paths import PAUSE_MAX_S
-from everstep.core.lighthouse.failed_builds import FORGIVEN_AFTER_S, FailedBuild, FailedBuilds
+from everstep.core.lighthouse.state.broken_paths import PAUSE_MAX_S
+from everstep.core.lighthouse.state.failed_builds import FORGIVEN_AFTER_S, FailedBuild, FailedBuilds
 from everstep.core.types import MemberId
 
 A, B, C, D = (MemberId(name, number) for number, name in enumerate("abcd", start=1))

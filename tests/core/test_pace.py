@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from everstep.core.lighthouse.pace import POINTS_MAX, Pace
 from everstep.core.messages import Heartbeat
 from everstep.core.status.full_pace import FullPace
+from everstep.core.status.pace import POINTS_MAX, Pace
 
 
 def after(seconds: int, rate: int = 4, stalled_s: int = 0) -> dict[str, Any]:

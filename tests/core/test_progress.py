@@ -5,7 +5,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from everstep.core.lighthouse.progress import FACTOR, LAGGARDS_MAX, STEPS_ENOUGH, ProgressJudge
+from everstep.core.lighthouse.state.progress import (
+    FACTOR,
+    LAGGARDS_MAX,
+    STEPS_ENOUGH,
+    ProgressJudge,
+)
 from everstep.core.messages import Activity, Cause, Heartbeat
 from everstep.core.recovery import RecoveryReport
 from everstep.core.types import Member, MemberId, Quorum, QuorumId

@@ -1,6 +1,6 @@
 """Which member lists a peer has, and what therefore is sent to it."""
 
-from everstep.core.lighthouse.roster import LISTS_KNOWN_MAX, Peer, Roster
+from everstep.core.lighthouse.state.roster import LISTS_KNOWN_MAX, Peer, Roster
 from everstep.core.messages import Hello, MembersChange
 from everstep.core.types import Member, MemberId, Phase, Quorum, QuorumId, Report
 

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from everstep.core.lighthouse.pace import WINDOW_S
+from everstep.core.status.pace import WINDOW_S
 from tests.gpu import EMULATED
 from tests.gpu.jobs import DEADLINE_S, Job
 from tests.support.waiting import wait_until

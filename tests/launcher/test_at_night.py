@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from everstep.core.lighthouse.leaving import GRACE_S
+from everstep.core.lighthouse.membership.leaving import GRACE_S
 from everstep.errors import ConfigError
 from everstep.link.operate import ask
 from everstep.link.subscribe import target

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from everstep.core.lighthouse.leaving import GRACE_S
+from everstep.core.lighthouse.membership.leaving import GRACE_S
 from everstep.link.operate import ask, job_status
 from tests.launcher.agents import script, stderr_of
 from tests.launcher.test_step_watch import PATIENCE_S, lighthouse, start, summary_when, wait_for

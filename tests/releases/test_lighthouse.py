@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
-from everstep.core.lighthouse.job_config import JobConfig
 from everstep.core.lighthouse.lighthouse import DrainGroup, LighthouseMachine, LinkMessage
-from everstep.core.lighthouse.releases import OUTLIVED
+from everstep.core.lighthouse.state.job_config import JobConfig
+from everstep.core.lighthouse.state.releases import OUTLIVED
 from everstep.core.messages import (
     Drain,
     Effect,

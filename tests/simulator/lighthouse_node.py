@@ -4,8 +4,8 @@ import dataclasses
 import random
 from typing import TYPE_CHECKING
 
-from everstep.core.lighthouse.job_config import JobConfig
 from everstep.core.lighthouse.lighthouse import DrainGroup, Event, LighthouseMachine, LinkMessage
+from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.messages import (
     Cause,
     Close,

@@ -6,19 +6,19 @@ H12 to H25 number the holes that a model of the first design had; each name says
 import msgspec
 
 from everstep.core.lighthouse.admission import Admission
-from everstep.core.lighthouse.agents import Agents
-from everstep.core.lighthouse.broken_paths import BrokenPaths
-from everstep.core.lighthouse.decision import RoundView, Won, count_round
 from everstep.core.lighthouse.drains import Drains
-from everstep.core.lighthouse.failure_rounds import FailureRounds
-from everstep.core.lighthouse.founding import Founding
-from everstep.core.lighthouse.job_config import JobConfig
-from everstep.core.lighthouse.job_end import JobEnd
+from everstep.core.lighthouse.failures.agents import Agents
+from everstep.core.lighthouse.failures.decision import RoundView, Won, count_round
+from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
+from everstep.core.lighthouse.failures.stuck_members import StuckMembers
 from everstep.core.lighthouse.lighthouse import Event, LighthouseMachine, LinkMessage
-from everstep.core.lighthouse.proposals import Proposer
-from everstep.core.lighthouse.roster import Peer
-from everstep.core.lighthouse.strangers import Strangers
-from everstep.core.lighthouse.stuck_members import StuckMembers
+from everstep.core.lighthouse.membership.founding import Founding
+from everstep.core.lighthouse.membership.job_end import JobEnd
+from everstep.core.lighthouse.membership.proposals import Proposer
+from everstep.core.lighthouse.split_brain.strangers import Strangers
+from everstep.core.lighthouse.state.broken_paths import BrokenPaths
+from everstep.core.lighthouse.state.job_config import JobConfig
+from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.member.moves import Ballot, Build, Move, VoteCast
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_events import ReplicaEvent, VoteEnded

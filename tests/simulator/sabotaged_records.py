@@ -4,12 +4,12 @@ import msgspec
 
 from everstep.core.branches import Branch
 from everstep.core.lighthouse.admission import Admission
-from everstep.core.lighthouse.founding import Founding
-from everstep.core.lighthouse.job_config import JobConfig
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
-from everstep.core.lighthouse.proposals import Proposer
-from everstep.core.lighthouse.roster import Peer
-from everstep.core.lighthouse.strangers import Strangers
+from everstep.core.lighthouse.membership.founding import Founding
+from everstep.core.lighthouse.membership.proposals import Proposer
+from everstep.core.lighthouse.split_brain.strangers import Strangers
+from everstep.core.lighthouse.state.job_config import JobConfig
+from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.messages import Effect, Hello, JournalRecord, Persist
 from everstep.core.types import QuorumId
 from tests.simulator.sabotage import SabotagedLighthouse

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
-from everstep.core.lighthouse.job_config import JobConfig
 from everstep.core.lighthouse.lighthouse import LighthouseMachine, LinkMessage
+from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.member.moves import Ballot, Build, Recover
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig

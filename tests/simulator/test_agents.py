@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
-from everstep.core.lighthouse.job_config import JobConfig
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
+from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.messages import Cause, JournalRecord
 from tests.simulator.budgets import Faults, Trigger
 from tests.simulator.schedules import HASTY, LAN

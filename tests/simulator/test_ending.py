@@ -13,8 +13,8 @@ import dataclasses
 
 import pytest
 
-from everstep.core.lighthouse.ending import Ending
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
+from everstep.core.lighthouse.state.ending import Ending
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_events import Leave
 from everstep.core.messages import LEFT_WITHOUT_ERROR

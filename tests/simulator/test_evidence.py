@@ -4,9 +4,9 @@ import dataclasses
 
 import pytest
 
-from everstep.core.lighthouse.failure_rounds import WEAK_EVIDENCE, FailureRounds
-from everstep.core.lighthouse.founding import Founding
+from everstep.core.lighthouse.failures.failure_rounds import WEAK_EVIDENCE, FailureRounds
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
+from everstep.core.lighthouse.membership.founding import Founding
 from everstep.core.member.replica import Replica
 from everstep.core.messages import Cause
 from tests.simulator.failovers import FailoverWorld

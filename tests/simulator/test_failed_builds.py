@@ -4,8 +4,12 @@ import math
 
 import pytest
 
-from everstep.core.lighthouse.failed_builds import JOINER_FAILURES, MEMBER_FAILURES, FailedBuilds
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
+from everstep.core.lighthouse.state.failed_builds import (
+    JOINER_FAILURES,
+    MEMBER_FAILURES,
+    FailedBuilds,
+)
 from tests.simulator.budgets import Faults
 from tests.simulator.checkers import Violation
 from tests.simulator.schedules import LAN

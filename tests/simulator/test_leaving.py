@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from everstep.core.lighthouse.job_config import JobConfig
-from everstep.core.lighthouse.leaving import GRACE_S
 from everstep.core.lighthouse.lighthouse import DrainGroup, LighthouseMachine
+from everstep.core.lighthouse.membership.leaving import GRACE_S
+from everstep.core.lighthouse.state.job_config import JobConfig
 from tests.simulator.budgets import Faults
 from tests.simulator.process import Process
 from tests.simulator.schedules import LAN, at

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from everstep.core.lighthouse.founding import Founding
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
-from everstep.core.lighthouse.proposals import Proposer
-from everstep.core.lighthouse.roster import Peer
+from everstep.core.lighthouse.membership.founding import Founding
+from everstep.core.lighthouse.membership.proposals import Proposer
+from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.types import Quorum
 from tests.simulator.checkers import Violation, Weights

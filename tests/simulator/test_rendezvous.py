@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.core.lighthouse.failure_detector import FailureDetector
+from everstep.core.failure_detector import FailureDetector
 from everstep.core.messages import Effect, SendToNodes
 from everstep.core.rendezvous.node_messages import RoundComplete, RoundDissolved, RoundInfo
 from everstep.core.rendezvous.rendezvous import RendezvousConfig, RendezvousMachine

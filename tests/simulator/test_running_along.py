@@ -5,8 +5,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from everstep.core.lighthouse.decision import RoundView, Won, count_round
-from everstep.core.lighthouse.donors import donor_for
+from everstep.core.lighthouse.failures.decision import RoundView, Won, count_round
+from everstep.core.lighthouse.membership.donors import donor_for
 from everstep.core.member.follower import Follower
 from everstep.core.member.replica import Replica
 from everstep.core.messages import AskDonor

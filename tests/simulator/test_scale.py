@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from everstep.core.lighthouse import lighthouse
-from everstep.core.lighthouse.job_config import JobConfig
+from everstep.core.lighthouse.state.job_config import JobConfig
 from tests.simulator.__main__ import main
 from tests.simulator.scale import ScaleWorld
 from tests.simulator.world import World

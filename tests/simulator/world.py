@@ -5,8 +5,8 @@ import math
 import random
 from collections.abc import Callable
 
-from everstep.core.lighthouse.job_config import JobConfig
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
+from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.member.follower import Follower
 from everstep.core.member.leader import Leader
 from everstep.core.member.partial import SETBACKS_MAX

@@ -7,7 +7,7 @@ import threading
 import time
 from pathlib import Path
 
-from everstep.core.lighthouse.agents import worker_name
+from everstep.core.lighthouse.failures.agents import worker_name
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.link.auth import Credentials
 from everstep.link.dial import LinkTarget

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from everstep.core.lighthouse.agents import worker_name
+from everstep.core.lighthouse.failures.agents import worker_name
 from everstep.core.messages import Cause
 from everstep.core.status.events import EventKind
 from tests.support.processes import Spawner

@@ -233,7 +233,7 @@ class Engine:
 
         `has_finished` tells the lighthouse that the training is complete. The lighthouse needs that
         to stop *returned* groups, which have rejoined after a failure. Their scripts may count
-        steps from 0 again, and would train past the job's end (core/lighthouse/ending.py).
+        steps from 0 again, and would train past the job's end (core/lighthouse/state/ending.py).
         """
         try:
             self.rescuing.script_ends(error)

@@ -18,8 +18,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
-from everstep.core.lighthouse.job_config import JobConfig
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
+from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.messages import (
     Close,
     Effect,

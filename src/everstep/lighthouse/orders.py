@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from everstep.core.lighthouse.leaving import PATIENT_SHARE
+from everstep.core.lighthouse.membership.leaving import PATIENT_SHARE
 from everstep.core.status.advice import as_entries
 from everstep.core.status.node_book import NodeBook
 from everstep.core.status.node_news import NodeNews, Order, OrderKind

@@ -20,7 +20,7 @@ from typing import Any
 
 from everstep.compat.releases import CloseScope as CloseScope
 from everstep.compat.releases import round_store, takes_close_scope
-from everstep.core.lighthouse.agents import worker_name
+from everstep.core.lighthouse.failures.agents import worker_name
 from everstep.core.rendezvous.node import NodeMachine, NodeStage, Report
 from everstep.core.rendezvous.node_messages import (
     Fence,

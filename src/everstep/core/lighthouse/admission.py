@@ -8,16 +8,16 @@ A Hello passes three checks, in this order: that its settings fit the job, that 
 admitted (strangers.py), and that no other live process uses its replica_id.
 """
 
-from everstep.core.lighthouse import releases
-from everstep.core.lighthouse.eviction import evict_without_event
-from everstep.core.lighthouse.failure_rounds import FailureRounds
-from everstep.core.lighthouse.founding import JOB_FINISHED
-from everstep.core.lighthouse.lighthouse_state import JobState
-from everstep.core.lighthouse.proposals import Proposer
-from everstep.core.lighthouse.roster import Peer
-from everstep.core.lighthouse.strangers import Strangers
-from everstep.core.lighthouse.suspects import clear_suspicion
-from everstep.core.lighthouse.worker_book import WorkerBook
+from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
+from everstep.core.lighthouse.membership.founding import JOB_FINISHED
+from everstep.core.lighthouse.membership.proposals import Proposer
+from everstep.core.lighthouse.split_brain.strangers import Strangers
+from everstep.core.lighthouse.state import releases
+from everstep.core.lighthouse.state.eviction import evict_without_event
+from everstep.core.lighthouse.state.lighthouse_state import JobState
+from everstep.core.lighthouse.state.roster import Peer
+from everstep.core.lighthouse.state.suspects import clear_suspicion
+from everstep.core.lighthouse.state.worker_book import WorkerBook
 from everstep.core.messages import (
     Cause,
     Close,

@@ -9,9 +9,9 @@ they may first wait for a *successor*, a group that joins and takes over the tra
 (handover.py). This file sets how long they wait for one to connect (rule G5 of docs/protocol.md).
 """
 
-from everstep.core.lighthouse.failure_rounds import FailureRounds
-from everstep.core.lighthouse.lighthouse_state import JobState
-from everstep.core.lighthouse.proposals import Proposer
+from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
+from everstep.core.lighthouse.membership.proposals import Proposer
+from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.messages import Cause, Effect, Log
 from everstep.core.status.events import EventKind, of_member
 from everstep.core.types import MemberId

@@ -22,28 +22,27 @@ All these parts share one JobState (lighthouse_state.py), whose docstring explai
 
 import msgspec
 
-from everstep.core.lighthouse import donors, leaving, way_out
+from everstep.core.failure_detector import Doubt, Suspicion
 from everstep.core.lighthouse.admission import Admission
-from everstep.core.lighthouse.agents import Agents
 from everstep.core.lighthouse.drains import Drains
-from everstep.core.lighthouse.failed_builds import FailedBuild
-from everstep.core.lighthouse.failure_detector import Doubt, Suspicion
-from everstep.core.lighthouse.failure_rounds import FailureRounds
-from everstep.core.lighthouse.fencing import fence_left_out
-from everstep.core.lighthouse.founding import Founding
-from everstep.core.lighthouse.incidents import Incidents
-from everstep.core.lighthouse.job_config import JobConfig
-from everstep.core.lighthouse.job_end import JobEnd
-from everstep.core.lighthouse.lighthouse_state import JobState
-from everstep.core.lighthouse.own_pauses import OwnPauses
-from everstep.core.lighthouse.pace import Pace, Stragglers
-from everstep.core.lighthouse.progress import is_busy_in_script
-from everstep.core.lighthouse.proposals import Proposer
-from everstep.core.lighthouse.rivals import Rivals
-from everstep.core.lighthouse.roster import Peer
-from everstep.core.lighthouse.strangers import Strangers
-from everstep.core.lighthouse.stuck_members import StuckMembers
-from everstep.core.lighthouse.worker_book import WorkerBook
+from everstep.core.lighthouse.failures.agents import Agents
+from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
+from everstep.core.lighthouse.failures.fencing import fence_left_out
+from everstep.core.lighthouse.failures.incidents import Incidents
+from everstep.core.lighthouse.failures.stuck_members import StuckMembers
+from everstep.core.lighthouse.membership import donors, leaving
+from everstep.core.lighthouse.membership.founding import Founding
+from everstep.core.lighthouse.membership.job_end import JobEnd
+from everstep.core.lighthouse.membership.proposals import Proposer
+from everstep.core.lighthouse.split_brain.rivals import Rivals
+from everstep.core.lighthouse.split_brain.strangers import Strangers
+from everstep.core.lighthouse.state import way_out
+from everstep.core.lighthouse.state.failed_builds import FailedBuild
+from everstep.core.lighthouse.state.job_config import JobConfig
+from everstep.core.lighthouse.state.lighthouse_state import JobState
+from everstep.core.lighthouse.state.progress import is_busy_in_script
+from everstep.core.lighthouse.state.roster import Peer
+from everstep.core.lighthouse.state.worker_book import WorkerBook
 from everstep.core.messages import (
     Activity,
     Adopted,
@@ -64,10 +63,12 @@ from everstep.core.messages import (
     Send,
     ToLighthouse,
 )
+from everstep.core.own_pauses import OwnPauses
 from everstep.core.rendezvous.node_messages import FromAgent
 from everstep.core.status.books import Books
 from everstep.core.status.events import EventKind, JobEvent, of_member
 from everstep.core.status.overview import RecoveryBook, overview
+from everstep.core.status.pace import Pace, Stragglers
 from everstep.core.status.waits import waits
 from everstep.core.types import MemberId, QuorumId
 

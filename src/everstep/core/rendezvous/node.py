@@ -200,7 +200,7 @@ class NodeMachine:
             wish=self.wish,
         )
 
-    # ---- the node's workers; core/lighthouse/agents.py is the other side
+    # ---- the node's workers; core/lighthouse/failures/agents.py is the other side
 
     def worker_started(self, worker: str) -> list[FromNode]:
         self._running_workers.add(worker)

@@ -24,9 +24,9 @@ Its script may then ask for replica groups. In that case the world is *regrouped
 import itertools
 import math
 
-from everstep.core.lighthouse.failure_detector import Suspicion
-from everstep.core.lighthouse.own_pauses import OwnPauses
+from everstep.core.failure_detector import Suspicion
 from everstep.core.messages import Cause, Close, Effect, LinkClosed, Log, Publish, SendToNodes
+from everstep.core.own_pauses import OwnPauses
 from everstep.core.rendezvous.closure import Closure
 from everstep.core.rendezvous.contenders import Contenders
 from everstep.core.rendezvous.current_round import CurrentRound, Stage

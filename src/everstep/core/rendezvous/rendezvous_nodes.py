@@ -9,8 +9,8 @@ from collections.abc import Iterable
 
 import msgspec
 
-from everstep.core.lighthouse.agents import WORKERS_MAX
-from everstep.core.lighthouse.failure_detector import FailureDetector
+from everstep.core.failure_detector import FailureDetector
+from everstep.core.lighthouse.failures.agents import WORKERS_MAX
 from everstep.core.rendezvous.node_messages import NodeHealth, NodeHello, NodeSpec, RoundInfo
 from everstep.core.rendezvous.ranks import RankPolicy
 from everstep.core.types import REPLICA_ID_CHARS_MAX

@@ -14,11 +14,11 @@ import dataclasses
 
 import msgspec
 
-from everstep.core.lighthouse.pace import Pace
 from everstep.core.messages import Heartbeat
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.restarts.restart_events import CODE_OK
 from everstep.core.status.node_news import Launched, NodeNews, Stall
+from everstep.core.status.pace import Pace
 from everstep.core.types import BoundedDict, BoundedSet, OrderedSet
 
 GROUPS_MAX = 10_000

@@ -12,9 +12,9 @@ from collections.abc import Collection
 
 import msgspec
 
-from everstep.core.lighthouse.broken_paths import Pause
-from everstep.core.lighthouse.lighthouse_state import JobState
-from everstep.core.lighthouse.roster import Peer, Roster
+from everstep.core.lighthouse.state.broken_paths import Pause
+from everstep.core.lighthouse.state.lighthouse_state import JobState
+from everstep.core.lighthouse.state.roster import Peer, Roster
 from everstep.core.messages import Effect, Publish
 from everstep.core.recovery import DETAIL_CHARS_MAX, DONORS_MAX, RecoveryOutcome, RecoveryReport
 from everstep.core.status.events import EventKind, JobEvent

@@ -7,7 +7,7 @@ agents report it (node_book.py).
 from collections.abc import Mapping
 from typing import Any
 
-from everstep.core.lighthouse.progress import STEPS_ENOUGH
+from everstep.core.lighthouse.state.progress import STEPS_ENOUGH
 from everstep.core.status.advice import Advice, advice, as_entries
 from everstep.core.status.chronicle import GroupRecord, GroupState
 from everstep.core.status.overall_state import OverallState

@@ -9,7 +9,7 @@ Its less obvious entries are:
 
     members   a row for each process that has connected, whether or not it is in the quorum
     agents    what the agents have reported (node_book.py)
-    pace      the job's step, speed, loss and checkpoints (core/lighthouse/pace.py)
+    pace      the job's step, speed, loss and checkpoints (core/status/pace.py)
     missed    the absent groups that the job waits for, because they may hold its weights
     waits     a text that says what the job is waiting for, or ""
     choice    if groups hold rival weights, a text that asks the operator which to keep; else ""

@@ -1,7 +1,7 @@
 """The entries of a job's raw status that say what the job waits for.
 
 `LighthouseMachine.status` joins them with those of overview.py. The sentences come from
-core/lighthouse/way_out.py. The entries are:
+core/lighthouse/state/way_out.py. The entries are:
 
     has_just_begun  The lighthouse has just started, and absent groups still have time to connect.
     waits           What the job is waiting for, or "".
@@ -13,10 +13,10 @@ core/lighthouse/way_out.py. The entries are:
 
 import msgspec
 
-from everstep.core.lighthouse import way_out
-from everstep.core.lighthouse.founding import Founding
-from everstep.core.lighthouse.lighthouse_state import JobState
-from everstep.core.lighthouse.way_out import Rival
+from everstep.core.lighthouse.membership.founding import Founding
+from everstep.core.lighthouse.state import way_out
+from everstep.core.lighthouse.state.lighthouse_state import JobState
+from everstep.core.lighthouse.state.way_out import Rival
 
 
 def waits(

@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable
 
 from everstep.collectives.store import HostedStore
-from everstep.core.lighthouse.agents import DETAIL_CHARS_MAX
+from everstep.core.lighthouse.failures.agents import DETAIL_CHARS_MAX
 from everstep.core.member.attempts import Beginning, Outcome
 from everstep.core.member.follower import Follower
 from everstep.core.member.group_messages import (

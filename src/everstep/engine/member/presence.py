@@ -31,7 +31,7 @@ from everstep.collectives.nccl import NcclProcessGroup
 from everstep.collectives.process_group import ReconfigurableProcessGroup
 from everstep.collectives.store import HostedStore
 from everstep.collectives.votes import ProcessGroupWithVotes
-from everstep.core.lighthouse.agents import DETAIL_CHARS_MAX, worker_name
+from everstep.core.lighthouse.failures.agents import DETAIL_CHARS_MAX, worker_name
 from everstep.core.member.attempts import Beginning, Outcome
 from everstep.core.member.follower import Follower
 from everstep.core.member.replica import Replica

@@ -17,7 +17,7 @@ import msgspec
 
 from everstep.core.hangs.clocks import HangPolicy
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy
-from everstep.core.lighthouse.agents import WORKERS_MAX
+from everstep.core.lighthouse.failures.agents import WORKERS_MAX
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.rendezvous.ranks import RankPolicy
 from everstep.core.restarts.restart_config import RestartPolicyName

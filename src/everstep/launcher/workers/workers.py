@@ -24,7 +24,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from everstep.core.lighthouse.agents import worker_name
+from everstep.core.lighthouse.failures.agents import worker_name
 from everstep.core.rendezvous.node_messages import RoundInfo
 from everstep.core.restarts.restart_events import StartWorkers, Stop, WorkerGone
 from everstep.launcher.config.settings import JobSettings, RunAs

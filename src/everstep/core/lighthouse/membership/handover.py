@@ -5,8 +5,8 @@ A *leaver* is a member that was asked to leave. When all members are leavers, th
 their state. proposals.py asks here before it lets them go (rule G5 of docs/protocol.md).
 """
 
-from everstep.core.lighthouse import leaving
-from everstep.core.lighthouse.lighthouse_state import JobState
+from everstep.core.lighthouse.membership import leaving
+from everstep.core.lighthouse.state.lighthouse_state import JobState
 
 
 class Handover:

@@ -11,10 +11,10 @@ Grant. `abandon_founding` then closes the round.
 The argument `state` is always the lighthouse's knowledge of the job, not the training state.
 """
 
-from everstep.core.lighthouse.decision import contradicting, resolve
-from everstep.core.lighthouse.eviction import evict
-from everstep.core.lighthouse.lighthouse_state import JobState, OpenRound
-from everstep.core.lighthouse.suspects import note_suspect
+from everstep.core.lighthouse.failures.decision import contradicting, resolve
+from everstep.core.lighthouse.state.eviction import evict
+from everstep.core.lighthouse.state.lighthouse_state import JobState, OpenRound
+from everstep.core.lighthouse.state.suspects import note_suspect
 from everstep.core.messages import Cause, Effect, Grant, Log, Send
 from everstep.core.status.events import EventKind, of_quorum
 from everstep.core.types import MemberId, OrderedSet, Quorum

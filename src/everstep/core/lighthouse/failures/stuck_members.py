@@ -8,13 +8,13 @@ lighthouse.py passes every heartbeat on. For a member that is silent but alive, 
 a heartbeat that it has extrapolated.
 """
 
-from everstep.core.lighthouse import leaving
-from everstep.core.lighthouse.failure_rounds import FailureRounds
-from everstep.core.lighthouse.lighthouse_state import JobState
-from everstep.core.lighthouse.progress import ProgressJudge
-from everstep.core.lighthouse.proposals import Proposer
-from everstep.core.lighthouse.roster import Peer
-from everstep.core.lighthouse.suspects import clear_suspicion
+from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
+from everstep.core.lighthouse.membership import leaving
+from everstep.core.lighthouse.membership.proposals import Proposer
+from everstep.core.lighthouse.state.lighthouse_state import JobState
+from everstep.core.lighthouse.state.progress import ProgressJudge
+from everstep.core.lighthouse.state.roster import Peer
+from everstep.core.lighthouse.state.suspects import clear_suspicion
 from everstep.core.messages import Activity, Effect, Heartbeat, Probe, Send
 from everstep.core.types import MemberId
 

@@ -8,8 +8,8 @@ ended over this. The job's release is the one that its members run; the journal 
 import collections
 from collections.abc import Iterable, Sequence
 
-from everstep.core.lighthouse.lighthouse_state import JobState
-from everstep.core.lighthouse.roster import Peer
+from everstep.core.lighthouse.state.lighthouse_state import JobState
+from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.messages import Effect, Log, Refused, Waiting
 from everstep.core.types import MemberId, RefusalCode
 

@@ -12,9 +12,10 @@ In the comments, "state" means training state. The variable `state` is the light
 """
 
 from everstep.core.branches import Branch
-from everstep.core.lighthouse import old_record, way_out
-from everstep.core.lighthouse.eviction import evict_without_event
-from everstep.core.lighthouse.lighthouse_state import JobState, Stranger
+from everstep.core.lighthouse.split_brain import old_record
+from everstep.core.lighthouse.state import way_out
+from everstep.core.lighthouse.state.eviction import evict_without_event
+from everstep.core.lighthouse.state.lighthouse_state import JobState, Stranger
 from everstep.core.messages import Effect, Log, Persist
 from everstep.core.types import Quorum
 

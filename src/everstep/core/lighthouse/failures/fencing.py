@@ -9,9 +9,9 @@ A Grant puts the suspects that it evicts into JobState's `left_out`, and lightho
 
 from collections.abc import Iterable
 
-from everstep.core.lighthouse.incidents import Incidents
-from everstep.core.lighthouse.lighthouse_state import JobState
-from everstep.core.lighthouse.worker_book import WorkerBook
+from everstep.core.lighthouse.failures.incidents import Incidents
+from everstep.core.lighthouse.state.lighthouse_state import JobState
+from everstep.core.lighthouse.state.worker_book import WorkerBook
 from everstep.core.messages import Cause, Effect, Log, SendToNodes
 from everstep.core.rendezvous.node_messages import Fence
 from everstep.core.types import MemberId

@@ -18,12 +18,12 @@ from collections.abc import Iterator
 import msgspec
 
 from everstep.core.branches import Branch, Gap, with_gap
-from everstep.core.lighthouse.broken_paths import BrokenPaths
-from everstep.core.lighthouse.ending import Ending
-from everstep.core.lighthouse.failed_builds import FailedBuild
-from everstep.core.lighthouse.failure_detector import FailureDetector
-from everstep.core.lighthouse.job_config import JobConfig
-from everstep.core.lighthouse.roster import Peer, Roster
+from everstep.core.failure_detector import FailureDetector
+from everstep.core.lighthouse.state.broken_paths import BrokenPaths
+from everstep.core.lighthouse.state.ending import Ending
+from everstep.core.lighthouse.state.failed_builds import FailedBuild
+from everstep.core.lighthouse.state.job_config import JobConfig
+from everstep.core.lighthouse.state.roster import Peer, Roster
 from everstep.core.messages import Cause, Effect, Hello, JournalRecord, Persist
 from everstep.core.types import (
     BoundedDict,

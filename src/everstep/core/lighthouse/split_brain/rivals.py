@@ -15,9 +15,10 @@ States are compared by their *branch*, the sequence of quorums that they have go
 
 import msgspec
 
-from everstep.core.lighthouse import strangers_quorum, way_out
-from everstep.core.lighthouse.lighthouse_state import JobState
-from everstep.core.lighthouse.way_out import Rival
+from everstep.core.lighthouse.split_brain import strangers_quorum
+from everstep.core.lighthouse.state import way_out
+from everstep.core.lighthouse.state.lighthouse_state import JobState
+from everstep.core.lighthouse.state.way_out import Rival
 from everstep.core.messages import Effect, Log, Waiting
 
 

@@ -13,7 +13,7 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 
-from everstep.core.lighthouse.broken_paths import KEPT_MAX, PAUSE_MAX_S
+from everstep.core.lighthouse.state.broken_paths import KEPT_MAX, PAUSE_MAX_S
 from everstep.core.types import BoundedDict, MemberId, Report
 
 # A joiner loses nothing by staying out. A member must give up its state.

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 import msgspec
 
 from everstep.core.commands import everstep_command
-from everstep.core.lighthouse.job_config import JobConfig
-from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState
+from everstep.core.lighthouse.state.job_config import JobConfig
+from everstep.core.lighthouse.state.lighthouse_state import KNOWN_DEAD, JobState
 from everstep.core.types import MemberId
 
 LISTED_NAMES_MAX = 8

@@ -7,7 +7,7 @@ consults it when a process says Hello.
 
 from collections.abc import Iterable, Sequence
 
-from everstep.core.lighthouse.late_restarts import LateRestarts
+from everstep.core.lighthouse.state.late_restarts import LateRestarts
 from everstep.core.types import BoundedDict, MemberId
 
 # The maximum size of each table of past workers.

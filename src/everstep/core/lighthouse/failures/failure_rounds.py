@@ -15,15 +15,15 @@ These are rules G1 to G3 of docs/protocol.md.
 
 from collections.abc import Iterable
 
-from everstep.core.lighthouse import way_out
-from everstep.core.lighthouse.decision import Lost, Pending, RoundView, Won, count_round
-from everstep.core.lighthouse.eviction import evict
-from everstep.core.lighthouse.failed_builds import FailedBuild, FailedBuilds
-from everstep.core.lighthouse.founding import SIGNS_OF_DEATH
-from everstep.core.lighthouse.grant import abandon_founding, close_round
-from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState, OpenRound
-from everstep.core.lighthouse.proposals import Proposer
-from everstep.core.lighthouse.suspects import clear_suspicion, may_return, note_suspect
+from everstep.core.lighthouse.failures.decision import Lost, Pending, RoundView, Won, count_round
+from everstep.core.lighthouse.failures.grant import abandon_founding, close_round
+from everstep.core.lighthouse.membership.founding import SIGNS_OF_DEATH
+from everstep.core.lighthouse.membership.proposals import Proposer
+from everstep.core.lighthouse.state import way_out
+from everstep.core.lighthouse.state.eviction import evict
+from everstep.core.lighthouse.state.failed_builds import FailedBuild, FailedBuilds
+from everstep.core.lighthouse.state.lighthouse_state import KNOWN_DEAD, JobState, OpenRound
+from everstep.core.lighthouse.state.suspects import clear_suspicion, may_return, note_suspect
 from everstep.core.messages import Cause, Effect, Log, Notice, Publish, Send, Waiting
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import NAMES_MAX, FailureRound, MemberId, OrderedSet, Report

@@ -17,13 +17,13 @@ message, Hello, lists the names of all its ranks. That is how a worker is traced
 
 import msgspec
 
-from everstep.core.lighthouse.failure_rounds import FailureRounds
-from everstep.core.lighthouse.fencing import fence_on_reconnect
-from everstep.core.lighthouse.incidents import Incidents
-from everstep.core.lighthouse.lighthouse_state import JobState
-from everstep.core.lighthouse.roster import Peer
-from everstep.core.lighthouse.stuck_members import StuckMembers
-from everstep.core.lighthouse.worker_book import WorkerBook
+from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
+from everstep.core.lighthouse.failures.fencing import fence_on_reconnect
+from everstep.core.lighthouse.failures.incidents import Incidents
+from everstep.core.lighthouse.failures.stuck_members import StuckMembers
+from everstep.core.lighthouse.state.lighthouse_state import JobState
+from everstep.core.lighthouse.state.roster import Peer
+from everstep.core.lighthouse.state.worker_book import WorkerBook
 from everstep.core.messages import (
     SCRIPT_ACTIVITIES,
     Activity,

@@ -13,9 +13,9 @@ exception is a member that is still fetching the state: see `judge_delay_of_leav
 
 import itertools
 
-from everstep.core.lighthouse.lighthouse_state import JobState
-from everstep.core.lighthouse.progress import STEPS_ENOUGH, Stuck
-from everstep.core.lighthouse.roster import Peer
+from everstep.core.lighthouse.state.lighthouse_state import JobState
+from everstep.core.lighthouse.state.progress import STEPS_ENOUGH, Stuck
+from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.messages import Activity, Cause
 
 # The Manager's default `drain_grace_s`. It is used for groups of release 0.2.0, which send none.

@@ -7,8 +7,8 @@ group does not wait for a donor that has stopped training.
 
 import hashlib
 
-from everstep.core.lighthouse.lighthouse_state import JobState
-from everstep.core.lighthouse.roster import Peer
+from everstep.core.lighthouse.state.lighthouse_state import JobState
+from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.messages import AskDonor, Donor
 
 

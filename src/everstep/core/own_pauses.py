@@ -7,7 +7,7 @@ are extended first (rule G1c of docs/protocol.md). The failure detector extends 
 
 import math
 
-from everstep.core.lighthouse.failure_detector import LATENESS_MIN_S
+from everstep.core.failure_detector import LATENESS_MIN_S
 
 # An overloaded lighthouse is late for every call, so its deadlines would move as fast as its clock,
 # and never pass. Therefore the time just after a pause never counts as another pause. That

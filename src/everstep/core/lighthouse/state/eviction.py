@@ -5,7 +5,7 @@ never returns. Its process may live on, and join again under a new incarnation, 
 lighthouse's Refused message. The callers decide who is evicted, above all grant.py.
 """
 
-from everstep.core.lighthouse.lighthouse_state import JobState
+from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.messages import Cause, Effect, Refused
 from everstep.core.status.events import EventKind, of_member
 from everstep.core.types import MemberId, RefusalCode

@@ -19,7 +19,7 @@ brings *news* if that quorum is missing from the record (`_brings_news` has the 
 """
 
 from everstep.core.branches import Branch
-from everstep.core.lighthouse.lighthouse_state import JobState
+from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.messages import Close, Effect, Hello, Log
 from everstep.core.types import FailureRound, QuorumId
 

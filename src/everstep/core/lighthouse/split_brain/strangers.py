@@ -33,10 +33,10 @@ A group is *missed* if the job waits for it, because it may hold state (JobState
 import msgspec
 
 from everstep.core.branches import Branch
-from everstep.core.lighthouse import old_record, strangers_quorum
-from everstep.core.lighthouse.founding import GIVEN_UP
-from everstep.core.lighthouse.lighthouse_state import JobState, Missed, Stranger
-from everstep.core.lighthouse.rivals import Rivals
+from everstep.core.lighthouse.membership.founding import GIVEN_UP
+from everstep.core.lighthouse.split_brain import old_record, strangers_quorum
+from everstep.core.lighthouse.split_brain.rivals import Rivals
+from everstep.core.lighthouse.state.lighthouse_state import JobState, Missed, Stranger
 from everstep.core.messages import Effect, Hello, Log, Refused
 from everstep.core.status.events import EventKind, of_member
 from everstep.core.types import QuorumId, RefusalCode

@@ -10,11 +10,11 @@ A failure is handled by a round instead (failure_rounds.py). These are rules G4 
 docs/protocol.md.
 """
 
-from everstep.core.lighthouse import releases
-from everstep.core.lighthouse.handover import Handover
-from everstep.core.lighthouse.lighthouse_state import JobState
-from everstep.core.lighthouse.progress import is_busy_in_script
-from everstep.core.lighthouse.roster import Peer
+from everstep.core.lighthouse.membership.handover import Handover
+from everstep.core.lighthouse.state import releases
+from everstep.core.lighthouse.state.lighthouse_state import JobState
+from everstep.core.lighthouse.state.progress import is_busy_in_script
+from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.messages import Effect, Proposal, Refused, Send, Switch
 from everstep.core.status.events import EventKind, of_member, of_quorum
 from everstep.core.types import Member, MemberId, Quorum, QuorumId, RefusalCode

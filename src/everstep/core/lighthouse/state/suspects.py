@@ -5,7 +5,7 @@ JobState's `suspects` has each suspect with its cause. What a suspicion leads to
 failure_rounds.py.
 """
 
-from everstep.core.lighthouse.lighthouse_state import JobState
+from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.messages import Cause, Effect
 from everstep.core.status.events import EventKind, of_member
 from everstep.core.types import MemberId

@@ -14,9 +14,9 @@ does, the process is a *stranger*, and the group stays in `JobState.missed`.
 
 from collections.abc import Sequence
 
-from everstep.core.lighthouse import releases, way_out
-from everstep.core.lighthouse.lighthouse_state import KNOWN_DEAD, JobState
-from everstep.core.lighthouse.roster import Peer
+from everstep.core.lighthouse.state import releases, way_out
+from everstep.core.lighthouse.state.lighthouse_state import KNOWN_DEAD, JobState
+from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.messages import (
     Cause,
     Close,
