@@ -37,9 +37,9 @@ from everstep.core.messages import (
 )
 from everstep.core.status.ledger import JobTime, Spent
 from everstep.core.types import Lineage, MemberId, Phase, QuorumId, Report, genesis
-from everstep.link import codec
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget, dial
+from everstep.link.websocket import codec
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget, dial
 
 HEARTBEAT_S = 0.5
 BEAT = Heartbeat(

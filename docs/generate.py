@@ -30,7 +30,7 @@ from everstep.core.rendezvous import rendezvous_nodes
 from everstep.core.types import Action, LineageEntry, MemberId, Phase, QuorumId, Report, genesis
 from everstep.launcher.config.option_declaration import Option
 from everstep.launcher.config.option_table import OPTIONS
-from everstep.link import auth, codec, retries, server, traffic
+from everstep.link.websocket import auth, codec, retries, server, traffic
 
 DOCS = Path(__file__).parent
 BLOCK = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)

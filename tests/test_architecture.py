@@ -68,7 +68,7 @@ LONG_FUNCTION = "def f():\n" + "    pass\n" * rules.FUNCTION_LINES_MAX
 BROAD = "try:\n    f()\nexcept Exception:\n    pass\n"
 
 CAUGHT: list[tuple[Rule, str, str]] = [
-    (rules.import_direction, "core/a.py", "from everstep.link.client import Client"),
+    (rules.import_direction, "core/a.py", "from everstep.link.websocket.client import Client"),
     (rules.import_direction, "core/a.py", "from everstep.errors import ConfigError"),
     (rules.import_direction, "core/a.py", "def f():\n    import everstep.link"),
     (rules.import_direction, "core/a.py", "from ..link import client"),

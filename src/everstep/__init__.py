@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from everstep.inprocess.restartable import Attempt as Attempt
     from everstep.inprocess.restartable import restartable as restartable
     from everstep.lighthouse.app import Lighthouse as Lighthouse
+    from everstep.link.api.subscription import Subscription as Subscription
     from everstep.link.subscribe import subscribe_events as subscribe_events
     from everstep.link.subscribe import subscribe_failures as subscribe_failures
-    from everstep.link.subscription import Subscription as Subscription
     from everstep.logs import configure_logging as configure_logging
     from everstep.monitor.beats import heartbeat as heartbeat
     from everstep.monitor.beats import section as section
@@ -59,7 +59,7 @@ _NAMES = {
     ),
     "inprocess.restartable": "Attempt restartable",
     "lighthouse.app": "Lighthouse",
-    "link.subscription": "Subscription",
+    "link.api.subscription": "Subscription",
     "logs": "configure_logging",
     "monitor.beats": "heartbeat section",
     "link.subscribe": "subscribe_events subscribe_failures",

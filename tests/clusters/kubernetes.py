@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from everstep.errors import LighthouseUnreachable
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
 from everstep.link.operate import lighthouse_status
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from tests.clusters.control_plane import ControlPlane
 from tests.clusters.kubelet import Kubelet
 from tests.clusters.pod import NAMESPACE, Pod

@@ -7,8 +7,8 @@ import signal
 import pytest
 import yaml
 
-from everstep.link.dial import LinkTarget
 from everstep.link.operate import ask, job_status
+from everstep.link.websocket.dial import LinkTarget
 from tests.clusters.kubernetes import EXAMPLES, Kubernetes
 
 pytestmark = pytest.mark.extra

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
-from everstep.link.dial import LinkTarget
+from everstep.link.websocket.dial import LinkTarget
 from tests.clusters.kubernetes import EXAMPLES, Kubernetes
 
 pytestmark = pytest.mark.extra

@@ -6,7 +6,7 @@ from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.status.ledger import Account, JobTime, Ledger, Spent
 from everstep.engine.member.job_time import JobTimes
-from everstep.link import codec
+from everstep.link.websocket import codec
 
 
 def test_every_instant_is_on_one_account() -> None:

@@ -14,9 +14,9 @@ import pytest
 
 from everstep.core.types import host_and_port
 from everstep.errors import EverstepError
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from tests.failover.model import replay
 from tests.launcher.agents import QUIET, ROOT, stderr_of
 from tests.support import proc

@@ -15,8 +15,9 @@ from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachabl
 from everstep.launcher.hosting.embedded import target_of
 from everstep.launcher.hosting.failover import access_to_lighthouse
 from everstep.lighthouse.app import Lighthouse
-from everstep.link import local_lighthouses, subscribe
-from everstep.link.http_requests import connect, request
+from everstep.link import subscribe
+from everstep.link.api.http_requests import connect, request
+from everstep.link.discovery import local_lighthouses
 from everstep.link.operate import ask, job_status
 from everstep.settings.config import LighthouseSettings
 from tests.launcher.typed import TOKEN, settings

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from everstep.core.messages import Switch, ToLighthouse
 from everstep.lighthouse.app import Lighthouse
-from everstep.link import auth, codec
+from everstep.link.websocket import auth, codec
 from everstep.settings.config import LighthouseSettings
 from tests.fuzz.cases import Fuzz, cases
 from tests.fuzz.damage import packed, spoiled

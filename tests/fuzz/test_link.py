@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from everstep.core.messages import Refused, ToLighthouse, ToMember
 from everstep.core.types import RefusalCode, RemoteProtocolError
 from everstep.errors import LighthouseRefused
-from everstep.link import auth, codec
+from everstep.link.websocket import auth, codec
 from tests.fuzz.cases import Fuzz, cases
 from tests.fuzz.damage import HUGE, NESTS, packed, spoiled
 from tests.link.parties import TOKEN, beat, hello

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from everstep.lighthouse.app import Lighthouse
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
 from tests.support import proc
 from tests.support.processes import Spawned, Spawner

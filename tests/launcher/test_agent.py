@@ -24,10 +24,10 @@ from everstep.core.status.events import EventKind
 from everstep.launcher.config.automatic_groups import groups_of_workers
 from everstep.launcher.workers.worker_logs import WorkerLogs
 from everstep.lighthouse.app import Lighthouse
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
 from everstep.link.subscribe import subscribe_events
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
 from tests.launcher.agents import script, start_agent, stderr_of
 from tests.launcher.typed import settings

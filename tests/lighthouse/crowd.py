@@ -11,9 +11,9 @@ from urllib.parse import urlsplit
 import msgspec
 
 from everstep.core.messages import ToMember, Welcome
-from everstep.link import auth
-from everstep.link.client import LinkClient
-from everstep.link.dial import LinkTarget
+from everstep.link.websocket import auth
+from everstep.link.websocket.client import LinkClient
+from everstep.link.websocket.dial import LinkTarget
 from tests.link.parties import hello
 
 DEADLINE_S = 20.0

@@ -20,10 +20,10 @@ from everstep.core.status.events import EventKind
 from everstep.core.types import RefusalCode
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
 from everstep.lighthouse.app import Lighthouse
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
 from everstep.link.operate import Subscription, job_status, lighthouse_status
 from everstep.link.subscribe import target
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
 from tests.link.parties import TOKEN, Member, Party, Seen, hello
 from tests.support.editors import SAVED

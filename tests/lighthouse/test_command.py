@@ -15,7 +15,7 @@ from everstep.core.messages import Refused, Switch
 from everstep.core.recovery import RecoveryReport
 from everstep.core.types import QuorumId, RefusalCode
 from everstep.exit_codes import ExitCode
-from everstep.link.auth import http_key
+from everstep.link.websocket.auth import http_key
 from tests.link.parties import TOKEN, Member, Party
 from tests.support import proc
 from tests.support.processes import Spawner

@@ -20,8 +20,8 @@ from everstep.core.status.events import EventKind, JobEvent
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
 from everstep.lighthouse.app import Lighthouse
 from everstep.lighthouse.event_stream import EventStreams
-from everstep.link.auth import http_key
 from everstep.link.operate import Subscription
+from everstep.link.websocket.auth import http_key
 from everstep.settings.config import LighthouseSettings
 from tests.link.parties import TOKEN, Member
 from tests.support.ports import reserved_port

@@ -11,7 +11,7 @@ from everstep.core.types import RefusalCode
 from everstep.lighthouse.job import make_machine
 from everstep.lighthouse.jobs import Jobs
 from everstep.lighthouse.journal import StateDir
-from everstep.link.server import LinkServer
+from everstep.link.websocket.server import LinkServer
 from everstep.settings.config import LighthouseSettings
 from tests.link.parties import beat, hello
 from tests.support.waiting import wait_until_async

@@ -13,10 +13,10 @@ import pytest
 from everstep.core.messages import Switch
 from everstep.core.rendezvous.node_messages import ExcludeNode, NodeSpec
 from everstep.lighthouse.app import Lighthouse
-from everstep.link.auth import Credentials, http_key
-from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
 from everstep.link.operate import job_report, job_status
+from everstep.link.websocket.auth import Credentials, http_key
+from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
 from tests.launcher.agents import script, start_agent
 from tests.launcher.plain_scripts import ONE_PROCESS, line_of

@@ -10,9 +10,9 @@ import pytest
 
 from everstep.core.messages import Switch
 from everstep.lighthouse.metrics import METRICS
-from everstep.link.auth import Credentials, http_key
-from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_report
+from everstep.link.websocket.auth import Credentials, http_key
+from everstep.link.websocket.dial import LinkTarget
 from tests.lighthouse.test_app import expect, get, lighthouse
 from tests.link.parties import TOKEN, Member
 

@@ -16,8 +16,8 @@ import pytest
 from aiohttp import web
 
 from everstep.lighthouse.listener import enforce_limits, listen
-from everstep.link import codec
-from everstep.link.server import HANDSHAKES_MAX, SEND_BYTES_MAX
+from everstep.link.websocket import codec
+from everstep.link.websocket.server import HANDSHAKES_MAX, SEND_BYTES_MAX
 from tests.lighthouse.crowd import (
     UPGRADE,
     Crowd,

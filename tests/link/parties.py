@@ -27,11 +27,11 @@ from everstep.core.messages import (
     ToMember,
 )
 from everstep.core.types import MemberId, Phase, Report
-from everstep.link import auth
-from everstep.link.client import LinkClient
-from everstep.link.dial import LinkTarget
 from everstep.link.driver import Driver
-from everstep.link.server import LinkServer
+from everstep.link.websocket import auth
+from everstep.link.websocket.client import LinkClient
+from everstep.link.websocket.dial import LinkTarget
+from everstep.link.websocket.server import LinkServer
 
 DEADLINE_S = 10.0
 TOKEN = b"a token for tests"

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from everstep.core.messages import PROTOCOL_VERSION, Refused
 from everstep.core.types import RefusalCode, RemoteProtocolError
 from everstep.errors import LighthouseRefused
-from everstep.link import auth
+from everstep.link.websocket import auth
 from tests.link.parties import TOKEN, Party, serving
 from tests.support.waiting import wait_until
 

@@ -15,8 +15,8 @@ import pytest
 
 from everstep.core.messages import Goodbye, ToMember, Waiting
 from everstep.errors import LighthouseUnreachable
-from everstep.link.retries import RETRY_MAX_S
-from everstep.link.traffic import QUEUE_MESSAGES_MAX
+from everstep.link.websocket.retries import RETRY_MAX_S
+from everstep.link.websocket.traffic import QUEUE_MESSAGES_MAX
 from tests.link.parties import DEADLINE_S, Party, StuckParty, beat, serving
 from tests.support import proc
 from tests.support.processes import Spawner
@@ -24,9 +24,9 @@ from tests.support.waiting import wait_until
 
 FORKING_CLIENT = """
 import os, sys
-from everstep.link.auth import Credentials
-from everstep.link.client import LinkClient
-from everstep.link.dial import LinkTarget
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.client import LinkClient
+from everstep.link.websocket.dial import LinkTarget
 
 class Handler:
     def on_start(self, loop): pass

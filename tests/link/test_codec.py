@@ -32,7 +32,7 @@ from everstep.core.types import (
     RefusalCode,
     RemoteProtocolError,
 )
-from everstep.link import codec
+from everstep.link.websocket import codec
 from tests.link.parties import hello
 
 A = MemberId("a", 3)

@@ -7,8 +7,9 @@ import pytest
 from everstep.errors import ConfigError
 from everstep.launcher.hosting.failover import access_to_lighthouse
 from everstep.lighthouse.app import Lighthouse
-from everstep.link import local_jobs, local_lighthouses, subscribe
-from everstep.link.local_lighthouses import LocalLighthouse
+from everstep.link import local_jobs, subscribe
+from everstep.link.discovery import local_lighthouses
+from everstep.link.discovery.local_lighthouses import LocalLighthouse
 from everstep.settings.config import LighthouseSettings
 from tests.launcher.typed import settings
 from tests.link.parties import Party

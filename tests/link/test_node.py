@@ -16,10 +16,10 @@ from everstep.errors import (
     RendezvousTimedOut,
 )
 from everstep.lighthouse.app import Lighthouse
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
 from everstep.link.operate import job_status
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
 from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until

@@ -9,7 +9,7 @@ from everstep.errors import ConfigError
 from everstep.launcher.config import options
 from everstep.launcher.config.launched import launched
 from everstep.launcher.config.settings import settings_of
-from everstep.link.notify import NotDelivered, Notification, Sender, deliver, payload
+from everstep.link.api.notify import NotDelivered, Notification, Sender, deliver, payload
 from everstep.settings.receiver import Receiver, receiver
 from tests.support.webhook import SECRET, webhook
 

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from everstep.errors import LighthouseUnreachable
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
 from everstep.link.operate import ask
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from tests.support.ports import reserved_port
 
 

@@ -12,16 +12,16 @@ import msgspec
 import pytest
 
 from everstep.core.messages import Drain, Goodbye, Heartbeat, ToLighthouse, Waiting
-from everstep.link import codec
-from everstep.link.server import SEND_BYTES_MAX, _Link
+from everstep.link.websocket import codec
+from everstep.link.websocket.server import SEND_BYTES_MAX, _Link
 from tests.link.parties import Party, Server, StuckParty, bare_link, beat, hello, serving
 from tests.support.processes import Spawner
 
 CLIENT = """
 import sys
-from everstep.link.auth import Credentials
-from everstep.link.client import LinkClient
-from everstep.link.dial import LinkTarget
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.client import LinkClient
+from everstep.link.websocket.dial import LinkTarget
 
 class Handler:
     def on_start(self, loop): pass

@@ -10,9 +10,9 @@ from pathlib import Path
 import torch
 
 import everstep as es
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from tests.kit.groups import DEADLINE_S, Crash, Processes, run_groups
 from tests.loops.habits import LOOPS
 from tests.loops.strategy import EverstepStrategy

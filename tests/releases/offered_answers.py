@@ -19,9 +19,9 @@ import torch
 from everstep.config import LighthouseSettings
 
 import everstep as es
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient, NodeSpec
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from everstep.monitor import RankMonitorClient
 
 JOB = "surface"

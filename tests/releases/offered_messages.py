@@ -14,7 +14,7 @@ import msgspec
 
 @functools.cache
 def offered() -> frozenset[str]:
-    from everstep.link import auth, codec
+    from everstep.link.websocket import auth, codec
 
     roots = [codec.LinkMessage, auth.Challenge, auth.Answer, auth.Accepted]
     messages = [one for root in roots for one in getattr(root, "__args__", [root])]

@@ -24,9 +24,9 @@ from everstep.core.rendezvous.node_messages import Fence
 from everstep.launcher.config import command_line, options
 from everstep.launcher.config.settings import settings_of
 from everstep.launcher.hosting.embedded import lighthouse_of, with_token
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from everstep.monitor import RankMonitorClient
 from everstep.monitor.beats import Beats
 from everstep.recovery import Place

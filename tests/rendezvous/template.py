@@ -17,9 +17,9 @@ from typing import Any
 
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.errors import EverstepError
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 
 FOR_EVER_S = 3600.0
 

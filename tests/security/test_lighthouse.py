@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from everstep.lighthouse.app import Lighthouse
-from everstep.link import local_lighthouses
-from everstep.link.local_lighthouses import LocalLighthouse
+from everstep.link.discovery import local_lighthouses
+from everstep.link.discovery.local_lighthouses import LocalLighthouse
 from everstep.settings.config import LighthouseSettings
 from tests.support.processes import Spawner
 

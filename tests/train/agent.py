@@ -9,9 +9,9 @@ from pathlib import Path
 
 from everstep.core.lighthouse.failures.agents import worker_name
 from everstep.core.rendezvous.node_messages import NodeSpec
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from tests.train.job import Running
 
 OPEN_S = 10.0

@@ -20,9 +20,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
 from everstep.link.operate import ask
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.hosts import lighthouse_url
 from tests.support.processes import Spawner
 from tests.train.job import Running, assert_same_bits

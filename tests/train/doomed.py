@@ -20,7 +20,7 @@ from everstep.core.types import Quorum
 from everstep.lighthouse.app import Lighthouse, run_until_complete
 from everstep.lighthouse.etcd import EtcdJournal, EtcdState
 from everstep.lighthouse.journal import Journal, StateDir
-from everstep.link.server import LinkServer
+from everstep.link.websocket.server import LinkServer
 from everstep.logs import configure_logging
 from everstep.settings.config import LighthouseSettings
 

@@ -14,9 +14,9 @@ from typing import Any
 import everstep as es
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.lighthouse.app import Lighthouse
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
 from everstep.settings.hosts import lighthouse_url
 from tests.checkers.history import Failure, History, violations

@@ -12,9 +12,9 @@ from torch.nn.utils import prune
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from tests.kit.groups import Processes
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
 from tests.support.waiting import wait_until

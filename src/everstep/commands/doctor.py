@@ -19,8 +19,8 @@ from everstep.core.messages import PROTOCOL_VERSION, are_compatible
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
 from everstep.launcher.config.machine import torch_accelerator
 from everstep.launcher.health.node_health import Finding, Subject, clock, disk, gpus, shared_memory
-from everstep.link.dial import LinkTarget
 from everstep.link.operate import lighthouse_status
+from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.hosts import LIGHTHOUSE_PORT
 
 # If the limit of open files is below FILES_MIN, a warning recommends FILES_RECOMMENDED.

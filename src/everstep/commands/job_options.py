@@ -11,7 +11,7 @@ from everstep.commands.declaration import nonempty_path, option
 from everstep.settings import spelling
 
 if TYPE_CHECKING:
-    from everstep.link.dial import LinkTarget
+    from everstep.link.websocket.dial import LinkTarget
 
 TOKEN_FILE = option(
     "--token-file",

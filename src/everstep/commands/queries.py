@@ -44,8 +44,8 @@ def events(args: Namespace) -> None:
     """Print a job's events, such as joins, failures and recoveries."""
     import msgspec
 
+    from everstep.link.api.subscription import Subscription
     from everstep.link.subscribe import line
-    from everstep.link.subscription import Subscription
 
     with (
         contextlib.suppress(KeyboardInterrupt),
@@ -91,7 +91,7 @@ def jobs(args: Namespace) -> None:
 
     from everstep.commands import status as status_view
     from everstep.link import local_jobs
-    from everstep.link.local_lighthouses import LocalLighthouse
+    from everstep.link.discovery.local_lighthouses import LocalLighthouse
     from everstep.link.operate import lighthouse_status
 
     jobs_without_status: list[LocalLighthouse] = []
@@ -149,7 +149,7 @@ def why(args: Namespace) -> None:
 @command(option("file", type=nonempty_path, help="Where to write it."), *JOB_OPTIONS)
 def report(args: Namespace) -> None:
     """Save a job's web page as one HTML file."""
-    from everstep.link import local_lighthouses
+    from everstep.link.discovery import local_lighthouses
     from everstep.link.operate import job_report
     from everstep.settings.config import named_job
 
@@ -172,8 +172,8 @@ def page(args: Namespace) -> None:
     """Print the address of a job's web page, with a key if it needs one."""
     from urllib.parse import quote
 
-    from everstep.link.auth import http_key
     from everstep.link.operate import lighthouse_status
+    from everstep.link.websocket.auth import http_key
 
     target = target_of(args)
     looks_like_web_page = addresses.as_page(target.url) is not None
@@ -191,6 +191,6 @@ def page(args: Namespace) -> None:
 
 def _has_lighthouse(args: Namespace, job: str | None) -> bool:
     """Return whether the user has named a lighthouse, or one runs for the job on this machine."""
-    from everstep.link import local_lighthouses
+    from everstep.link.discovery import local_lighthouses
 
     return is_lighthouse_given(args) or bool(local_lighthouses.running(job))

@@ -17,8 +17,8 @@ from everstep.core.status.chronicle import GroupState
 from everstep.core.status.explanation import headline, span
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 from everstep.errors import ConfigError, LighthouseUnreachable
-from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
+from everstep.link.websocket.dial import LinkTarget
 
 # The interval at which `everstep top` polls the lighthouse.
 INTERVAL_S = 1.0

@@ -30,10 +30,11 @@ MOVED = {
     "everstep.error_file": "everstep.monitor.error_file",
     "everstep.fork_guard": "everstep.net.fork_guard",
     "everstep.peer_auth": "everstep.net.peer_auth",
-    "everstep.local_lighthouses": "everstep.link.local_lighthouses",
+    "everstep.local_lighthouses": "everstep.link.discovery.local_lighthouses",
     "everstep.subscribe": "everstep.link.subscribe",
     "everstep.node_health": "everstep.launcher.health.node_health",
     "everstep.torch_version": "everstep.settings.torch_version",
+    "everstep.link.subscription": "everstep.link.api.subscription",
     # What a script of release 0.3 has pickled names these: a wrapped module, or a StepResult.
     "everstep.engine.reducer": "everstep.train.gradients.reducer",
     "everstep.engine.step_result": "everstep.engine.reductions.step_result",

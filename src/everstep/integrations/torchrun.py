@@ -47,9 +47,9 @@ from everstep.errors import (
     RendezvousEnded,
     RendezvousTimedOut,
 )
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from everstep.settings import addresses, spelling
 from everstep.settings.checks import check_job_id
 from everstep.settings.config import job_token, path_of

@@ -70,9 +70,9 @@ from everstep.launcher.workers.store_host import StoreHost
 from everstep.launcher.workers.worker_logs import make_log_folder
 from everstep.launcher.workers.worker_variables import agent_hosts_store
 from everstep.launcher.workers.workers import GroupWorkers, LocalNode
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
 from everstep.link.seat import SeatClient
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from everstep.monitor import agent_notes
 from everstep.monitor.events import WorkloadAction
 from everstep.monitor.reader import Monitor

@@ -35,9 +35,9 @@ from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.health.health_verdict import NodeHealth
 from everstep.launcher.workers.store_host import StoreHost
 from everstep.launcher.workers.worker_variables import agent_hosts_store
-from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
 from everstep.link.operate import job_status
+from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.hosts import is_loopback
 
 REASON_CHARS_MAX = 1000

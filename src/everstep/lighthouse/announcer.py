@@ -10,9 +10,9 @@ from typing import NoReturn
 
 from everstep.core.status.alarms import ASK_S, Ask
 from everstep.lighthouse.jobs import Jobs
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
-from everstep.link.notify import Notification, Sender, explained
+from everstep.link.api.notify import Notification, Sender, explained
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
 
 # To find a job's alarms, the server must build the job's summary, and does nothing else meanwhile.

@@ -2,7 +2,7 @@
 
 Its clients are replica groups (*members*) and *agents*, which are the nodes' `everstep run`.
 
-    /link                           the WebSockets (*links*) of members and agents (link/server.py)
+    /link                           the WebSockets (*links*) of members and agents (link/websocket/server.py)
     /api/v1/, /metrics, /healthz    status, events and an operator's requests (http_api.py)
     /, /jobs/NAME                   the web page (site.py)
 
@@ -44,7 +44,7 @@ from everstep.lighthouse.listener import (
 )
 from everstep.lighthouse.own_port import bind_socket, cannot_listen, tls_context
 from everstep.lighthouse.site import Site
-from everstep.link.server import LinkServer
+from everstep.link.websocket.server import LinkServer
 from everstep.net import fork_guard
 from everstep.settings.config import LighthouseSettings
 

@@ -3,7 +3,7 @@
 An *agent* is a node's `everstep run`. The agents elect a *leader*, which runs the lighthouse
 (core/failover/council.py). The first bytes of a connection decide where it goes:
 
-    a connection between agents         to this agent's election traffic (link/letters.py)
+    a connection between agents         to this agent's election traffic (lighthouse/letters.py)
     the operator's `force-lead`         to this agent's own HTTP handlers (failover.py)
     anything else                       to the lighthouse: directly if it runs here, and otherwise
                                         through a relay to the leader's door
@@ -28,8 +28,8 @@ from typing import Any, cast
 
 from everstep.core.failover.letters import Peer
 from everstep.core.types import OrderedSet, host_and_port
+from everstep.lighthouse import letters
 from everstep.lighthouse.listener import BACKLOG, KEEPALIVE_TIMEOUT_S, Connection
-from everstep.link import letters
 from everstep.net.tcp_options import set_tcp_options
 
 FORCE_LEAD_PATH = "/api/v1/force-lead"

@@ -14,7 +14,7 @@ from urllib.parse import parse_qsl
 
 from everstep.core.types import joined
 from everstep.errors import ConfigError
-from everstep.link import pem_files
+from everstep.link.websocket import pem_files
 from everstep.settings import addresses, spelling
 
 # The timeout of a request to one member of the etcd cluster. After it the next member is asked.

@@ -28,13 +28,13 @@ from everstep.core.messages import JournalRecord
 from everstep.lighthouse.app import START_TIMEOUT_S, STOP_TIMEOUT_S, Lighthouse, run_until_complete
 from everstep.lighthouse.council_state import CouncilState
 from everstep.lighthouse.door import FORCE_LEAD_PATH, Door, Here
+from everstep.lighthouse.endpoint_names import EndpointNames
+from everstep.lighthouse.letters import Letters
 from everstep.lighthouse.listener import enforce_limits, protocol_factory, refuse_foreign_pages
-from everstep.link import auth
-from everstep.link.dial import LinkTarget
+from everstep.link.api.http_requests import NOBODY_LEADS
 from everstep.link.driver import Driver
-from everstep.link.endpoint_names import EndpointNames
-from everstep.link.http_requests import NOBODY_LEADS
-from everstep.link.letters import Letters
+from everstep.link.websocket import auth
+from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
 
 # An exiting agent waits at most this long for the other agents to stop needing its vote.

@@ -34,7 +34,7 @@ from everstep.lighthouse.job import Job, make_machine
 from everstep.lighthouse.journal import Journals
 from everstep.lighthouse.orders import STOPPED, Orders
 from everstep.lighthouse.rendezvous import RendezvousServer
-from everstep.link.server import LinkServer
+from everstep.link.websocket.server import LinkServer
 from everstep.settings.config import LighthouseSettings
 
 # The timeout for writing the journal after an operator's request.
@@ -60,7 +60,7 @@ class NotDurable(Exception):
 class Jobs:
     """Passes the events of members' links to their jobs.
 
-    The LinkServer (link/server.py) calls `admit`, `opened`, `message` and `closed`. The links of
+    The LinkServer (link/websocket/server.py) calls `admit`, `opened`, `message` and `closed`. The links of
     agents go to `rendezvous` instead.
 
     If `journals` is None, the jobs have no journals and are kept in memory only. Under failover,

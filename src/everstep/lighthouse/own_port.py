@@ -8,7 +8,7 @@ import socket
 import ssl
 
 from everstep.errors import ConfigError
-from everstep.link import pem_files
+from everstep.link.websocket import pem_files
 from everstep.settings.config import LighthouseSettings
 
 

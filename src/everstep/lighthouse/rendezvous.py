@@ -36,7 +36,7 @@ from everstep.core.rendezvous.rendezvous_events import AdmitNode, NodeMessage, S
 from everstep.core.rendezvous.vacancies import Vacancies
 from everstep.core.types import REPLICA_ID_CHARS_MAX
 from everstep.lighthouse.job import Job
-from everstep.link.server import LinkServer
+from everstep.link.websocket.server import LinkServer
 from everstep.settings.config import LighthouseSettings
 
 if TYPE_CHECKING:

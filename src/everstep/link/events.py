@@ -1,3 +1,3 @@
 """Keeps release 0.1.0's import path of `Subscription`. New code imports it from `everstep`."""
 
-from everstep.link.subscription import Subscription as Subscription
+from everstep.link.api.subscription import Subscription as Subscription

@@ -16,11 +16,11 @@ import msgspec
 from everstep.core.commands import option_words
 from everstep.core.status.explanation import one_line
 from everstep.errors import ConfigError, EverstepError
-from everstep.link import local_lighthouses
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
-from everstep.link.local_lighthouses import LocalLighthouse
+from everstep.link.discovery import local_lighthouses
+from everstep.link.discovery.local_lighthouses import LocalLighthouse
 from everstep.link.operate import job_status
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import job_token
 
 STATUS_TIMEOUT_S = 3.0

@@ -42,10 +42,10 @@ from everstep.core.rendezvous.node_messages import (
 from everstep.core.status.node_news import NodeNews, Order
 from everstep.core.types import RendezvousRound
 from everstep.errors import LighthouseUnreachable, RendezvousEnded
-from everstep.link import codec
-from everstep.link.client import LinkClient
-from everstep.link.dial import LinkTarget
 from everstep.link.node_advice import refusal_error, warn_who_is_missing
+from everstep.link.websocket import codec
+from everstep.link.websocket.client import LinkClient
+from everstep.link.websocket.dial import LinkTarget
 
 LEAVE_TIMEOUT_S = 2.0
 # A node that waits for a round logs a warning if nothing has changed for this long.

@@ -9,7 +9,7 @@ import logging
 
 from everstep.core.rendezvous.node_messages import NodeRefusal, NodeRefused, NodeSpec
 from everstep.errors import ConfigError, NodeExcluded, NodeNeededElsewhere, RendezvousTimedOut
-from everstep.link.dial import LinkTarget
+from everstep.link.websocket.dial import LinkTarget
 
 # A newly started lighthouse keeps places free until the job's previous nodes have had time to
 # reconnect. A waiting node cannot tell whether that is why it waits, or whether it is a spare. So

@@ -14,11 +14,11 @@ import msgspec
 
 from everstep.core.status import alarms
 from everstep.errors import ConfigError
-from everstep.link.dial import LinkTarget, not_a_lighthouse_message
-from everstep.link.http_requests import request_in_turn
+from everstep.link.api.http_requests import request_in_turn
 
 # Release 0.2.0 offered this class here.
-from everstep.link.subscription import Subscription as Subscription
+from everstep.link.api.subscription import Subscription as Subscription
+from everstep.link.websocket.dial import LinkTarget, not_a_lighthouse_message
 
 # These requests do no harm if they arrive twice. Any other might: a second `kill`, for example,
 # would hit the workers that were started after the first.

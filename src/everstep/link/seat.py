@@ -8,9 +8,9 @@ core/rendezvous/seats.py.
 import logging
 
 from everstep.core.rendezvous.node_messages import NodeSpec, Seat, SeatWish
-from everstep.link.dial import LinkTarget
 from everstep.link.node import NodeClient
 from everstep.link.node_advice import WAITING_PREFIX
+from everstep.link.websocket.dial import LinkTarget
 
 log = logging.getLogger("everstep.launcher")
 

@@ -17,11 +17,12 @@ import msgspec
 
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.errors import ConfigError
-from everstep.link import known_nodes, local_jobs, local_lighthouses
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
-from everstep.link.local_lighthouses import LocalLighthouse
-from everstep.link.subscription import Subscription
+from everstep.link import local_jobs
+from everstep.link.api.subscription import Subscription
+from everstep.link.discovery import known_nodes, local_lighthouses
+from everstep.link.discovery.local_lighthouses import LocalLighthouse
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import job_token, manager_settings, named_job
 
 # The function `line` omits these fields from an event's details. `everstep events --json` has them.

@@ -37,13 +37,13 @@ from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import AskToLeave, Leave
 from everstep.core.messages import Activity, Goodbye
 from everstep.core.types import QuorumId, joined
+from everstep.engine.member.group_channel import GroupClient, GroupServer
 from everstep.engine.member.leader_address import STARTUP_MARGIN_S, LeaderAddress
 from everstep.engine.member.own_address import address_towards
 from everstep.engine.member.presence import Presence
 from everstep.engine.member.siblings import Siblings
 from everstep.errors import GroupDrained, GroupFailed
-from everstep.link.group_channel import GroupClient, GroupServer
-from everstep.link.local_lighthouses import token_for
+from everstep.link.discovery.local_lighthouses import token_for
 from everstep.settings.config import ManagerSettings
 
 # Once the script has ended on some rank, another rank waits this long for a step to go on.

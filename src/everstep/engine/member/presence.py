@@ -63,6 +63,7 @@ from everstep.engine.member.news_log import NewsLog
 from everstep.engine.member.own_address import address_towards
 from everstep.engine.member.own_gpu import OwnGpu
 from everstep.engine.member.parking import Parking
+from everstep.engine.member.path_watch import LongWait, PathWatch
 from everstep.engine.member.siblings import Siblings
 from everstep.engine.member.stuck_exit import end_stuck_script
 from everstep.engine.member.timekeeper import Timekeeper
@@ -77,11 +78,10 @@ from everstep.errors import (
     StepInterrupted,
     first_line,
 )
-from everstep.link.auth import Credentials
-from everstep.link.client import LinkClient
-from everstep.link.dial import LinkTarget
 from everstep.link.driver import Driver
-from everstep.link.path_watch import LongWait, PathWatch
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.client import LinkClient
+from everstep.link.websocket.dial import LinkTarget
 from everstep.logs import JobLog
 from everstep.monitor.error_file import (
     forget_error,

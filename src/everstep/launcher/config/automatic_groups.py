@@ -22,8 +22,8 @@ from everstep.core.rendezvous.ranks import RankPolicy
 from everstep.core.restarts.restart_config import RestartPolicyName
 from everstep.exit_codes import ExitCode
 from everstep.launcher.config.settings import JobSettings
-from everstep.link.dial import LinkTarget
 from everstep.link.seat import SeatClient
+from everstep.link.websocket.dial import LinkTarget
 
 
 def has_several_nodes(world: JobSettings) -> bool:

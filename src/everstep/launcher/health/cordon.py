@@ -19,8 +19,8 @@ from everstep.core.commands import shell_command
 from everstep.errors import ConfigError, EverstepError
 from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.health.kubernetes_node import KubernetesNode
-from everstep.link.dial import LinkTarget
 from everstep.link.operate import job_status
+from everstep.link.websocket.dial import LinkTarget
 from everstep.settings import spelling
 from everstep.settings.slurm import slurm_task
 

@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 from everstep.core.commands import shell_command
 from everstep.errors import ConfigError
-from everstep.link import pem_files
+from everstep.link.websocket import pem_files
 from everstep.settings import spelling
 from everstep.settings.config import count_in
 

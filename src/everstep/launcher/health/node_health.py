@@ -18,8 +18,8 @@ import time
 from collections.abc import Iterator, Sequence
 
 from everstep.errors import ConfigError, LighthouseRefused
-from everstep.link.dial import LinkTarget
-from everstep.link.http_requests import connect, request
+from everstep.link.api.http_requests import connect, request
+from everstep.link.websocket.dial import LinkTarget
 
 # With less free space than this, the finding recommends a remedy.
 SHARED_MEMORY_MIB_MIN = 1024

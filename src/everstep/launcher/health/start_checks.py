@@ -4,7 +4,7 @@ import logging
 import os
 
 from everstep.launcher.config.settings import JobSettings
-from everstep.link.local_lighthouses import temporary_folder
+from everstep.link.discovery.local_lighthouses import temporary_folder
 from everstep.settings.slurm import slurm_task
 
 log = logging.getLogger("everstep.launcher")

@@ -22,11 +22,11 @@ from everstep.launcher.config.settings import JobSettings
 from everstep.lighthouse.app import Lighthouse
 from everstep.lighthouse.failover import FailoverNode
 from everstep.lighthouse.own_port import CannotListen
-from everstep.link import local_lighthouses
-from everstep.link.auth import Credentials
-from everstep.link.dial import LinkTarget
-from everstep.link.local_lighthouses import LocalLighthouse
+from everstep.link.discovery import local_lighthouses
+from everstep.link.discovery.local_lighthouses import LocalLighthouse
 from everstep.link.operate import job_report
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
 from everstep.settings.hosts import is_loopback
 
@@ -50,7 +50,7 @@ def with_token(settings: JobSettings) -> JobSettings:
 
     A lighthouse is *local* if one of this user's agents runs it on this machine, on loopback.
     Without a token, any user of the machine could end the job. The default token is in a file that
-    only this user can read (link/local_lighthouses.py). So a group that the user starts by hand
+    only this user can read (link/discovery/local_lighthouses.py). So a group that the user starts by hand
     finds the token too, and can join the job. Raises ConfigError.
     """
     meeting = settings.meeting
@@ -122,7 +122,7 @@ def announced(settings: JobSettings, url: str, *, is_logged: bool = True) -> Ite
     is_door = meeting.failover is not Failover.OFF
     with contextlib.ExitStack() as stack:
         # Registering writes an entry into a folder that only this user can open. From that entry,
-        # other commands find the lighthouse and its token (link/local_lighthouses.py).
+        # other commands find the lighthouse and its token (link/discovery/local_lighthouses.py).
         if settings.token is not None and (is_private or is_door):
             local = LocalLighthouse(
                 url=url,

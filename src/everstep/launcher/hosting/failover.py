@@ -36,9 +36,9 @@ from everstep.launcher.hosting import embedded
 from everstep.launcher.hosting.failover_news import CouncilNews
 from everstep.launcher.hosting.failover_port import Port, open_port, own_address
 from everstep.lighthouse.failover import FailoverNode, Standing, new_agent_id
-from everstep.link import known_nodes, local_lighthouses
-from everstep.link.known_nodes import KnownNodes
-from everstep.link.outage_log import WARN_AFTER_S
+from everstep.link.discovery import known_nodes, local_lighthouses
+from everstep.link.discovery.known_nodes import KnownNodes
+from everstep.link.websocket.outage_log import WARN_AFTER_S
 from everstep.settings.host_lists import scheduled_hosts
 from everstep.settings.hosts import is_loopback
 

@@ -19,9 +19,9 @@ from everstep.errors import ConfigError
 from everstep.launcher.config.meeting import FAILOVER_NODES_MIN, Failover
 from everstep.launcher.config.settings import JobSettings
 from everstep.lighthouse.failover import FailoverNode, Standing
-from everstep.link import known_nodes
-from everstep.link.dial import LinkTarget
-from everstep.link.known_nodes import KnownNodes
+from everstep.link.discovery import known_nodes
+from everstep.link.discovery.known_nodes import KnownNodes
+from everstep.link.websocket.dial import LinkTarget
 
 POLL_S = 0.25
 # Voters change one at a time, so they are logged only after this many polls without a change.
@@ -66,7 +66,7 @@ class CouncilNews:
     def __init__(self, node: FailoverNode, target: LinkTarget, known: KnownNodes) -> None:
         self._node = node
         self._target = target
-        # The job's entry in link/known_nodes.py. It is written again whenever the voters change.
+        # The job's entry in link/discovery/known_nodes.py. It is written again whenever the voters change.
         self._known = known
         # A job may begin without replica groups, and get failover only if it restarts as groups.
         # Until that restart, launcher/hosting/failover.py keeps this True: nothing is logged, and no voter

@@ -28,9 +28,9 @@ from everstep.launcher.config.launched import script_line
 from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.hosting.embedded import Hosted
 from everstep.lighthouse.failover import FailoverNode
-from everstep.link.dial import LinkTarget
-from everstep.link.notify import Notification, Sender, explained, page_line
+from everstep.link.api.notify import Notification, Sender, explained, page_line
 from everstep.link.operate import due_alarms
+from everstep.link.websocket.dial import LinkTarget
 
 # How long the lighthouse may be unreachable (it may be restarting) before a notification is sent.
 OUTAGE_GRACE_S = 30.0

@@ -23,7 +23,7 @@ import msgspec
 from everstep.core.messages import PROTOCOL_VERSION, Refused, are_compatible
 from everstep.core.types import JOB_ID_CHARS_MAX, RefusalCode
 from everstep.errors import LighthouseRefused
-from everstep.link import codec
+from everstep.link.websocket import codec
 from everstep.net import peer_auth
 
 NONCE_BYTES = 16

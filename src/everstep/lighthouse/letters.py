@@ -30,7 +30,7 @@ import msgspec
 from everstep.core.failover.council_inputs import NoAnswer
 from everstep.core.failover.letters import Letter
 from everstep.core.types import OrderedSet, host_and_port
-from everstep.link.dial import describe_error
+from everstep.link.websocket.dial import describe_error
 from everstep.net import frames
 from everstep.net.peer_auth import HANDSHAKE_S, MAC_BYTES, NONCE_BYTES, Badge, NotProven
 from everstep.net.tcp_options import set_tcp_options

@@ -26,7 +26,7 @@ from aiohttp import web
 from everstep.core.messages import Refused, ToLighthouse
 from everstep.core.rendezvous.node_messages import FromNode
 from everstep.core.types import OrderedSet, RefusalCode, RemoteProtocolError
-from everstep.link import auth, codec
+from everstep.link.websocket import auth, codec
 from everstep.net import fork_guard
 from everstep.net.tcp_options import set_tcp_options
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from everstep.errors import ConfigError
-from everstep.link import local_lighthouses
+from everstep.link.discovery import local_lighthouses
 
 JOBS_MAX = 50
 

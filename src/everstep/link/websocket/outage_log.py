@@ -7,7 +7,7 @@ the link's thread. People get one warning if a lost link stays down, and one whe
 import logging
 import time
 
-from everstep.link.dial import LinkTarget
+from everstep.link.websocket.dial import LinkTarget
 
 # A warning is logged once a lost link has been down for this long. retries.py waits as long before
 # it warns about the first link, since the lighthouse may be starting together with this process.

@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeVar
 import aiohttp
 
 from everstep.core.types import RemoteProtocolError
-from everstep.link.dial import describe_error
+from everstep.link.websocket.dial import describe_error
 
 QUEUE_MESSAGES_MAX = 1024
 

@@ -14,7 +14,7 @@ from everstep.core.commands import everstep_command, option_words
 from everstep.core.messages import Refused
 from everstep.core.types import RefusalCode, RemoteProtocolError
 from everstep.errors import ConfigError, LighthouseRefused
-from everstep.link import auth, codec, pem_files
+from everstep.link.websocket import auth, codec, pem_files
 from everstep.settings import addresses
 
 # This covers one try to connect: TCP, TLS and the WebSocket handshake.

@@ -8,8 +8,8 @@ import dataclasses
 import random
 import time
 
-from everstep.link.dial import LinkTarget
-from everstep.link.outage_log import WARN_AFTER_S
+from everstep.link.websocket.dial import LinkTarget
+from everstep.link.websocket.outage_log import WARN_AFTER_S
 
 # The pause between tries to connect begins at RETRY_FIRST_S and doubles up to RETRY_MAX_S.
 RETRY_FIRST_S = 0.02

@@ -25,8 +25,8 @@ from everstep.core.messages import Goodbye, Refused
 from everstep.core.rendezvous.node_messages import NodeRefused
 from everstep.core.types import RefusalCode, RemoteProtocolError
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
-from everstep.link import auth, codec
-from everstep.link.dial import (
+from everstep.link.websocket import auth, codec
+from everstep.link.websocket.dial import (
     CLOSE_TIMEOUT_S,
     CONNECT_TIMEOUT_S,
     LinkTarget,
@@ -34,9 +34,9 @@ from everstep.link.dial import (
     describe_error,
     dial,
 )
-from everstep.link.outage_log import OutageLog
-from everstep.link.retries import STABLE_LINK_S, Backoff, FirstLinkWait, with_doors
-from everstep.link.traffic import Traffic
+from everstep.link.websocket.outage_log import OutageLog
+from everstep.link.websocket.retries import STABLE_LINK_S, Backoff, FirstLinkWait, with_doors
+from everstep.link.websocket.traffic import Traffic
 from everstep.net import fork_guard
 from everstep.net.tcp_options import set_tcp_options
 

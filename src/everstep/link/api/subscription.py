@@ -31,8 +31,8 @@ import msgspec
 
 from everstep.core.status.events import EventKind, JobEvent
 from everstep.errors import ConfigError, EverstepError, LighthouseUnreachable
-from everstep.link.dial import CONNECT_TIMEOUT_S, LinkTarget, describe_error
-from everstep.link.http_requests import check_that_a_lighthouse_answers, connect, request
+from everstep.link.api.http_requests import check_that_a_lighthouse_answers, connect, request
+from everstep.link.websocket.dial import CONNECT_TIMEOUT_S, LinkTarget, describe_error
 from everstep.net import fork_guard
 from everstep.net.tcp_options import set_tcp_options
 

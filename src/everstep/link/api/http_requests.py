@@ -10,8 +10,8 @@ import http.client
 from urllib.parse import urlsplit
 
 from everstep.errors import ConfigError, LighthouseUnreachable
-from everstep.link import auth
-from everstep.link.dial import (
+from everstep.link.websocket import auth
+from everstep.link.websocket.dial import (
     LinkTarget,
     client_tls_context,
     describe_error,

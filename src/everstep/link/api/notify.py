@@ -26,7 +26,7 @@ from urllib.parse import quote, unquote, urlsplit
 from everstep.core.commands import option_words
 from everstep.core.status import explanation
 from everstep.core.status.alarms import Alarm
-from everstep.link.dial import LinkTarget, describe_error
+from everstep.link.websocket.dial import LinkTarget, describe_error
 from everstep.settings.hosts import is_loopback
 from everstep.settings.receiver import Receiver
 

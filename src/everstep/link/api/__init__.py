@@ -1,0 +1,4 @@
+"""Requests to a lighthouse, streams of its events, and notifications, all over HTTP.
+
+Begin with http_requests.py.
+"""
