@@ -1,7 +1,8 @@
 """The reconfigurable process group over NCCL, and the checks that NCCL can be used safely.
 
-engine/member/presence.py and within_group.py make this process group for tensors on a GPU. It builds an
-NCCL communicator for each quorum (rebuilt.py). nccl_group.py has that communicator and its abort.
+engine/member/presence.py and within_group.py make this process group for tensors on a GPU. It
+builds an NCCL communicator for each quorum (rebuilt.py). nccl_group.py has that communicator and
+its abort.
 
 By default, torch ends the whole process when a peer has died. `check_nccl` explains how that is
 prevented.

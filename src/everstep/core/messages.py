@@ -270,7 +270,8 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     # The reason why the group has stopped trying to join, or "" if it has not.
     stays_out_for: str = ""
     # The group has rejoined after a failure, and its loop counts the steps itself. That count began
-    # again with the restart, so the loop may run past the job's end (core/lighthouse/state/ending.py).
+    # again with the restart, so the loop may run past the job's end
+    # (core/lighthouse/state/ending.py).
     may_overrun: bool = False
     # If the member's newest save has failed: how many seconds ago it began, and the reason.
     failed_save: tuple[Seconds, str] | None = None

@@ -147,7 +147,8 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     store: str = ""
     # The URL of the server from which joiners fetch its state.
     recovery: str = ""
-    # The member has failed earlier in this history, and has rejoined (core/lighthouse/state/ending.py).
+    # The member has failed earlier in this history, and has rejoined
+    # (core/lighthouse/state/ending.py).
     has_returned: bool = False
 
 
@@ -357,7 +358,8 @@ def in_rank_order(members: Iterable[Member]) -> tuple[Member, ...]:
     """Sort members as a quorum has them: by the natural order of replica_id, then incarnation.
 
     Members that have rejoined after a failure come last, with the oldest incarnation first. That
-    keeps them from becoming the first group, which logs and saves (core/lighthouse/state/ending.py).
+    keeps them from becoming the first group, which logs and saves
+    (core/lighthouse/state/ending.py).
     """
 
     def sort_key(member: Member) -> tuple[object, ...]:

@@ -75,8 +75,8 @@ def write_on_main(
 ) -> None:
     """Call `write` in the main process, while the other groups wait. All groups call this together.
 
-    The other groups wait for at most SHARE_TIMEOUT_S (engine/evaluation/evaluation.py). If the first group
-    dies meanwhile, the next group writes instead, and nobody waits for that group.
+    The other groups wait for at most SHARE_TIMEOUT_S (engine/evaluation/evaluation.py). If the
+    first group dies meanwhile, the next group writes instead, and nobody waits for that group.
 
     A trainer has its own flag for "this is the main process", and writes only if the flag is set.
     `set_main` sets or clears the flag. It is called right before `write`, because this group may

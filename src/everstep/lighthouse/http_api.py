@@ -21,9 +21,10 @@ status` (link/operate.py), by the web page, and by *agents*, which are the nodes
     /metrics              the jobs' figures for Prometheus
     /healthz              "ok" to anybody
 
-If a job token is set, /api and /metrics need the token or a key made from it (link/websocket/auth.py). A
-read-only key is not enough for a POST, or for a log with &now=1. With the setting `own_user_reads`,
-local processes of the user who runs the lighthouse may read without a key (same_user.py).
+If a job token is set, /api and /metrics need the token or a key made from it
+(link/websocket/auth.py). A read-only key is not enough for a POST, or for a log with &now=1. With
+the setting `own_user_reads`, local processes of the user who runs the lighthouse may read without a
+key (same_user.py).
 """
 
 import contextlib

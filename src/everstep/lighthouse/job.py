@@ -41,7 +41,8 @@ from everstep.settings.config import LighthouseSettings
 WRITE_RETRY_S = 0.5
 # A newly started lighthouse waits `JobConfig.gone_return_timeout_s` for a member that the others
 # report as gone. This shorter time applies if there are *standbys*: lighthouses that are ready to
-# take over. It suffices because members then try to reconnect more often (link/websocket/retries.py).
+# take over. It suffices because members then try to reconnect more often
+# (link/websocket/retries.py).
 GONE_RETURN_WITH_STANDBYS_S = 0.5
 _REMEDIES = dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "free the disk")
 # A quorum id must never be used twice, even if a restarted lighthouse has an outdated journal. So

@@ -60,8 +60,8 @@ class NotDurable(Exception):
 class Jobs:
     """Passes the events of members' links to their jobs.
 
-    The LinkServer (link/websocket/server.py) calls `admit`, `opened`, `message` and `closed`. The links of
-    agents go to `rendezvous` instead.
+    The LinkServer (link/websocket/server.py) calls `admit`, `opened`, `message` and `closed`. The
+    links of agents go to `rendezvous` instead.
 
     If `journals` is None, the jobs have no journals and are kept in memory only. Under failover,
     `doors` returns the agents' addresses, beginning with the agent that runs this lighthouse.

@@ -12,7 +12,8 @@ A file that the lighthouse finds may be damaged, too new or outdated:
   replica groups instead.
 - A file from a newer release is left alone, and its job is refused.
 - An outdated file, such as a copy from a backup, is not detected here: a file's times, mode and
-  owner prove nothing. Only the groups' reports can show it (core/lighthouse/split_brain/strangers.py).
+  owner prove nothing. Only the groups' reports can show it
+  (core/lighthouse/split_brain/strangers.py).
 """
 
 import asyncio

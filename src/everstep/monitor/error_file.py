@@ -1,8 +1,8 @@
 """Writes the exception that ends a script to the file that torch's `@record` uses.
 
 The file is written before the script cleans up. The agent (`everstep run`) that started the process
-reads it (launcher/workers/report.py). Without an agent nothing is written. Every worker imports this
-module, so its slower imports are inside the functions.
+reads it (launcher/workers/report.py). Without an agent nothing is written. Every worker imports
+this module, so its slower imports are inside the functions.
 """
 
 import contextlib
@@ -58,7 +58,8 @@ def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) 
     extra = {
         "py_callstack": stack,
         "timestamp": str(raised_at_ns // 10**9),
-        # This key is ours, and torch ignores it. launcher/workers/blame.py judges the exception by it.
+        # This key is ours, and torch ignores it. launcher/workers/blame.py judges the exception by
+        # it.
         "everstep_types": _related_types(error),
     }
     content = {"message": {"message": f"{type(error).__name__}: {error}", "extraInfo": extra}}

@@ -90,7 +90,8 @@ def _were_wrapped_alike(peer: Mapping[str, object], local: Mapping[str, object],
     two scripts have built different modules, and every name is compared.
 
     `es.DistributedDataParallel` adds the part "{name}.trained" to the state. Its string "which" has
-    one digit for each parameter that the module had when it was wrapped (train/gradients/reducer.py).
+    one digit for each parameter that the module had when it was wrapped
+    (train/gradients/reducer.py).
     """
     match peer.get(f"{name}.trained"), local.get(f"{name}.trained"):
         case {"which": str(peer_digits)}, {"which": str(local_digits)}:

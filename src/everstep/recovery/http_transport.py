@@ -12,8 +12,8 @@ job. It sends a manifest of the state's structure, the tensors' bytes in chunks,
 
 A *snapshot* is the state as it is served, straight from the live tensors (snapshot.py). Each one is
 served under a *key*, a name that donor and joiner both compute, so that the joiner can ask for it.
-A later snapshot may have the same key (engine/joining/lending.py). So each also has a random *id*, which
-keeps a joiner from reading one snapshot's chunks with another's manifest.
+A later snapshot may have the same key (engine/joining/lending.py). So each also has a random *id*,
+which keeps a joiner from reading one snapshot's chunks with another's manifest.
 
 A joiner accepts no chunk without its digest. Before the donor changes the tensors, it revokes the
 snapshot. From then on it sends none of that snapshot's digests.

@@ -1,10 +1,11 @@
 """The Checkpointer, which resumes the job from a checkpoint, and starts each save when it is due.
 
 Its parts are in train/checkpoints/, which also has all code that writes, reads and deletes files.
-The engine calls the methods here through their base class `Checkpoints` (engine/state/live_state.py),
-which documents them. When a checkpoint is due, `step_committed` sets `is_asked_for` in the one
-group that writes checkpoints. The engine then calls `save`, normally before the next step.
-In an emergency, the rescue thread of any group may save as well (engine/rescue/rescue.py).
+The engine calls the methods here through their base class `Checkpoints`
+(engine/state/live_state.py), which documents them. When a checkpoint is due, `step_committed` sets
+`is_asked_for` in the one group that writes checkpoints. The engine then calls `save`, normally
+before the next step. In an emergency, the rescue thread of any group may save as well
+(engine/rescue/rescue.py).
 
 A *history* is one unbroken run of the job's steps, which begins at step 0 or at a checkpoint.
 """

@@ -4,8 +4,8 @@ Rank 0 is the *leader* (leader.py), and the other ranks are its *followers* (fol
 leader's state machine takes part in the protocol with other groups. A follower reports its events
 to the leader, and keeps what the leader has sent last.
 
-Each follower has one ordered connection to the leader (engine/member/group_channel.py), which is never
-reopened: when it ends, the group ends. docs/protocol.md has the whole picture.
+Each follower has one ordered connection to the leader (engine/member/group_channel.py), which is
+never reopened: when it ends, the group ends. docs/protocol.md has the whole picture.
 """
 
 import msgspec

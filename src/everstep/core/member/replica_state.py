@@ -220,8 +220,8 @@ class ReplicaState:
         # The step and the value of the most recent loss that the script has reported.
         self.loss: tuple[int, float] | None = None
 
-        # The script counts its steps itself, in a loop over a `range` (engine/loop/own_count.py). The
-        # training thread sets this.
+        # The script counts its steps itself, in a loop over a `range` (engine/loop/own_count.py).
+        # The training thread sets this.
         self.counts_by_itself = False
 
     # ---- questions

@@ -353,8 +353,9 @@ class RestartMachine:
             # The workers will leave at a step boundary by themselves, so they get no signal.
             group.is_job_stopped = True
             return []
-        # A node that got its group's number from the lighthouse (launcher/config/automatic_groups.py)
-        # receives the order to stop on two connections. Log it only once.
+        # A node that got its group's number from the lighthouse
+        # (launcher/config/automatic_groups.py) receives the order to stop on two connections. Log
+        # it only once.
         is_ending = was_stopping and group.outcome is not None
         actions: list[RestartAction] = (
             [] if is_ending else [Report(request.why, {"group": group.name})]

@@ -1,9 +1,9 @@
 """Decides when to notify a person about a job: only if they can do something, and not often.
 
 A *receiver* is the URL or command that gets notifications. An *asker* is an agent that polls for
-the alarms that are due, and sends them (launcher/reports/notifier.py). The lighthouse records what it has
-handed out, so a receiver gets each alarm once, however many agents ask for it. An agent that gets
-no answer raises the alarm LIGHTHOUSE_GONE by itself.
+the alarms that are due, and sends them (launcher/reports/notifier.py). The lighthouse records what
+it has handed out, so a receiver gets each alarm once, however many agents ask for it. An agent that
+gets no answer raises the alarm LIGHTHOUSE_GONE by itself.
 
 All alarms are derived from the job's summary (summary.py), and all times are Unix times from it.
 """

@@ -50,8 +50,8 @@ def with_token(settings: JobSettings) -> JobSettings:
 
     A lighthouse is *local* if one of this user's agents runs it on this machine, on loopback.
     Without a token, any user of the machine could end the job. The default token is in a file that
-    only this user can read (link/discovery/local_lighthouses.py). So a group that the user starts by hand
-    finds the token too, and can join the job. Raises ConfigError.
+    only this user can read (link/discovery/local_lighthouses.py). So a group that the user starts
+    by hand finds the token too, and can join the job. Raises ConfigError.
     """
     meeting = settings.meeting
     if meeting.is_lighthouse_in_an_agent:

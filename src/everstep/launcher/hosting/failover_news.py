@@ -66,11 +66,12 @@ class CouncilNews:
     def __init__(self, node: FailoverNode, target: LinkTarget, known: KnownNodes) -> None:
         self._node = node
         self._target = target
-        # The job's entry in link/discovery/known_nodes.py. It is written again whenever the voters change.
+        # The job's entry in link/discovery/known_nodes.py. It is written again whenever the voters
+        # change.
         self._known = known
         # A job may begin without replica groups, and get failover only if it restarts as groups.
-        # Until that restart, launcher/hosting/failover.py keeps this True: nothing is logged, and no voter
-        # is stored.
+        # Until that restart, launcher/hosting/failover.py keeps this True: nothing is logged, and
+        # no voter is stored.
         self.is_quiet = False
         self._leader: Peer | None = None
         self._voters: tuple[Peer, ...] = ()
