@@ -1,6 +1,8 @@
 """The layers of docs/ARCHITECTURE.md hold: for every file as it is, and each rule does catch what it forbids."""
 
+import collections
 import json
+import re
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -18,6 +20,7 @@ Rule = Callable[[Source], Iterator[str]]
 
 SRC_RULES: list[Rule] = [
     rules.import_direction,
+    rules.rooms_import_what_the_map_allows,
     rules.core_is_pure,
     rules.torch_stays_in_its_folders,
     rules.private_torch_is_in_one_folder,
@@ -64,10 +67,30 @@ def test_the_tests_obey(rule: Rule, tests: list[Source]) -> None:
     _check(rule, tests)
 
 
+def test_no_folder_has_too_many_files_side_by_side(src):
+    counts = collections.Counter(Path(source.path).parent for source in src)
+    assert [folder for folder, count in counts.items() if count > rules.FILES_IN_A_FOLDER_MAX] == []
+
+
+def test_the_manual_has_the_same_map_of_rooms():
+    page = (ROOT / "docs/ARCHITECTURE.md").read_text()
+    for package, rooms in rules.ROOMS.items():
+        table = page.split(f"| room of `{package.replace('.', '/')}/` |")[1].split("\n\n")[0]
+        rows = re.findall(r"^\| `(\w+)/` \| .* \| (.*) \|$", table, flags=re.MULTILINE)
+        assert dict(rows) == {room: ", ".join(others) or "none" for room, others in rooms.items()}
+
+
 LONG_FUNCTION = "def f():\n" + "    pass\n" * rules.FUNCTION_LINES_MAX
 BROAD = "try:\n    f()\nexcept Exception:\n    pass\n"
 
 CAUGHT: list[tuple[Rule, str, str]] = [
+    (
+        rules.rooms_import_what_the_map_allows,
+        "engine/member/a.py",
+        "import everstep.engine.step.voter",
+    ),
+    (rules.rooms_import_what_the_map_allows, "engine/step/a.py", "from ..engine import Engine"),
+    (rules.rooms_import_what_the_map_allows, "engine/attic/a.py", "x = 1"),
     (rules.import_direction, "core/a.py", "from everstep.link.websocket.client import Client"),
     (rules.import_direction, "core/a.py", "from everstep.errors import ConfigError"),
     (rules.import_direction, "core/a.py", "def f():\n    import everstep.link"),
@@ -180,6 +203,12 @@ CAUGHT: list[tuple[Rule, str, str]] = [
 ]
 
 ALLOWED: list[tuple[Rule, str, str]] = [
+    (
+        rules.rooms_import_what_the_map_allows,
+        "engine/step/a.py",
+        "import everstep.engine.member.phases",
+    ),
+    (rules.rooms_import_what_the_map_allows, "engine/a.py", "import everstep.engine.step.voter"),
     (
         rules.import_direction,
         "core/a.py",

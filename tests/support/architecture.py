@@ -44,6 +44,40 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "__init__": None,
     "__main__": None,
 }
+# The rooms of a package, each with the other rooms there that it may import. A package's top may
+# import all its rooms, and no room imports the top.
+ROOMS: dict[str, dict[str, tuple[str, ...]]] = {
+    "engine": {
+        "step": ("joining", "loop", "divergence", "reductions", "member"),
+        "joining": ("state", "divergence", "reductions", "member"),
+        "evaluation": ("ranks", "state", "divergence", "reductions", "member"),
+        "rescue": ("state", "divergence", "member"),
+        "loop": ("state", "reductions", "member"),
+        "ranks": ("state", "divergence", "reductions", "member"),
+        "divergence": ("state",),
+        "state": ("reductions", "member"),
+        "reductions": (),
+        "member": (),
+    },
+    "train": {"gradients": (), "optim": (), "data": (), "checkpoints": ()},
+    "launcher": {
+        "reports": ("hosting", "workers", "config"),
+        "workers": ("config",),
+        "hosting": ("config",),
+        "health": ("config",),
+        "config": (),
+    },
+    "core.lighthouse": {
+        "failures": ("membership", "state"),
+        "split_brain": ("membership", "state"),
+        "membership": ("state",),
+        "state": (),
+    },
+    "link": {"api": ("websocket",), "websocket": (), "discovery": ()},
+}
+# These files lie at the top of their packages, but import no room. So any room may import them.
+OPEN_TO_ROOMS = (f"{PACKAGE}.launcher.script", f"{PACKAGE}.train.members_group")
+FILES_IN_A_FOLDER_MAX = 25
 # These are no part of the layering: the version, and the adapters for earlier releases.
 ALWAYS_IMPORTABLE = (
     f"{PACKAGE}.__version__",
@@ -218,6 +252,28 @@ def import_direction(source: Source) -> Iterator[str]:
                 f"{', '.join(sorted(allowed)) or 'nothing of ours'}; "
                 "move the shared type to core, or hand the object in from above",
             )
+
+
+def rooms_import_what_the_map_allows(source: Source) -> Iterator[str]:
+    for package, rooms in ROOMS.items():
+        prefix = f"{PACKAGE}.{package}."
+        folder = f"src/{prefix.replace('.', '/')}"
+        room, _, within = source.path.removeprefix(folder).partition("/")
+        if not source.path.startswith(folder) or not within:
+            continue
+        if room not in rooms:
+            yield _at(source, 1, f"`{room}` is not on the map; add it to ROOMS and to the design")
+            continue
+        for use in source.imports:
+            if not use.name.startswith(prefix) or use.name.startswith(OPEN_TO_ROOMS):
+                continue
+            if use.name.removeprefix(prefix).split(".")[0] not in (room, *rooms[room]):
+                yield _at(
+                    source,
+                    use.line,
+                    f"{room} imports {use.name}, but may import only "
+                    f"{', '.join(rooms[room]) or 'no other room'}; hand the object in from above",
+                )
 
 
 def core_is_pure(source: Source) -> Iterator[str]:
