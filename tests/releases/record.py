@@ -8,6 +8,7 @@ The folder gets:
     surface.txt     a line for each name, argument, option, variable, route, key and message
     programs/       the examples, and the Python blocks of the manual that run alone
     stored/         what the jobs of stored_jobs.py left half way, and what they came to in the end
+    pickled.pt      the objects of pickled_objects.py
 """
 
 import dataclasses
@@ -125,6 +126,7 @@ def main() -> None:
     write_surface(checkout, folder)
     write_programs(checkout, folder / "programs")
     write_stored(folder / "stored")
+    subprocess.run([sys.executable, HERE / "pickled_objects.py", folder / "pickled.pt"], check=True)
 
 
 if __name__ == "__main__":

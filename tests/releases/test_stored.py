@@ -65,6 +65,16 @@ def test_a_trainer_goes_on_from_what_a_release_saved(
     assert_as_recorded(outcome, release, kind)
 
 
+@pytest.mark.parametrize(
+    "file", sorted(recorded.HERE.glob("*/pickled.pt")), ids=lambda file: file.parent.name
+)
+def test_a_module_and_a_result_that_a_release_has_pickled_open(file):
+    saved = torch.load(file, weights_only=False)
+    for module in (saved["net"], saved["model"]):
+        assert torch.equal(module(torch.ones(1, 2)), saved["output"])
+    assert (saved["result"].committed, len(saved["result"].contributions)) == (True, 1)
+
+
 def test_the_goodput_of_a_release_opens_with_its_checkpoint() -> None:
     state = {"manager": es.Manager().state_dict()}
     dcp.load(state, checkpoint_id=recorded.HERE / "0.2.0/stored/dcp")
