@@ -23,6 +23,7 @@ from typing import Any
 import aiohttp
 import uvloop
 
+from everstep.core.ledger import JobTime, Spent
 from everstep.core.messages import (
     LOADING,
     MODEL,
@@ -35,7 +36,6 @@ from everstep.core.messages import (
     Switch,
     Welcome,
 )
-from everstep.core.status.ledger import JobTime, Spent
 from everstep.core.types import Lineage, MemberId, Phase, QuorumId, Report, genesis
 from everstep.link.websocket import codec
 from everstep.link.websocket.auth import Credentials

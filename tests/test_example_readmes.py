@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from everstep import subscribe_events
-from everstep.core.status.events import EventKind
+from everstep.core.events import EventKind
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
 

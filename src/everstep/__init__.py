@@ -18,8 +18,8 @@ sys.meta_path.append(MovedModules())
 __version__ = "0.4.0.dev0"
 
 if TYPE_CHECKING:
-    from everstep.core.status.events import EventKind as EventKind
-    from everstep.core.status.events import JobEvent as JobEvent
+    from everstep.core.events import EventKind as EventKind
+    from everstep.core.events import JobEvent as JobEvent
     from everstep.engine.reductions.step_result import StepResult as StepResult
     from everstep.errors import ConfigError as ConfigError
     from everstep.errors import EverstepError as EverstepError
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 # This table gives each module's public names, separated by spaces. The imports above repeat it for
 # type checkers and editors.
 _NAMES = {
-    "core.status.events": "EventKind JobEvent",
+    "core.events": "EventKind JobEvent",
     "errors": (
         "ConfigError EverstepError GroupDrained GroupFailed LighthouseRefused "
         "LighthouseUnreachable NotRestarted ReplicasDiffer"

@@ -15,7 +15,8 @@
 
 import dataclasses
 
-from everstep.core.messages import Close, Effect, Publish, SendToNodes
+from everstep.core.events import JobEvent, Publish
+from everstep.core.messages import Close, Effect, SendToNodes
 from everstep.core.rendezvous.node import NodeMachine
 from everstep.core.rendezvous.node_messages import (
     ExcludeNode,
@@ -24,13 +25,12 @@ from everstep.core.rendezvous.node_messages import (
     NodeHeartbeat,
     NodeSpec,
     RankNews,
+    RankPolicy,
     RankReport,
     ToNode,
 )
-from everstep.core.rendezvous.ranks import RankPolicy
 from everstep.core.rendezvous.rendezvous import LinkClosed, RendezvousConfig, RendezvousMachine
 from everstep.core.rendezvous.rendezvous_events import AdmitNode, NodeMessage
-from everstep.core.status.events import JobEvent
 
 UNTOLD = (
     "node",

@@ -8,6 +8,7 @@ Idea: etcd raft's data-driven tests.
 import dataclasses
 from collections.abc import Callable
 
+from everstep.core.events import Publish
 from everstep.core.lighthouse.lighthouse import (
     DrainGroup,
     Event,
@@ -43,7 +44,6 @@ from everstep.core.messages import (
     JournalRecord,
     LinkClosed,
     Persist,
-    Publish,
     Send,
     Sever,
     ToLighthouse,

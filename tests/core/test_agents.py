@@ -3,16 +3,16 @@
 import msgspec
 import pytest
 
+from everstep.core.events import Publish
 from everstep.core.failure_detector import Doubt, FailureDetector, Suspicion
-from everstep.core.lighthouse.failures.agents import WORKERS_MAX
 from everstep.core.lighthouse.lighthouse import LighthouseMachine, LinkMessage
 from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.lighthouse.state.worker_book import KEPT_MAX, WorkerBook
-from everstep.core.messages import Cause, Close, Effect, Publish
+from everstep.core.messages import Close, Effect
 from everstep.core.rendezvous.node import ENDED_KEPT_MAX, NodeMachine
 from everstep.core.rendezvous.node_messages import NodeHello, NodeSpec, WorkerEnded, WorkersRunning
 from everstep.core.status.chronicle import Chronicle
-from everstep.core.types import MemberId
+from everstep.core.types import WORKERS_MAX, Cause, MemberId
 from tests.core.agent_stage import AgentStage
 
 A = MemberId("a", 1)

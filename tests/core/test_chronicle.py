@@ -1,8 +1,9 @@
 """What people are told of each group follows from the job's events, and gives way to what the machine knows."""
 
-from everstep.core.messages import LEFT_WITHOUT_ERROR, Cause
+from everstep.core.events import EventKind, JobEvent
+from everstep.core.messages import LEFT_WITHOUT_ERROR
 from everstep.core.status.chronicle import Chronicle, GroupState
-from everstep.core.status.events import EventKind, JobEvent
+from everstep.core.types import Cause
 
 
 def told(*events: JobEvent) -> Chronicle:

@@ -3,7 +3,8 @@
 import pytest
 
 from everstep.compat.releases import exit_code_in_reason
-from everstep.core.messages import Publish, SendToNodes
+from everstep.core.events import EventKind, JobEvent, Publish
+from everstep.core.messages import SendToNodes
 from everstep.core.rendezvous.node_messages import (
     CloseRendezvous,
     NodeHello,
@@ -24,7 +25,6 @@ from everstep.core.restarts.restart_events import (
 )
 from everstep.core.restarts.restart_policy import RestartMachine
 from everstep.core.status.chronicle import Chronicle, GroupState
-from everstep.core.status.events import EventKind, JobEvent
 
 
 def agent():

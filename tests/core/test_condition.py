@@ -5,13 +5,13 @@ import time
 
 import pytest
 
+from everstep.core.events import EventKind, JobEvent
+from everstep.core.ledger import Account
 from everstep.core.member.stopwatch import Stopwatch
+from everstep.core.node_news import Launched, NodeNews, Stall
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.status import explanation
-from everstep.core.status.events import EventKind, JobEvent
-from everstep.core.status.ledger import Account
 from everstep.core.status.node_book import NodeBook
-from everstep.core.status.node_news import Launched, NodeNews, Stall
 from everstep.engine.member.job_time import JobTimes
 from everstep.lighthouse.orders import Orders
 from tests.core import test_strangers, test_summary

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.core.status.events import EventKind, EventLog, JobEvent
+from everstep.core.events import EventKind, EventLog, JobEvent
 
 FAILED = JobEvent(kind=EventKind.MEMBER_FAILED, replica_id="1", incarnation=7)
 

@@ -4,8 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from everstep.core.failure_detector import LATENESS_MIN_S, FailureDetector, Suspicion
-from everstep.core.messages import Cause
-from everstep.core.types import MemberId
+from everstep.core.types import Cause, MemberId
 
 A, B = MemberId("a", 1), MemberId("b", 1)
 

@@ -2,9 +2,9 @@
 
 import pytest
 
+from everstep.core.ledger import Account, JobTime, Ledger, Spent
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig
-from everstep.core.status.ledger import Account, JobTime, Ledger, Spent
 from everstep.engine.member.job_time import JobTimes
 from everstep.link.websocket import codec
 

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
+from everstep.core.full_pace import FullPace
 from everstep.core.messages import Heartbeat
-from everstep.core.status.full_pace import FullPace
 from everstep.core.status.pace import POINTS_MAX, Pace
 
 

@@ -5,15 +5,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from everstep.core.lighthouse.state.progress import (
-    FACTOR,
-    LAGGARDS_MAX,
-    STEPS_ENOUGH,
-    ProgressJudge,
-)
-from everstep.core.messages import Activity, Cause, Heartbeat
+from everstep.core.lighthouse.state.progress import FACTOR, LAGGARDS_MAX, ProgressJudge
+from everstep.core.messages import Activity, Heartbeat
 from everstep.core.recovery import RecoveryReport
-from everstep.core.types import Member, MemberId, Quorum, QuorumId
+from everstep.core.types import STEPS_ENOUGH, Cause, Member, MemberId, Quorum, QuorumId
 
 A, B, C, D = (MemberId(name, 1) for name in "abcd")
 ALL = Quorum(QuorumId(1, 1), (Member(A), Member(B), Member(C)))

@@ -4,8 +4,8 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.core.rendezvous.node_messages import NodeSpec
-from everstep.core.rendezvous.ranks import RankPolicy, WorkerRanks, assign, worker_ranks
+from everstep.core.rendezvous.node_messages import NodeSpec, RankPolicy, WorkerRanks
+from everstep.core.rendezvous.ranks import assign, worker_ranks
 
 
 def nodes(*ids: str, most: int = 9, ranks: RankPolicy = RankPolicy.PREVIOUS) -> list[NodeSpec]:

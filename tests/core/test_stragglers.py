@@ -1,7 +1,7 @@
 """A group that the others wait for in every step is named, once; what happens to all of them is nobody's slowness."""
 
-from everstep.core.messages import LOADING, MODEL, Heartbeat, Publish
-from everstep.core.status.events import EventKind
+from everstep.core.events import EventKind, Publish
+from everstep.core.messages import LOADING, MODEL, Heartbeat
 from everstep.core.status.pace import Stragglers
 from everstep.core.types import Member, MemberId, Quorum, QuorumId
 

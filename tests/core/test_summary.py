@@ -3,10 +3,10 @@
 from typing import Any
 
 from everstep.commands.status import why
-from everstep.core.messages import Cause
+from everstep.core.events import EventKind, JobEvent
 from everstep.core.status.chronicle import Chronicle
-from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.status.summary import summary
+from everstep.core.types import Cause
 from everstep.link.subscribe import target
 
 TIME = {"began_at": 50.0, "until": 90.0, "training_s": 40.0, "missing_s": 5.0, "disturbed_s": 0.0}

@@ -13,11 +13,11 @@ from everstep.core.rendezvous.node_messages import (
     NodeHeartbeat,
     NodeHello,
     NodeSpec,
+    RankPolicy,
     RoundComplete,
     RoundInfo,
     StoreHosted,
 )
-from everstep.core.rendezvous.ranks import RankPolicy
 from everstep.core.rendezvous.rendezvous import LinkClosed, RendezvousConfig, RendezvousMachine
 from everstep.core.rendezvous.rendezvous_events import NodeMessage
 from everstep.core.types import RendezvousRound

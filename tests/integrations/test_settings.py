@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
-from everstep.core.rendezvous.ranks import RankPolicy
+from everstep.core.rendezvous.node_messages import RankPolicy
 from everstep.errors import ConfigError
 from everstep.integrations.torchrun import EverstepRendezvousHandler
 

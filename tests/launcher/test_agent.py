@@ -19,8 +19,8 @@ from pathlib import Path
 
 import pytest
 
+from everstep.core.events import EventKind
 from everstep.core.rendezvous.node_messages import NodeHealth, NodeSpec
-from everstep.core.status.events import EventKind
 from everstep.launcher.config.automatic_groups import groups_of_workers
 from everstep.launcher.workers.worker_logs import WorkerLogs
 from everstep.lighthouse.app import Lighthouse

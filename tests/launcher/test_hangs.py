@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import everstep as es
-from everstep.core.status.events import EventKind
+from everstep.core.events import EventKind
 from everstep.lighthouse.app import Lighthouse
 from everstep.link.operate import ask, job_status
 from everstep.link.subscribe import line, target

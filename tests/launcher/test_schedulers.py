@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.core.rendezvous.ranks import RankPolicy
+from everstep.core.rendezvous.node_messages import RankPolicy
 from everstep.errors import ConfigError
 from everstep.launcher.config.settings import settings_of
 from everstep.launcher.health.start_checks import check_start

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.core.rendezvous.ranks import RankPolicy
+from everstep.core.rendezvous.node_messages import RankPolicy
 from everstep.core.restarts.restart_config import RestartPolicyName
 from everstep.errors import ConfigError
 from everstep.launcher.config.launched import launched

@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
+from everstep.core.events import EventKind
 from everstep.core.messages import Drain, Goodbye, Notice, Refused, Switch, Waiting, Welcome
-from everstep.core.status.events import EventKind
 from everstep.core.types import RefusalCode
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
 from everstep.lighthouse.app import Lighthouse

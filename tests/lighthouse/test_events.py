@@ -15,8 +15,9 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 
 import everstep as es
-from everstep.core.messages import Cause, Goodbye, Switch
-from everstep.core.status.events import EventKind, JobEvent
+from everstep.core.events import EventKind, JobEvent
+from everstep.core.messages import Goodbye, Switch
+from everstep.core.types import Cause
 from everstep.errors import ConfigError, LighthouseRefused, LighthouseUnreachable
 from everstep.lighthouse.app import Lighthouse
 from everstep.lighthouse.event_stream import EventStreams

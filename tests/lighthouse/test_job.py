@@ -16,13 +16,13 @@ from everstep.core.messages import (
     Effect,
     Goodbye,
     JournalRecord,
-    Log,
     Persist,
     Send,
     ToMember,
     Waiting,
 )
 from everstep.core.rendezvous.node_messages import ToNode
+from everstep.core.types import Log
 from everstep.lighthouse.job import Job
 from everstep.lighthouse.journal import Journal
 from tests.support.waiting import wait_until_async

@@ -4,7 +4,7 @@ import asyncio
 
 from aiohttp import ClientSession, web
 
-from everstep.core.status.events import EventKind, JobEvent
+from everstep.core.events import EventKind, JobEvent
 from everstep.lighthouse.event_stream import EventStreams
 
 

@@ -16,17 +16,8 @@ from aiohttp import web
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import LinkDown, LinkUp, ReadyToJoin, ReplicaEvent
-from everstep.core.messages import (
-    Effect,
-    Heartbeat,
-    Hello,
-    Log,
-    Refused,
-    Send,
-    ToLighthouse,
-    ToMember,
-)
-from everstep.core.types import MemberId, Phase, Report
+from everstep.core.messages import Effect, Heartbeat, Hello, Refused, Send, ToLighthouse, ToMember
+from everstep.core.types import Log, MemberId, Phase, Report
 from everstep.link.driver import Driver
 from everstep.link.websocket import auth
 from everstep.link.websocket.client import LinkClient

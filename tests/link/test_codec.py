@@ -6,7 +6,6 @@ import msgspec
 import pytest
 
 from everstep.core.messages import (
-    Cause,
     Drain,
     Failed,
     Goodbye,
@@ -24,6 +23,7 @@ from everstep.core.messages import (
 from everstep.core.recovery import RecoveryReport
 from everstep.core.types import (
     Action,
+    Cause,
     FailureRound,
     LocalProtocolError,
     Member,

@@ -6,7 +6,8 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from everstep.core.messages import Effect, Log
+from everstep.core.messages import Effect
+from everstep.core.types import Log
 from everstep.link.driver import Driver
 from tests.link.parties import DEADLINE_S
 

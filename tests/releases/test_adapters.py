@@ -18,9 +18,9 @@ from torch.distributed import TCPStore
 import everstep as es
 from everstep import local_lighthouses
 from everstep.compat.releases import say_outdated
-from everstep.core.lighthouse.failures.agents import worker_name
 from everstep.core.node_messages import CloseScope, NodeSpec
 from everstep.core.rendezvous.node_messages import Fence
+from everstep.core.types import worker_name
 from everstep.launcher.config import command_line, options
 from everstep.launcher.config.settings import settings_of
 from everstep.launcher.hosting.embedded import lighthouse_of, with_token

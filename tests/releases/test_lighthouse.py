@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from everstep.core.ledger import Spent
 from everstep.core.lighthouse.lighthouse import DrainGroup, LighthouseMachine, LinkMessage
 from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.lighthouse.state.releases import OUTLIVED
@@ -18,7 +19,6 @@ from everstep.core.messages import (
     Waiting,
 )
 from everstep.core.status.books import Books
-from everstep.core.status.ledger import Spent
 from tests.link.parties import hello
 
 OLD, NEW = "0.3.0", "0.4.0"

@@ -4,23 +4,21 @@ import dataclasses
 import random
 from typing import TYPE_CHECKING
 
+from everstep.core.events import EventLog, Publish
 from everstep.core.lighthouse.lighthouse import DrainGroup, Event, LighthouseMachine, LinkMessage
 from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.messages import (
-    Cause,
     Close,
     Effect,
     Hello,
     JournalRecord,
     LinkClosed,
-    Log,
     Persist,
-    Publish,
     Send,
     SendToNodes,
     ToLighthouse,
 )
-from everstep.core.status.events import EventLog
+from everstep.core.types import Cause, Log
 from tests.simulator.checkers import Violation
 from tests.simulator.losses import LossWatch
 

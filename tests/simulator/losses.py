@@ -18,20 +18,19 @@ read nothing of the lighthouse's state machine.
 
 from typing import TYPE_CHECKING
 
+from everstep.core.events import EventKind, Publish
 from everstep.core.messages import (
     Effect,
     Grant,
     Hello,
     JournalRecord,
     Persist,
-    Publish,
     Refused,
     Send,
     SendToNodes,
     Switch,
 )
 from everstep.core.rendezvous.node_messages import Fence
-from everstep.core.status.events import EventKind
 from everstep.core.types import Lineage, MemberId, RefusalCode, Report
 from tests.simulator.checkers import Violation
 

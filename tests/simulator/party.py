@@ -13,8 +13,8 @@ from everstep.core.member.replica_events import (
     ReadyToJoin,
     ReplicaEvent,
 )
-from everstep.core.messages import Effect, Exit, Log, Send, Sever, Tell, ToMember
-from everstep.core.types import QuorumId
+from everstep.core.messages import Effect, Exit, Send, Sever, Tell, ToMember
+from everstep.core.types import Log, QuorumId
 from tests.simulator.checkers import Violation, Weights
 from tests.simulator.network import Channel
 

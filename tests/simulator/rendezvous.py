@@ -8,11 +8,13 @@ import dataclasses
 import random
 from collections.abc import Callable
 
-from everstep.core.messages import Close, Effect, Log, Publish, SendToNodes
+from everstep.core.events import Publish
+from everstep.core.messages import Close, Effect, SendToNodes
 from everstep.core.rendezvous.node import NodeStage
 from everstep.core.rendezvous.node_messages import FromNode, NodeSpec, ToNode
 from everstep.core.rendezvous.rendezvous import LinkClosed, RendezvousConfig, RendezvousMachine
 from everstep.core.rendezvous.rendezvous_events import NodeMessage
+from everstep.core.types import Log
 from tests.simulator.checkers import Violation
 from tests.simulator.network import Channel, Clock
 from tests.simulator.rendezvous_node import BEAT_S, SILENT_S, RoundChecker, SimNode

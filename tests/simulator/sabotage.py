@@ -24,7 +24,6 @@ from everstep.core.member.replica import Replica
 from everstep.core.member.replica_events import ReplicaEvent, VoteEnded
 from everstep.core.messages import (
     Adopted,
-    Cause,
     Effect,
     Grant,
     JournalRecord,
@@ -36,7 +35,7 @@ from everstep.core.messages import (
     full_list,
 )
 from everstep.core.recovery import Claim, RecoveryPlan
-from everstep.core.types import Action, MemberId, Phase, Quorum, QuorumId, Report
+from everstep.core.types import Action, Cause, MemberId, Phase, Quorum, QuorumId, Report
 from tests.simulator.checkers import Unit
 from tests.simulator.process import Process
 

@@ -5,7 +5,8 @@ import pytest
 
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.lighthouse.state.job_config import JobConfig
-from everstep.core.messages import Cause, JournalRecord
+from everstep.core.messages import JournalRecord
+from everstep.core.types import Cause
 from tests.simulator.budgets import Faults, Trigger
 from tests.simulator.schedules import HASTY, LAN
 from tests.simulator.world import World

@@ -8,7 +8,7 @@ from everstep.core.lighthouse.failures.failure_rounds import WEAK_EVIDENCE, Fail
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.lighthouse.membership.founding import Founding
 from everstep.core.member.replica import Replica
-from everstep.core.messages import Cause
+from everstep.core.types import Cause
 from tests.simulator.failovers import FailoverWorld
 from tests.simulator.outages import OutageWorld
 from tests.simulator.process import Process

@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from everstep.core.messages import Cause
+from everstep.core.types import Cause
 from tests.simulator.budgets import LOAN_POINTS, SLOW_TRANSFERS, Faults, Trigger
 from tests.simulator.schedules import DIES_AS_IT_LETS_GO, HASTY, LAN, LOANS, SLUGGISH
 from tests.simulator.teams import GROUP_ENDS_S

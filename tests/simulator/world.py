@@ -12,8 +12,7 @@ from everstep.core.member.leader import Leader
 from everstep.core.member.partial import SETBACKS_MAX
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig
-from everstep.core.messages import Cause, Log
-from everstep.core.types import MemberId, Quorum, QuorumId
+from everstep.core.types import Cause, Log, MemberId, Quorum, QuorumId
 from tests.simulator.agents import Agents
 from tests.simulator.budgets import CLIMATES, GROUPS_MANY, SLOW_TRANSFERS, Climate, Faults, Trigger
 from tests.simulator.catching_up import CatchUp, Trouble

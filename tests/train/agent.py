@@ -7,8 +7,8 @@ import threading
 import time
 from pathlib import Path
 
-from everstep.core.lighthouse.failures.agents import worker_name
 from everstep.core.rendezvous.node_messages import NodeSpec
+from everstep.core.types import worker_name
 from everstep.link.node import NodeClient
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import everstep as es
-from everstep.core.status.events import EventKind, JobEvent
+from everstep.core.events import EventKind, JobEvent
 from everstep.lighthouse.app import Lighthouse
 from everstep.link.operate import job_status
 from everstep.link.websocket.auth import Credentials

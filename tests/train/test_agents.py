@@ -8,9 +8,8 @@ from typing import Any
 
 import pytest
 
-from everstep.core.lighthouse.failures.agents import worker_name
-from everstep.core.messages import Cause
-from everstep.core.status.events import EventKind
+from everstep.core.events import EventKind
+from everstep.core.types import Cause, worker_name
 from tests.support.processes import Spawner
 from tests.train.agent import StandInAgent, name_of, token_of
 from tests.train.job import Job, Running, assert_nothing_lost, assert_same_bits

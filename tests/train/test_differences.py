@@ -2,7 +2,7 @@
 
 import pytest
 
-from everstep.core.status.events import EventKind, JobEvent
+from everstep.core.events import EventKind, JobEvent
 from everstep.exit_codes import ExitCode
 from tests.train.job import Job, Running, assert_nothing_lost, assert_same_bits
 from tests.train.ranks import RankedJob, assert_ranks_agree

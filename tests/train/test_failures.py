@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from everstep.core.messages import Cause
-from everstep.core.status.events import EventKind
+from everstep.core.events import EventKind
+from everstep.core.types import Cause
 from everstep.exit_codes import ExitCode
 from tests.train.job import Job, Running, assert_nothing_lost, assert_same_bits
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from everstep.core.status.events import EventKind, JobEvent
+from everstep.core.events import EventKind, JobEvent
 from tests.train.job import Job, Running, assert_same_bits
 
 WIDTH = 1024

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from everstep.core.messages import Cause
-from everstep.core.status.events import EventKind, JobEvent
+from everstep.core.events import EventKind, JobEvent
+from everstep.core.types import Cause
 from tests.train.job import Job, Network, Running, assert_nothing_lost
 from tests.train.namespaces import Hosts, why_not
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.core.status.events import EventKind
+from everstep.core.events import EventKind
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
 from tests.support.ports import reserved_port

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from everstep.core.status.events import EventKind
+from everstep.core.events import EventKind
 from tests.support.waiting import wait_until
 from tests.train.job import DEADLINE_S, Job, Network, Running, assert_nothing_lost, assert_same_bits
 from tests.train.namespaces import Hosts, why_not

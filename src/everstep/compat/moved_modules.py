@@ -34,6 +34,7 @@ MOVED = {
     "everstep.subscribe": "everstep.link.subscribe",
     "everstep.node_health": "everstep.launcher.health.node_health",
     "everstep.torch_version": "everstep.settings.torch_version",
+    "everstep.core.status.events": "everstep.core.events",
     "everstep.link.subscription": "everstep.link.api.subscription",
     # What a script of release 0.3 has pickled names these: a wrapped module, or a StepResult.
     "everstep.engine.reducer": "everstep.train.gradients.reducer",

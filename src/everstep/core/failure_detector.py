@@ -12,8 +12,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from everstep.core.messages import Cause
-from everstep.core.types import OrderedSet
+from everstep.core.types import Cause, OrderedSet
 
 MemberT = TypeVar("MemberT", bound=Hashable)
 

@@ -18,21 +18,23 @@ before it and of the one after it. To keep that working:
 """
 
 import enum
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from everstep.core.branches import Branch, Gap
+from everstep.core.events import Publish
+from everstep.core.full_pace import FullPace
+from everstep.core.ledger import JobTime, Spent
 from everstep.core.recovery import RecoveryReport
 from everstep.core.rendezvous.node_messages import ToNode
-from everstep.core.status.full_pace import FullPace
-from everstep.core.status.ledger import JobTime, Spent
 from everstep.core.types import (
     NO_ROUND,
     Action,
+    Cause,
     FailureRound,
     Interval,
     Lineage,
+    Log,
     Member,
     MemberId,
     Quorum,
@@ -43,47 +45,12 @@ from everstep.core.types import (
     in_rank_order,
 )
 
-if TYPE_CHECKING:
-    from everstep.core.status.events import JobEvent
-
 PROTOCOL_VERSION = 5
 
 
 def are_compatible(one: int, other: int) -> bool:
     """Return whether these two protocol versions are compatible."""
     return abs(one - other) <= 1
-
-
-class Cause(str, enum.Enum):
-    """The evidence that a member failed."""
-
-    # The agent that started the process reports its end. This is conclusive.
-    PROCESS_EXITED = "process-exited"
-    # The member's link closed without a Goodbye, and did not reopen within `link_grace_s`.
-    LINK_CLOSED = "link-closed"
-    # Nothing was heard on the member's open link for the heartbeat timeout.
-    SILENT = "silent"
-    # A newer incarnation of the same group sent Hello.
-    SUPERSEDED = "superseded"
-    # The member sent Goodbye while the others go on.
-    LEFT = "left"
-    # A member sent Failed. This does not prove that anybody has died.
-    COLLECTIVE_FAILED = "collective-failed"
-    # The member did not answer a Notice with Ready within the heartbeat timeout.
-    NO_READY = "no-ready"
-    # Members cannot connect to each other, though they reach the lighthouse.
-    BROKEN_PATH = "broken-path"
-    # The member's training thread makes no progress while the others wait for it.
-    STUCK = "stuck"
-    # A new member's first steps take too long, so the others go on without it. It finishes its slow
-    # computation alone, and then joins again.
-    WARMING_UP = "warming-up"
-    # The member's weights differ from those of the other members.
-    DIVERGED = "diverged"
-    # The member's report contradicts the reports of most others.
-    CONTRADICTORY = "contradictory"
-    # The member connected in a state that only a round can resolve.
-    OUT_OF_STEP = "out-of-step"
 
 
 class Activity(enum.IntEnum):
@@ -451,19 +418,6 @@ class Persist(msgspec.Struct, frozen=True):
     """Store this record safely before sending any message that comes after it."""
 
     record: "JournalRecord"
-
-
-class Log(msgspec.Struct, frozen=True):
-    """Log one line for people, which says what changed and why. `fields` are plain values."""
-
-    event: str
-    fields: dict[str, object]
-
-
-class Publish(msgspec.Struct, frozen=True):
-    """Append this to the job's event log."""
-
-    event: "JobEvent"
 
 
 class JournalRecord(msgspec.Struct, frozen=True):

@@ -22,6 +22,13 @@ JOB_ID_CHARS_MAX = 128
 # An event or a log line names at most this many members. The exception is a RESYNC event, which
 # gives a reader that has missed events the current state: it names all members.
 NAMES_MAX = 64
+# The maximum length of a text that says why a worker has failed.
+DETAIL_CHARS_MAX = 200
+# The maximum number of workers of one agent.
+WORKERS_MAX = 1024
+# A member is a newcomer until its process has made this many steps. From then on its computing times
+# count for the limit after which a member is stuck, and that limit applies to it.
+STEPS_ENOUGH = 10
 _DIGITS = re.compile(r"(\d+)")
 _encoder = msgspec.msgpack.Encoder()
 # No duration or instant is larger than this.
@@ -383,3 +390,51 @@ def joined(address: Address) -> str:
     """Write an address as `host:port`, with brackets around an IPv6 host."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+class Cause(str, enum.Enum):
+    """The evidence that a member failed."""
+
+    # The agent that started the process reports its end. This is conclusive.
+    PROCESS_EXITED = "process-exited"
+    # The member's link closed without a Goodbye, and did not reopen within `link_grace_s`.
+    LINK_CLOSED = "link-closed"
+    # Nothing was heard on the member's open link for the heartbeat timeout.
+    SILENT = "silent"
+    # A newer incarnation of the same group sent Hello.
+    SUPERSEDED = "superseded"
+    # The member sent Goodbye while the others go on.
+    LEFT = "left"
+    # A member sent Failed. This does not prove that anybody has died.
+    COLLECTIVE_FAILED = "collective-failed"
+    # The member did not answer a Notice with Ready within the heartbeat timeout.
+    NO_READY = "no-ready"
+    # Members cannot connect to each other, though they reach the lighthouse.
+    BROKEN_PATH = "broken-path"
+    # The member's training thread makes no progress while the others wait for it.
+    STUCK = "stuck"
+    # A new member's first steps take too long, so the others go on without it. It finishes its slow
+    # computation alone, and then joins again.
+    WARMING_UP = "warming-up"
+    # The member's weights differ from those of the other members.
+    DIVERGED = "diverged"
+    # The member's report contradicts the reports of most others.
+    CONTRADICTORY = "contradictory"
+    # The member connected in a state that only a round can resolve.
+    OUT_OF_STEP = "out-of-step"
+
+
+class Log(msgspec.Struct, frozen=True):
+    """Log one line for people, which says what changed and why. `fields` are plain values."""
+
+    event: str
+    fields: dict[str, object]
+
+
+def worker_name(token: str, pid: int) -> str:
+    """Return the name by which the agent and the member's Hello refer to a worker.
+
+    The agent gives `token` to the worker in its environment. A child process inherits it but has
+    another pid, and so is not taken for the worker.
+    """
+    return f"{token}:{pid}"

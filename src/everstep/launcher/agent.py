@@ -23,6 +23,7 @@ import signal
 import time
 from pathlib import Path
 
+from everstep.core.node_news import NodeNews, Order, OrderKind
 from everstep.core.rendezvous.node_messages import ExcludeNode, Incident
 from everstep.core.restarts.budget import BudgetPolicy
 from everstep.core.restarts.restart_config import RestartConfig
@@ -54,7 +55,6 @@ from everstep.core.restarts.restart_events import (
     closing_reason,
 )
 from everstep.core.restarts.restart_policy import RestartMachine
-from everstep.core.status.node_news import NodeNews, Order, OrderKind
 from everstep.launcher.agent_signals import AgentSignals
 from everstep.launcher.config.machine import cpus_near_gpus, cuda_devices, torch_accelerator
 from everstep.launcher.config.settings import JobSettings

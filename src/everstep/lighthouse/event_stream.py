@@ -21,8 +21,8 @@ from collections.abc import Callable
 import msgspec
 from aiohttp import web
 
+from everstep.core.events import EventLog, JobEvent
 from everstep.core.status.chronicle import Chronicle
-from everstep.core.status.events import EventLog, JobEvent
 from everstep.core.status.summary import summary
 
 READERS_MAX = 1000

@@ -18,21 +18,11 @@ import time
 from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
+from everstep.core.events import JobEvent, Publish
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.lighthouse.state.job_config import JobConfig
-from everstep.core.messages import (
-    Close,
-    Effect,
-    JournalRecord,
-    Log,
-    Persist,
-    Publish,
-    Send,
-    SendToNodes,
-    Waiting,
-)
-from everstep.core.status.events import JobEvent
-from everstep.core.types import OrderedSet
+from everstep.core.messages import Close, Effect, JournalRecord, Persist, Send, SendToNodes, Waiting
+from everstep.core.types import Log, OrderedSet
 from everstep.lighthouse.journal import AnyJournal
 from everstep.link.driver import Driver, Machine
 from everstep.link.websocket.server import LinkServer

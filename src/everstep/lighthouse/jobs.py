@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from everstep.core.events import EventKind, JobEvent
 from everstep.core.lighthouse.lighthouse import (
     DrainGroup,
     KeepState,
@@ -23,9 +24,8 @@ from everstep.core.lighthouse.lighthouse import (
     StartNewHistory,
 )
 from everstep.core.messages import JournalRecord, LinkClosed, Refused, ToLighthouse
+from everstep.core.node_news import Order
 from everstep.core.status.alarms import Alarms, Answer, Ask
-from everstep.core.status.events import EventKind, JobEvent
-from everstep.core.status.node_news import Order
 from everstep.core.status.summary import history
 from everstep.core.types import RefusalCode
 from everstep.errors import ConfigError

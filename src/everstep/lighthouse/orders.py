@@ -1,7 +1,7 @@
 """Passes an operator's requests on to the agents, which alone can end and start processes.
 
 An *order* tells an agent (a node's `everstep run`) to kill, restart or end a group's workers. The
-kinds of orders are in core/status/node_news.py. An order travels over a *link*, a connection that
+kinds of orders are in core/node_news.py. An order travels over a *link*, a connection that
 is known by its number. An agent has one link for each group that it runs. torchrun and the agents
 of release 0.2.0 get no orders.
 
@@ -17,9 +17,9 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from everstep.core.lighthouse.membership.leaving import PATIENT_SHARE
+from everstep.core.node_news import NodeNews, Order, OrderKind
 from everstep.core.status.advice import as_entries
 from everstep.core.status.node_book import NodeBook
-from everstep.core.status.node_news import NodeNews, Order, OrderKind
 from everstep.core.status.summary import stall_of_members
 
 # One job's status, as in the `jobs` of /api/v1/status. Despite its name, the list "members" in

@@ -20,7 +20,7 @@ from typing import Any
 
 from everstep.compat.releases import CloseScope as CloseScope
 from everstep.compat.releases import round_store, takes_close_scope
-from everstep.core.lighthouse.failures.agents import worker_name
+from everstep.core.node_news import NodeNews, Order
 from everstep.core.rendezvous.node import NodeMachine, NodeStage, Report
 from everstep.core.rendezvous.node_messages import (
     Fence,
@@ -39,8 +39,7 @@ from everstep.core.rendezvous.node_messages import (
     VouchFor,
     WorkerEnded,
 )
-from everstep.core.status.node_news import NodeNews, Order
-from everstep.core.types import RendezvousRound
+from everstep.core.types import RendezvousRound, worker_name
 from everstep.errors import LighthouseUnreachable, RendezvousEnded
 from everstep.link.node_advice import refusal_error, warn_who_is_missing
 from everstep.link.websocket import codec

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from everstep.core.status.events import EventKind, JobEvent
+from everstep.core.events import EventKind, JobEvent
 from everstep.errors import ConfigError
 from everstep.link import local_jobs
 from everstep.link.api.subscription import Subscription

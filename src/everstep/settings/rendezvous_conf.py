@@ -9,8 +9,7 @@ import difflib
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from everstep.core.rendezvous.node_messages import NodeSpec
-from everstep.core.rendezvous.ranks import RankPolicy
+from everstep.core.rendezvous.node_messages import NodeSpec, RankPolicy
 from everstep.core.rendezvous.rendezvous_nodes import DURATION_MAX_S
 from everstep.errors import ConfigError
 from everstep.settings import spelling

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from everstep.core.hangs.learning import INTERVALS_MIN, WARM_UP, Peak, limit_for
 from everstep.core.hangs.stacks import OURS, main_thread, own_line, waits_for_others
-from everstep.core.status.node_news import Stall
+from everstep.core.node_news import Stall
 
 # Until the limit is learned, it is at least this factor times `floor_s`.
 LEARNING_FACTOR = 6.0

@@ -8,6 +8,7 @@ A Hello passes three checks, in this order: that its settings fit the job, that 
 admitted (strangers.py), and that no other live process uses its replica_id.
 """
 
+from everstep.core.events import EventKind, of_member
 from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
 from everstep.core.lighthouse.membership.founding import JOB_FINISHED
 from everstep.core.lighthouse.membership.proposals import Proposer
@@ -19,7 +20,6 @@ from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.suspects import clear_suspicion
 from everstep.core.lighthouse.state.worker_book import WorkerBook
 from everstep.core.messages import (
-    Cause,
     Close,
     Effect,
     Hello,
@@ -30,10 +30,10 @@ from everstep.core.messages import (
     Welcome,
     full_list,
 )
-from everstep.core.status.events import EventKind, of_member
 from everstep.core.types import (
     REPLICA_ID_CHARS_MAX,
     BoundedDict,
+    Cause,
     MemberId,
     RefusalCode,
 )

@@ -9,12 +9,12 @@ they may first wait for a *successor*, a group that joins and takes over the tra
 (handover.py). This file sets how long they wait for one to connect (rule G5 of docs/protocol.md).
 """
 
+from everstep.core.events import EventKind, of_member
 from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
 from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.state.lighthouse_state import JobState
-from everstep.core.messages import Cause, Effect, Log
-from everstep.core.status.events import EventKind, of_member
-from everstep.core.types import MemberId
+from everstep.core.messages import Effect
+from everstep.core.types import Cause, Log, MemberId
 
 # When the operator drains the last group, that group waits for a successor. A successor has to
 # start first, so the wait is long: this factor times the `drain_grace_s` of the group's Manager.

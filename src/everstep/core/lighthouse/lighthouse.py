@@ -22,6 +22,7 @@ All these parts share one JobState (lighthouse_state.py), whose docstring explai
 
 import msgspec
 
+from everstep.core.events import EventKind, JobEvent, Publish, of_member
 from everstep.core.failure_detector import Doubt, Suspicion
 from everstep.core.lighthouse.admission import Admission
 from everstep.core.lighthouse.drains import Drains
@@ -34,6 +35,7 @@ from everstep.core.lighthouse.membership import donors, leaving
 from everstep.core.lighthouse.membership.founding import Founding
 from everstep.core.lighthouse.membership.job_end import JobEnd
 from everstep.core.lighthouse.membership.proposals import Proposer
+from everstep.core.lighthouse.overview import RecoveryBook, overview
 from everstep.core.lighthouse.split_brain.rivals import Rivals
 from everstep.core.lighthouse.split_brain.strangers import Strangers
 from everstep.core.lighthouse.state import way_out
@@ -43,11 +45,11 @@ from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.progress import is_busy_in_script
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.worker_book import WorkerBook
+from everstep.core.lighthouse.waits import waits
 from everstep.core.messages import (
     Activity,
     Adopted,
     AskDonor,
-    Cause,
     Close,
     Diverged,
     Drain,
@@ -58,7 +60,6 @@ from everstep.core.messages import (
     Hello,
     JournalRecord,
     LinkClosed,
-    Publish,
     Ready,
     Send,
     ToLighthouse,
@@ -66,11 +67,8 @@ from everstep.core.messages import (
 from everstep.core.own_pauses import OwnPauses
 from everstep.core.rendezvous.node_messages import FromAgent
 from everstep.core.status.books import Books
-from everstep.core.status.events import EventKind, JobEvent, of_member
-from everstep.core.status.overview import RecoveryBook, overview
 from everstep.core.status.pace import Pace, Stragglers
-from everstep.core.status.waits import waits
-from everstep.core.types import MemberId, QuorumId
+from everstep.core.types import Cause, MemberId, QuorumId
 
 
 class LinkMessage(msgspec.Struct, frozen=True):

@@ -52,14 +52,9 @@ from everstep.core.member.replica_events import (
     UnitReduced,
 )
 from everstep.core.member.replica_state import DroppedAttempt, ReplicaState
-from everstep.core.messages import (
-    Effect,
-    Log,
-    Sever,
-    Tell,
-)
+from everstep.core.messages import Effect, Sever, Tell
 from everstep.core.recovery import RecoveryReport
-from everstep.core.types import LocalProtocolError, Quorum, QuorumId
+from everstep.core.types import LocalProtocolError, Log, Quorum, QuorumId
 
 # A *beat* is a follower's heartbeat to its leader. A follower sends one at least this often.
 BEAT_S = 0.125

@@ -6,7 +6,7 @@ extra attributes, so the text of a debug line may change freely.
 """
 
 from everstep.core.member.partial import Setback
-from everstep.core.messages import Cause, Log
+from everstep.core.types import Cause, Log
 
 
 class NothingLeftToDo(Log, frozen=True, kw_only=True):

@@ -7,9 +7,9 @@ whose class is in news.py, the user is also shown a sentence.
 from everstep.core.member.news import NothingLeftToDo, RoundDecided, RoundOpened, SteppedAside
 from everstep.core.member.partial import Setback
 from everstep.core.member.replica_events import CollectiveFailed
-from everstep.core.messages import Grant, Log, Notice, Refused
+from everstep.core.messages import Grant, Notice, Refused
 from everstep.core.recovery import RecoveryPlan
-from everstep.core.types import MemberId, Quorum
+from everstep.core.types import Log, MemberId, Quorum
 
 
 def round_opened(notice: Notice) -> RoundOpened:

@@ -13,6 +13,7 @@ L2 and T1 name rules in docs/protocol.md.
 
 from typing import NamedTuple
 
+from everstep.core.ledger import Account
 from everstep.core.member.attempts import AttemptId, Beginning
 from everstep.core.member.link_state import LinkState
 from everstep.core.member.moves import Build, Compare, Move, Recover, Reduce, Return, Vote, Wait
@@ -41,7 +42,6 @@ from everstep.core.recovery import (
     RecoveryReport,
     plan_recovery,
 )
-from everstep.core.status.ledger import Account
 from everstep.core.types import (
     NAMES_MAX,
     NO_ROUND,

@@ -16,10 +16,10 @@ values that belong together are kept in a tuple, which is replaced in one assign
 
 import dataclasses
 
+from everstep.core.full_pace import FullPace
 from everstep.core.hangs.learning import WARM_UP
+from everstep.core.ledger import Account, JobTime, Ledger
 from everstep.core.messages import BETWEEN, EVALUATION, LOADING, MODEL, SCRIPT_ACTIVITIES, Activity
-from everstep.core.status.full_pace import FullPace
-from everstep.core.status.ledger import Account, JobTime, Ledger
 
 # `longest_s` shrinks by this factor after each stretch of computing. So one slow step is forgotten
 # after a few hundred steps.

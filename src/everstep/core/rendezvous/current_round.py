@@ -19,11 +19,17 @@ import enum
 import itertools
 from collections.abc import Sequence
 
-from everstep.core.messages import Effect, Publish
-from everstep.core.rendezvous.node_messages import NodeHealth, NodeSpec, RoundComplete, RoundInfo
-from everstep.core.rendezvous.ranks import WorkerRanks, worker_ranks
+from everstep.core.events import EventKind, JobEvent, Publish
+from everstep.core.messages import Effect
+from everstep.core.rendezvous.node_messages import (
+    NodeHealth,
+    NodeSpec,
+    RoundComplete,
+    RoundInfo,
+    WorkerRanks,
+)
+from everstep.core.rendezvous.ranks import worker_ranks
 from everstep.core.rendezvous.rendezvous_nodes import NodeRoster, RendezvousConfig
-from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import NAMES_MAX, RendezvousRound
 
 

@@ -5,11 +5,12 @@ share one list (exclusions.py), but each group's rendezvous (rendezvous.py) reac
 nodes. So each rendezvous has a GroupExclusions, which sends its nodes the list after every change.
 """
 
-from everstep.core.messages import Effect, Log, Publish, SendToNodes
+from everstep.core.events import EventKind, JobEvent, Publish
+from everstep.core.messages import Effect, SendToNodes
 from everstep.core.rendezvous.exclusions import Exclusions
 from everstep.core.rendezvous.node_messages import NodeHello, NodesExcluded
 from everstep.core.rendezvous.rendezvous_nodes import REASON_CHARS_MAX, NodeRoster
-from everstep.core.status.events import EventKind, JobEvent
+from everstep.core.types import Log
 
 
 class GroupExclusions:

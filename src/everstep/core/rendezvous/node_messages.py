@@ -21,9 +21,32 @@ import enum
 
 import msgspec
 
-from everstep.core.rendezvous.ranks import RankPolicy, WorkerRanks
-from everstep.core.status.node_news import Launched, NodeNews, Order
+from everstep.core.node_news import Launched, NodeNews, Order
 from everstep.core.types import Interval, RendezvousRound, Seconds
+
+
+class RankPolicy(str, enum.Enum):
+    """The policies by which nodes get their ranks."""
+
+    # Survivors keep their ranks. Newcomers fill the gaps, in the natural order of their ids.
+    PREVIOUS = "previous"
+    # The scheduler's numbers order the nodes, in every round. There can be no spares.
+    INFRASTRUCTURE = "infrastructure"
+    # Nodes of one domain (such as one switch) get consecutive ranks. Complete domains come first.
+    TOPOLOGY = "topology"
+
+
+class WorkerRanks(msgspec.Struct, frozen=True, array_like=True):
+    """The ranks of one node's workers.
+
+    The worker with local rank i has the rank `base_rank + i` among all workers, and the rank
+    `base_role_rank + i` among the workers of its role (`--role`).
+    """
+
+    base_rank: int
+    world_size: int
+    base_role_rank: int
+    role_world_size: int
 
 
 class NodeRefusal(str, enum.Enum):

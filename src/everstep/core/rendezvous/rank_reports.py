@@ -1,9 +1,8 @@
 """Turns a node's report about a hanging rank into an entry of the job's event log."""
 
-from everstep.core.messages import Publish
+from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.rendezvous.node_messages import RankNews, RankReport
 from everstep.core.rendezvous.rendezvous_nodes import STACKS_CHARS_MAX, WAITING_MAX
-from everstep.core.status.events import EventKind, JobEvent
 
 NAME_CHARS_MAX = 200
 DETAIL_CHARS_MAX = 1000

@@ -1,30 +1,13 @@
 """Chooses the nodes of a rendezvous round, their ranks, and the ranks of their workers."""
 
-import enum
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING
 
-import msgspec
-
+from everstep.core.rendezvous.node_messages import NodeSpec, RankPolicy, WorkerRanks
 from everstep.core.types import natural_key
 
-if TYPE_CHECKING:
-    from everstep.core.rendezvous.node_messages import NodeSpec
 
-
-class RankPolicy(str, enum.Enum):
-    """The policies by which nodes get their ranks."""
-
-    # Survivors keep their ranks. Newcomers fill the gaps, in the natural order of their ids.
-    PREVIOUS = "previous"
-    # The scheduler's numbers order the nodes, in every round. There can be no spares.
-    INFRASTRUCTURE = "infrastructure"
-    # Nodes of one domain (such as one switch) get consecutive ranks. Complete domains come first.
-    TOPOLOGY = "topology"
-
-
-def assign(nodes: "Sequence[NodeSpec]", previous: Mapping[str, int]) -> tuple[str, ...]:
+def assign(nodes: Sequence[NodeSpec], previous: Mapping[str, int]) -> tuple[str, ...]:
     """Choose at most `max_nodes` nodes for a round, and return their ids in rank order.
 
     `nodes` are in the order of their arrival, and the first one's settings are used. `previous`
@@ -43,7 +26,7 @@ def _in_natural_order(names: Iterable[str]) -> list[str]:
     return sorted(names, key=lambda name: (natural_key(name), name))
 
 
-def _by_infrastructure(nodes: "Sequence[NodeSpec]") -> list[str]:
+def _by_infrastructure(nodes: Sequence[NodeSpec]) -> list[str]:
     """Order the nodes by the scheduler's numbers. Nodes without a number come last."""
     numbers = {node.node_id: node.infrastructure_rank for node in nodes}
 
@@ -82,7 +65,7 @@ def _keeping_ranks(ids: list[str], previous: Mapping[str, int], nodes_max: int) 
     return tuple(kept[rank] if rank in kept else next(gap_fillers) for rank in range(size))
 
 
-def _by_domain(nodes: "Sequence[NodeSpec]", domain_size: int) -> list[str]:
+def _by_domain(nodes: Sequence[NodeSpec], domain_size: int) -> list[str]:
     """Order the nodes: complete domains, then leftover nodes, then nodes without a domain.
 
     With a `domain_size` of 4, a domain of 9 nodes counts as two complete domains and one leftover
@@ -103,20 +86,7 @@ def _by_domain(nodes: "Sequence[NodeSpec]", domain_size: int) -> list[str]:
     return [*whole, *rest, *without_domain]
 
 
-class WorkerRanks(msgspec.Struct, frozen=True, array_like=True):
-    """The ranks of one node's workers.
-
-    The worker with local rank i has the rank `base_rank + i` among all workers, and the rank
-    `base_role_rank + i` among the workers of its role (`--role`).
-    """
-
-    base_rank: int
-    world_size: int
-    base_role_rank: int
-    role_world_size: int
-
-
-def worker_ranks(nodes: "Sequence[NodeSpec]") -> tuple[WorkerRanks, ...]:
+def worker_ranks(nodes: Sequence[NodeSpec]) -> tuple[WorkerRanks, ...]:
     """Number the workers of these nodes, which are in rank order.
 
     As under torchrun, a worker has one rank within the job and one within its role.

@@ -24,8 +24,9 @@ Its script may then ask for replica groups. In that case the world is *regrouped
 import itertools
 import math
 
+from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.failure_detector import Suspicion
-from everstep.core.messages import Cause, Close, Effect, LinkClosed, Log, Publish, SendToNodes
+from everstep.core.messages import Close, Effect, LinkClosed, SendToNodes
 from everstep.core.own_pauses import OwnPauses
 from everstep.core.rendezvous.closure import Closure
 from everstep.core.rendezvous.contenders import Contenders
@@ -66,8 +67,7 @@ from everstep.core.rendezvous.restoration import Restoration, ReturnWindow
 from everstep.core.rendezvous.rounds import Rounds
 from everstep.core.rendezvous.seats import Seats
 from everstep.core.rendezvous.vacancies import Vacancies
-from everstep.core.status.events import EventKind, JobEvent
-from everstep.core.types import RendezvousRound
+from everstep.core.types import Cause, Log, RendezvousRound
 
 __all__ = ["LinkClosed", "RendezvousConfig", "RendezvousMachine"]
 

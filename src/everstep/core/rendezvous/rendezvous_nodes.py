@@ -10,10 +10,14 @@ from collections.abc import Iterable
 import msgspec
 
 from everstep.core.failure_detector import FailureDetector
-from everstep.core.lighthouse.failures.agents import WORKERS_MAX
-from everstep.core.rendezvous.node_messages import NodeHealth, NodeHello, NodeSpec, RoundInfo
-from everstep.core.rendezvous.ranks import RankPolicy
-from everstep.core.types import REPLICA_ID_CHARS_MAX
+from everstep.core.rendezvous.node_messages import (
+    NodeHealth,
+    NodeHello,
+    NodeSpec,
+    RankPolicy,
+    RoundInfo,
+)
+from everstep.core.types import REPLICA_ID_CHARS_MAX, WORKERS_MAX
 
 # Upper bounds for the values in a node's messages.
 NODES_MAX = 100_000

@@ -21,11 +21,12 @@ and `Restoration` handles their reports.
 
 from collections.abc import Iterable
 
-from everstep.core.messages import Effect, Log
+from everstep.core.messages import Effect
 from everstep.core.rendezvous.current_round import CurrentRound, Stage
 from everstep.core.rendezvous.node_messages import NodeMissed, RoundDissolved, RoundInfo
 from everstep.core.rendezvous.rendezvous_nodes import Node, RendezvousConfig
 from everstep.core.rendezvous.rounds import Rounds, send_to
+from everstep.core.types import Log
 
 _WENT_ON_WITHOUT = "the others went on without this node, since nothing was heard from it"
 # The loss of contact to a node excuses failures of workers for this many timeouts of a node. That

@@ -13,7 +13,8 @@ tick. The methods return the messages to send and the events to publish.
 
 import msgspec
 
-from everstep.core.messages import Close, Effect, Log, SendToNodes
+from everstep.core.events import EventKind
+from everstep.core.messages import Close, Effect, SendToNodes
 from everstep.core.rendezvous.barrier import Barrier, Verdict, too_few
 from everstep.core.rendezvous.current_round import CurrentRound, Stage
 from everstep.core.rendezvous.node_messages import (
@@ -33,8 +34,7 @@ from everstep.core.rendezvous.rendezvous_nodes import (
     NodeRoster,
     RendezvousConfig,
 )
-from everstep.core.status.events import EventKind
-from everstep.core.types import RendezvousRound
+from everstep.core.types import Log, RendezvousRound
 
 
 class Rounds:

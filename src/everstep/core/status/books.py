@@ -8,7 +8,7 @@ import dataclasses
 
 import msgspec
 
-from everstep.core.status.ledger import Account, Spent
+from everstep.core.ledger import Account, Spent
 from everstep.core.types import BoundedDict
 
 GROUPS_MAX = 10_000

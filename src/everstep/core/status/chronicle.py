@@ -12,10 +12,10 @@ import enum
 
 import msgspec
 
-from everstep.core.messages import LEFT_WITHOUT_ERROR, Cause
+from everstep.core.events import EventKind, JobEvent
+from everstep.core.messages import LEFT_WITHOUT_ERROR
 from everstep.core.recovery import RecoveryOutcome
-from everstep.core.status.events import EventKind, JobEvent
-from everstep.core.types import NAMES_MAX, BoundedDict
+from everstep.core.types import NAMES_MAX, BoundedDict, Cause
 
 GROUPS_MAX = 10_000
 INCIDENTS_MAX = 200

@@ -15,9 +15,9 @@ import dataclasses
 import msgspec
 
 from everstep.core.messages import Heartbeat
+from everstep.core.node_news import Launched, NodeNews, Stall
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.restarts.restart_events import CODE_OK
-from everstep.core.status.node_news import Launched, NodeNews, Stall
 from everstep.core.status.pace import Pace
 from everstep.core.types import BoundedDict, BoundedSet, OrderedSet
 

@@ -13,10 +13,10 @@ from typing import NamedTuple
 
 import msgspec
 
+from everstep.core.events import EventKind, of_member
+from everstep.core.full_pace import FullPace
+from everstep.core.ledger import JobTime
 from everstep.core.messages import MODEL, Effect, Heartbeat
-from everstep.core.status.events import EventKind, of_member
-from everstep.core.status.full_pace import FullPace
-from everstep.core.status.ledger import JobTime
 from everstep.core.status.saves import Saves
 from everstep.core.types import MemberId, Quorum
 

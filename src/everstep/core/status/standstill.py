@@ -7,10 +7,10 @@ agents report it (node_book.py).
 from collections.abc import Mapping
 from typing import Any
 
-from everstep.core.lighthouse.state.progress import STEPS_ENOUGH
 from everstep.core.status.advice import Advice, advice, as_entries
 from everstep.core.status.chronicle import GroupRecord, GroupState
 from everstep.core.status.overall_state import OverallState
+from everstep.core.types import STEPS_ENOUGH
 
 # A group that makes no progress for this long in its first steps is shown as hanging.
 FIRST_STEPS_S = 5.0

@@ -22,12 +22,12 @@ from typing import Any
 
 import msgspec
 
+from everstep.core.ledger import JobTime
 from everstep.core.status import standstill
 from everstep.core.status.chronicle import WELL_STATES, Chronicle, GroupRecord, GroupState
 from everstep.core.status.condition import condition
 from everstep.core.status.group_rows import group_row
 from everstep.core.status.group_states import known_states
-from everstep.core.status.ledger import JobTime
 from everstep.core.status.overall_state import OverallState
 from everstep.core.types import natural_key
 

@@ -21,7 +21,6 @@ import time
 from collections.abc import Callable
 
 from everstep.collectives.store import HostedStore
-from everstep.core.lighthouse.failures.agents import DETAIL_CHARS_MAX
 from everstep.core.member.attempts import Beginning, Outcome
 from everstep.core.member.follower import Follower
 from everstep.core.member.group_messages import (
@@ -36,7 +35,7 @@ from everstep.core.member.leader import Leader
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import AskToLeave, Leave
 from everstep.core.messages import Activity, Goodbye
-from everstep.core.types import QuorumId, joined
+from everstep.core.types import DETAIL_CHARS_MAX, QuorumId, joined
 from everstep.engine.member.group_channel import GroupClient, GroupServer
 from everstep.engine.member.leader_address import STARTUP_MARGIN_S, LeaderAddress
 from everstep.engine.member.own_address import address_towards

@@ -13,8 +13,8 @@ import time
 
 import msgspec
 
+from everstep.core.ledger import JobTime, Spent
 from everstep.core.member.stopwatch import Stopwatch
-from everstep.core.status.ledger import JobTime, Spent
 
 # `steps_per_s` averages over this many steps.
 RECENT_STEPS = 50

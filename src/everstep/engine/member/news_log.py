@@ -21,8 +21,7 @@ from everstep.core.member.news import (
 )
 from everstep.core.member.partial import Setback
 from everstep.core.member.replica import Replica
-from everstep.core.messages import Cause, Log
-from everstep.core.types import Quorum
+from everstep.core.types import Cause, Log, Quorum
 from everstep.logs import JobLog
 
 _VERB_FOR_CAUSE = {Cause.LEFT: "left", Cause.WARMING_UP: "stepped aside"}

@@ -31,7 +31,6 @@ from everstep.collectives.nccl import NcclProcessGroup
 from everstep.collectives.process_group import ReconfigurableProcessGroup
 from everstep.collectives.store import HostedStore
 from everstep.collectives.votes import ProcessGroupWithVotes
-from everstep.core.lighthouse.failures.agents import DETAIL_CHARS_MAX, worker_name
 from everstep.core.member.attempts import Beginning, Outcome
 from everstep.core.member.follower import Follower
 from everstep.core.member.replica import Replica
@@ -51,14 +50,21 @@ from everstep.core.messages import (
     Exit,
     Goodbye,
     Heartbeat,
-    Log,
     Notice,
     Send,
     Sever,
     Tell,
     ToMember,
 )
-from everstep.core.types import MemberId, QuorumId, RefusalCode, host_and_port
+from everstep.core.types import (
+    DETAIL_CHARS_MAX,
+    Log,
+    MemberId,
+    QuorumId,
+    RefusalCode,
+    host_and_port,
+    worker_name,
+)
 from everstep.engine.member.news_log import NewsLog
 from everstep.engine.member.own_address import address_towards
 from everstep.engine.member.own_gpu import OwnGpu

@@ -12,10 +12,10 @@ import contextlib
 import time
 from collections.abc import Iterator
 
+from everstep.core.ledger import Spent
 from everstep.core.member.moves import Move
 from everstep.core.member.replica_state import ReplicaState
 from everstep.core.messages import Activity
-from everstep.core.status.ledger import Spent
 from everstep.engine.member.phases import REDUCTION, VOTE, Phases
 from everstep.errors import StepInterrupted
 from everstep.monitor import saves

@@ -17,8 +17,7 @@ from types import FrameType
 
 import msgspec
 
-from everstep.core.rendezvous.node_messages import Seat
-from everstep.core.rendezvous.ranks import RankPolicy
+from everstep.core.rendezvous.node_messages import RankPolicy, Seat
 from everstep.core.restarts.restart_config import RestartPolicyName
 from everstep.exit_codes import ExitCode
 from everstep.launcher.config.settings import JobSettings

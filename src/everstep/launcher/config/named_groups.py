@@ -16,7 +16,7 @@ options count these things:
 
 import dataclasses
 
-from everstep.core.rendezvous.ranks import RankPolicy
+from everstep.core.rendezvous.node_messages import RankPolicy
 from everstep.core.types import REPLICA_ID_CHARS_MAX
 from everstep.errors import ConfigError
 from everstep.launcher.config.meeting import Meeting

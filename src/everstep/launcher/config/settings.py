@@ -17,10 +17,9 @@ import msgspec
 
 from everstep.core.hangs.clocks import HangPolicy
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, LimitPolicy
-from everstep.core.lighthouse.failures.agents import WORKERS_MAX
-from everstep.core.rendezvous.node_messages import NodeSpec
-from everstep.core.rendezvous.ranks import RankPolicy
+from everstep.core.rendezvous.node_messages import NodeSpec, RankPolicy
 from everstep.core.restarts.restart_config import RestartPolicyName
+from everstep.core.types import WORKERS_MAX
 from everstep.errors import ConfigError
 from everstep.launcher.config.command_line import completion, make_parser
 from everstep.launcher.config.machine import Machine, this_machine

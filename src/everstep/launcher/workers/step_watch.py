@@ -23,8 +23,8 @@ import msgspec
 from everstep.core.hangs.clocks import Clock, Mechanism
 from everstep.core.hangs.findings import Hung
 from everstep.core.hangs.stalls import StallJudge, StallPolicy
+from everstep.core.node_news import NodeNews, Stall
 from everstep.core.rendezvous.node_messages import RankNews, RankReport, RoundInfo
-from everstep.core.status.node_news import NodeNews, Stall
 from everstep.core.status.standstill import BUSY_S
 from everstep.launcher.config.settings import JobSettings
 from everstep.link.node import NodeClient

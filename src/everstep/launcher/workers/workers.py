@@ -24,9 +24,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from everstep.core.lighthouse.failures.agents import worker_name
 from everstep.core.rendezvous.node_messages import RoundInfo
 from everstep.core.restarts.restart_events import StartWorkers, Stop, WorkerGone
+from everstep.core.types import worker_name
 from everstep.launcher.config.settings import JobSettings, RunAs
 from everstep.launcher.workers.death_watch import ExitStatus
 from everstep.launcher.workers.interpreter import Launch, WorkerNotStarted

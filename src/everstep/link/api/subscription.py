@@ -29,7 +29,7 @@ from urllib.parse import urlencode, urlsplit
 
 import msgspec
 
-from everstep.core.status.events import EventKind, JobEvent
+from everstep.core.events import EventKind, JobEvent
 from everstep.errors import ConfigError, EverstepError, LighthouseUnreachable
 from everstep.link.api.http_requests import check_that_a_lighthouse_answers, connect, request
 from everstep.link.websocket.dial import CONNECT_TIMEOUT_S, LinkTarget, describe_error

@@ -24,15 +24,7 @@ from everstep.core.lighthouse.failures.stuck_members import StuckMembers
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.worker_book import WorkerBook
-from everstep.core.messages import (
-    SCRIPT_ACTIVITIES,
-    Activity,
-    Cause,
-    Close,
-    Effect,
-    Log,
-    SendToNodes,
-)
+from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Close, Effect, SendToNodes
 from everstep.core.rendezvous.node_messages import (
     FromAgent,
     Vouched,
@@ -41,27 +33,22 @@ from everstep.core.rendezvous.node_messages import (
     WorkersFailed,
     WorkersRunning,
 )
-from everstep.core.types import MemberId, OrderedSet
+from everstep.core.types import (
+    DETAIL_CHARS_MAX,
+    WORKERS_MAX,
+    Cause,
+    Log,
+    MemberId,
+    OrderedSet,
+)
 
-# The maximum number of workers of one agent.
-WORKERS_MAX = 1024
 NAME_CHARS_MAX = 200
-DETAIL_CHARS_MAX = 200
 # These are the states of a process, as /proc writes them: running, sleeping, or waiting for I/O.
 ALIVE_STATES = ("R", "S", "D")
 # T means stopped by a signal. The state t, stopped by a debugger, counts as no answer.
 STOPPED_STATES = ("T",)
 # The process does not exist (""), is a zombie, or is dead.
 GONE_STATES = ("", "Z", "X", "x")
-
-
-def worker_name(token: str, pid: int) -> str:
-    """Return the name by which the agent and the member's Hello refer to a worker.
-
-    The agent gives `token` to the worker in its environment. A child process inherits it but has
-    another pid, and so is not taken for the worker.
-    """
-    return f"{token}:{pid}"
 
 
 class Agents:

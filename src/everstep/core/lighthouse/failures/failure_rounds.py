@@ -15,6 +15,7 @@ These are rules G1 to G3 of docs/protocol.md.
 
 from collections.abc import Iterable
 
+from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.lighthouse.failures.decision import Lost, Pending, RoundView, Won, count_round
 from everstep.core.lighthouse.failures.grant import abandon_founding, close_round
 from everstep.core.lighthouse.membership.founding import SIGNS_OF_DEATH
@@ -24,9 +25,8 @@ from everstep.core.lighthouse.state.eviction import evict
 from everstep.core.lighthouse.state.failed_builds import FailedBuild, FailedBuilds
 from everstep.core.lighthouse.state.lighthouse_state import KNOWN_DEAD, JobState, OpenRound
 from everstep.core.lighthouse.state.suspects import clear_suspicion, may_return, note_suspect
-from everstep.core.messages import Cause, Effect, Log, Notice, Publish, Send, Waiting
-from everstep.core.status.events import EventKind, JobEvent
-from everstep.core.types import NAMES_MAX, FailureRound, MemberId, OrderedSet, Report
+from everstep.core.messages import Effect, Notice, Send, Waiting
+from everstep.core.types import NAMES_MAX, Cause, FailureRound, Log, MemberId, OrderedSet, Report
 
 # A suspect with one of these causes may be alive, so any later evidence replaces the cause.
 WEAK_EVIDENCE = (Cause.SILENT, Cause.NO_READY, Cause.STUCK)

@@ -12,9 +12,9 @@ from collections.abc import Iterable
 from everstep.core.lighthouse.failures.incidents import Incidents
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.worker_book import WorkerBook
-from everstep.core.messages import Cause, Effect, Log, SendToNodes
+from everstep.core.messages import Effect, SendToNodes
 from everstep.core.rendezvous.node_messages import Fence
-from everstep.core.types import MemberId
+from everstep.core.types import Cause, Log, MemberId
 
 # Members that are left out for these causes are not killed. They end by themselves, or come back.
 NOT_FENCED = (Cause.LEFT, Cause.BROKEN_PATH, Cause.WARMING_UP)

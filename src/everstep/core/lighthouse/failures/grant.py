@@ -11,13 +11,13 @@ Grant. `abandon_founding` then closes the round.
 The argument `state` is always the lighthouse's knowledge of the job, not the training state.
 """
 
+from everstep.core.events import EventKind, of_quorum
 from everstep.core.lighthouse.failures.decision import contradicting, resolve
 from everstep.core.lighthouse.state.eviction import evict
 from everstep.core.lighthouse.state.lighthouse_state import JobState, OpenRound
 from everstep.core.lighthouse.state.suspects import note_suspect
-from everstep.core.messages import Cause, Effect, Grant, Log, Send
-from everstep.core.status.events import EventKind, of_quorum
-from everstep.core.types import MemberId, OrderedSet, Quorum
+from everstep.core.messages import Effect, Grant, Send
+from everstep.core.types import Cause, Log, MemberId, OrderedSet, Quorum
 
 
 def close_round(state: JobState, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:

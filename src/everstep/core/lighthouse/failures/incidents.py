@@ -13,12 +13,12 @@ lighthouse.py calls `announce_failures` at each tick, which also publishes the f
 import collections
 from typing import NamedTuple
 
+from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.worker_book import WorkerBook
-from everstep.core.messages import Effect, Publish, SendToNodes
+from everstep.core.messages import Effect, SendToNodes
 from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
-from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import MemberId
 
 # The texts of an event are cut to these lengths.

@@ -14,22 +14,12 @@ does, the process is a *stranger*, and the group stays in `JobState.missed`.
 
 from collections.abc import Sequence
 
+from everstep.core.events import EventKind, JobEvent, Publish, of_quorum
 from everstep.core.lighthouse.state import releases, way_out
 from everstep.core.lighthouse.state.lighthouse_state import KNOWN_DEAD, JobState
 from everstep.core.lighthouse.state.roster import Peer
-from everstep.core.messages import (
-    Cause,
-    Close,
-    Effect,
-    Log,
-    Publish,
-    Refused,
-    Send,
-    Switch,
-    Waiting,
-)
-from everstep.core.status.events import EventKind, JobEvent, of_quorum
-from everstep.core.types import MemberId, OrderedSet, RefusalCode, genesis
+from everstep.core.messages import Close, Effect, Refused, Send, Switch, Waiting
+from everstep.core.types import Cause, Log, MemberId, OrderedSet, RefusalCode, genesis
 
 BROADCAST_INTERVAL_S = 1.0
 JOB_FINISHED = Refused(

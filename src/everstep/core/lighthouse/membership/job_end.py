@@ -13,12 +13,12 @@ the job is only *stopped*. The groups that still wait to join are told which of 
 restarted group learns where the training ends is another matter (ending.py).
 """
 
+from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.lighthouse.membership.founding import JOB_FINISHED, SIGNS_OF_DEATH, Founding
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.suspects import may_return
 from everstep.core.lighthouse.state.worker_book import WorkerBook
-from everstep.core.messages import Effect, Publish, Refused
-from everstep.core.status.events import EventKind, JobEvent
+from everstep.core.messages import Effect, Refused
 from everstep.core.types import MemberId, OrderedSet, RefusalCode
 
 ENDED_MEANWHILE = Refused(RefusalCode.JOB_ENDED, "the job ended while this group was joining it")

@@ -14,9 +14,10 @@ exception is a member that is still fetching the state: see `judge_delay_of_leav
 import itertools
 
 from everstep.core.lighthouse.state.lighthouse_state import JobState
-from everstep.core.lighthouse.state.progress import STEPS_ENOUGH, Stuck
+from everstep.core.lighthouse.state.progress import Stuck
 from everstep.core.lighthouse.state.roster import Peer
-from everstep.core.messages import Activity, Cause
+from everstep.core.messages import Activity
+from everstep.core.types import STEPS_ENOUGH, Cause
 
 # The Manager's default `drain_grace_s`. It is used for groups of release 0.2.0, which send none.
 GRACE_S = 20.0

@@ -10,13 +10,13 @@ A failure is handled by a round instead (failure_rounds.py). These are rules G4 
 docs/protocol.md.
 """
 
+from everstep.core.events import EventKind, of_member, of_quorum
 from everstep.core.lighthouse.membership.handover import Handover
 from everstep.core.lighthouse.state import releases
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.progress import is_busy_in_script
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.messages import Effect, Proposal, Refused, Send, Switch
-from everstep.core.status.events import EventKind, of_member, of_quorum
 from everstep.core.types import Member, MemberId, Quorum, QuorumId, RefusalCode
 
 # A pause between two proposals that is shorter than this saves nothing, and is skipped.

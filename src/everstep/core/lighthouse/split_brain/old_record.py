@@ -20,8 +20,8 @@ brings *news* if that quorum is missing from the record (`_brings_news` has the 
 
 from everstep.core.branches import Branch
 from everstep.core.lighthouse.state.lighthouse_state import JobState
-from everstep.core.messages import Close, Effect, Hello, Log
-from everstep.core.types import FailureRound, QuorumId
+from everstep.core.messages import Close, Effect, Hello
+from everstep.core.types import FailureRound, Log, QuorumId
 
 
 def is_outdated(state: JobState, hello: Hello, branch: Branch | None) -> bool:

@@ -19,7 +19,8 @@ from everstep.core.lighthouse.split_brain import strangers_quorum
 from everstep.core.lighthouse.state import way_out
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.way_out import Rival
-from everstep.core.messages import Effect, Log, Waiting
+from everstep.core.messages import Effect, Waiting
+from everstep.core.types import Log
 
 
 class Rivals:

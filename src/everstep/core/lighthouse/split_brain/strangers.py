@@ -33,13 +33,13 @@ A group is *missed* if the job waits for it, because it may hold state (JobState
 import msgspec
 
 from everstep.core.branches import Branch
+from everstep.core.events import EventKind, of_member
 from everstep.core.lighthouse.membership.founding import GIVEN_UP
 from everstep.core.lighthouse.split_brain import old_record, strangers_quorum
 from everstep.core.lighthouse.split_brain.rivals import Rivals
 from everstep.core.lighthouse.state.lighthouse_state import JobState, Missed, Stranger
-from everstep.core.messages import Effect, Hello, Log, Refused
-from everstep.core.status.events import EventKind, of_member
-from everstep.core.types import QuorumId, RefusalCode
+from everstep.core.messages import Effect, Hello, Refused
+from everstep.core.types import Log, QuorumId, RefusalCode
 
 # This stands for the step of a checkpoint if there is none. It is below the step of every state.
 _NO_CHECKPOINT = -1

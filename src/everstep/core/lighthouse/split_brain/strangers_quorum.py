@@ -16,8 +16,8 @@ from everstep.core.lighthouse.split_brain import old_record
 from everstep.core.lighthouse.state import way_out
 from everstep.core.lighthouse.state.eviction import evict_without_event
 from everstep.core.lighthouse.state.lighthouse_state import JobState, Stranger
-from everstep.core.messages import Effect, Log, Persist
-from everstep.core.types import Quorum
+from everstep.core.messages import Effect, Persist
+from everstep.core.types import Log, Quorum
 
 
 def branch_to_adopt(state: JobState, now: float) -> tuple[Branch | None, str]:

@@ -17,11 +17,11 @@ from collections.abc import Iterable
 
 import msgspec
 
-from everstep.core.messages import Cause
 from everstep.core.types import (
     REPLICA_ID_CHARS_MAX,
     BoundedDict,
     BoundedSet,
+    Cause,
     Member,
     MemberId,
     OrderedSet,

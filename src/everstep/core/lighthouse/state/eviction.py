@@ -5,10 +5,10 @@ never returns. Its process may live on, and join again under a new incarnation, 
 lighthouse's Refused message. The callers decide who is evicted, above all grant.py.
 """
 
+from everstep.core.events import EventKind, of_member
 from everstep.core.lighthouse.state.lighthouse_state import JobState
-from everstep.core.messages import Cause, Effect, Refused
-from everstep.core.status.events import EventKind, of_member
-from everstep.core.types import MemberId, RefusalCode
+from everstep.core.messages import Effect, Refused
+from everstep.core.types import Cause, MemberId, RefusalCode
 
 
 def evict(state: JobState, member: MemberId, detail: str) -> list[Effect]:

@@ -24,10 +24,11 @@ from everstep.core.lighthouse.state.ending import Ending
 from everstep.core.lighthouse.state.failed_builds import FailedBuild
 from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.lighthouse.state.roster import Peer, Roster
-from everstep.core.messages import Cause, Effect, Hello, JournalRecord, Persist
+from everstep.core.messages import Effect, Hello, JournalRecord, Persist
 from everstep.core.types import (
     BoundedDict,
     BoundedSet,
+    Cause,
     FailureRound,
     Member,
     MemberId,

@@ -26,13 +26,10 @@ from collections.abc import Callable
 import msgspec
 
 from everstep.core.hangs.learning import LearnedLimit
-from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Cause, Heartbeat
-from everstep.core.types import MemberId, OrderedSet, Quorum
+from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Heartbeat
+from everstep.core.types import STEPS_ENOUGH, Cause, MemberId, OrderedSet, Quorum
 
 FACTOR = 10.0
-# A member is a newcomer until its process has made this many steps. After that, the limit is
-# learned from this member's computing times too, and applies to this member.
-STEPS_ENOUGH = 10
 # While there are more laggards than this, none of them is judged.
 LAGGARDS_MAX = 16
 # The others wait for a newcomer for this factor times their own longest time between two

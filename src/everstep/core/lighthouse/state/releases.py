@@ -10,8 +10,8 @@ from collections.abc import Iterable, Sequence
 
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
-from everstep.core.messages import Effect, Log, Refused, Waiting
-from everstep.core.types import MemberId, RefusalCode
+from everstep.core.messages import Effect, Refused, Waiting
+from everstep.core.types import Log, MemberId, RefusalCode
 
 # Suppose that a joiner loads a checkpoint and is kept out, while the members train on and save
 # newer checkpoints. Then all members go. If the joiner now began a history, the job would fall back

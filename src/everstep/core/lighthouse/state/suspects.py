@@ -5,10 +5,10 @@ JobState's `suspects` has each suspect with its cause. What a suspicion leads to
 failure_rounds.py.
 """
 
+from everstep.core.events import EventKind, of_member
 from everstep.core.lighthouse.state.lighthouse_state import JobState
-from everstep.core.messages import Cause, Effect
-from everstep.core.status.events import EventKind, of_member
-from everstep.core.types import MemberId
+from everstep.core.messages import Effect
+from everstep.core.types import Cause, MemberId
 
 
 def note_suspect(state: JobState, member: MemberId, cause: Cause, detail: str) -> list[Effect]:

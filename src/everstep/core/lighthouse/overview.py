@@ -12,12 +12,12 @@ from collections.abc import Collection
 
 import msgspec
 
+from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.lighthouse.state.broken_paths import Pause
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer, Roster
-from everstep.core.messages import Effect, Publish
+from everstep.core.messages import Effect
 from everstep.core.recovery import DETAIL_CHARS_MAX, DONORS_MAX, RecoveryOutcome, RecoveryReport
-from everstep.core.status.events import EventKind, JobEvent
 from everstep.core.types import BoundedDict, MemberId, Phase
 
 # The latest recovery is kept for this many members. The one that began first is dropped first.
