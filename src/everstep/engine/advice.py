@@ -1,15 +1,12 @@
 """Warnings for the author of a script: the job goes on, but perhaps not as it was meant to."""
 
 import enum
-import weakref
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from everstep.engine.default_group import DefaultGroupWatch
+from everstep.engine.member.presence import Presence
 from everstep.engine.reductions.step_result import StepResult
 from everstep.settings.config import JoinMode
-
-if TYPE_CHECKING:
-    from everstep.engine.engine import Engine
 
 
 class SkipReason(str, enum.Enum):
@@ -71,8 +68,19 @@ _PAUSES_FOR_JOINER = (
 class Advice:
     """Logs the warnings of one engine."""
 
-    def __init__(self, engine: "Engine") -> None:
-        self._engine: Engine = weakref.proxy(engine)
+    def __init__(
+        self,
+        *,
+        warn: Callable[..., None],
+        is_main: Callable[[], bool],
+        is_resumed: Callable[[], bool],
+        is_before_first_step: Callable[[], bool],
+    ) -> None:
+        """`warn` logs a format and its values. `is_resumed` says that the state is a checkpoint's."""
+        self._warn = warn
+        self._is_main = is_main
+        self._is_resumed = is_resumed
+        self._is_before_first_step = is_before_first_step
         self._last_abort_reason = ""
         # The warning _GROUP_LOST_AFTER_COUNT is logged at most once.
         self.may_warn_of_counts = True
@@ -80,7 +88,9 @@ class Advice:
         # _PAUSES_FOR_JOINER is logged once in a job. Joiners take this flag over with the state.
         self.has_named_running_along = False
 
-    def step_decided(self, decision: StepResult) -> None:
+    def step_decided(
+        self, decision: StepResult, *, has_script_reduction: bool, join: JoinMode
+    ) -> None:
         """Log why a step did not commit, or warn that its gradients may be scaled wrongly.
 
         The same reason is not logged twice in a row. BETWEEN_STEPS is normal, and is never logged.
@@ -99,24 +109,20 @@ class Advice:
         # gradients. In this example `first_reduction_groups` is 3, and `participants` is 2.
         # An aborted step has 0 participants. It needs no warning, since its gradients are not used.
         has_lost_group = decision.first_reduction_groups > decision.participants > 0
-        has_script_reduction = self._engine.step_so_far.has_script_reduction
         if has_lost_group and has_script_reduction and self.may_warn_of_counts:
             self.may_warn_of_counts = False
-            if self._engine.is_main():
+            if self._is_main():
                 counts = decision.participants, decision.first_reduction_groups
                 self._warn(_GROUP_LOST_AFTER_COUNT, decision.step, *counts)
         # Members that could not commit, as they are fewer than `min_replicas`, wait in any mode.
-        if decision.lets_in and decision.committed:
+        if decision.lets_in and decision.committed and join is JoinMode.UNCHOSEN:
             self._name_running_along()
 
     def _name_running_along(self) -> None:
-        """Warn on the main rank if the members pause only because no join mode was chosen."""
-        if (
-            self._engine.stepper.along.mode is JoinMode.UNCHOSEN
-            and not self.has_named_running_along
-        ):
+        """Warn on the main rank that the members pause only because no join mode was chosen."""
+        if not self.has_named_running_along:
             self.has_named_running_along = True
-            if self._engine.is_main():
+            if self._is_main():
                 self._warn(_PAUSES_FOR_JOINER)
 
     def overruled(self, what: str) -> None:
@@ -125,12 +131,12 @@ class Advice:
         A group that joins after the job's first step gets no warning, since the settings may well
         have changed during training.
         """
-        if self._engine.live_state.is_from_checkpoint:
+        if self._is_resumed():
             self._warn(_DIFFERS_FROM_CHECKPOINT, what)
-        elif self._engine.batches_committed == 0:
+        elif self._is_before_first_step():
             self._warn(_DIFFERS_FROM_FIRST_GROUP, what)
 
-    def sums_over_copies(self, ranks: int) -> None:
+    def sums_over_copies(self, ranks: int, *, are_copies_assumed: bool) -> None:
         """Explain the first sum on the main rank, unless the script has asked for copies.
 
         A script of release 0.2.0 expects one term from each group, and not one from each rank.
@@ -138,7 +144,7 @@ class Advice:
         if self._has_summed_over_copies:
             return
         self._has_summed_over_copies = True
-        if self._engine.holdings.are_copies_assumed and self._engine.is_main():
+        if are_copies_assumed and self._is_main():
             self._warn(_SUMS_OVER_COPIES, ranks)
 
     def undecided(self, passes: int) -> None:
@@ -147,32 +153,29 @@ class Advice:
 
     def validates_with_sampler(self) -> None:
         """Warn on the main rank that one of several samplers seems to serve a validation."""
-        if self._engine.is_main():
+        if self._is_main():
             self._warn(_VALIDATES_WITH_SAMPLER)
 
     def same_batches(self) -> None:
         """Warn on the main rank that all groups compute the same gradients."""
-        if self._engine.is_main():
+        if self._is_main():
             self._warn(_SAME_BATCHES)
 
-    def watch_default_group(self) -> DefaultGroupWatch:
+    def watch_default_group(
+        self,
+        presence: Presence,
+        has_other_groups: Callable[[], bool],
+        has_ever_begun: Callable[[], bool],
+    ) -> DefaultGroupWatch:
         """Warn if the script uses torch's default group in a job of several replica groups."""
-        engine = self._engine
-        presence = engine.presence
-
-        def has_other_groups() -> bool:
-            return max(engine.announced_groups, engine.num_participants()) > 1
 
         def warn(text: str) -> None:
             # All groups run the same script, so one warning from the main rank is enough. Before
             # the first step the main rank is not known for sure, so rank 0 of each group warns.
-            is_main_unknown = not engine.has_ever_begun and presence.group_rank == 0
-            if engine.is_main() or is_main_unknown:
+            is_main_unknown = not has_ever_begun() and presence.group_rank == 0
+            if self._is_main() or is_main_unknown:
                 self._warn("%s", text)
 
         watch = DefaultGroupWatch(presence.group_size, has_other_groups, warn)
         watch.start()
         return watch
-
-    def _warn(self, text: str, *values: object) -> None:
-        self._engine.presence.log.warning(text, *values)

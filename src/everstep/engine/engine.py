@@ -144,7 +144,12 @@ class Engine:
 
         # These follow the script's loop.
         self.step_so_far = StepSoFar()
-        self.advice = Advice(self)
+        self.advice = Advice(
+            warn=lambda text, *values: self.presence.log.warning(text, *values),
+            is_main=self.is_main,
+            is_resumed=lambda: self.live_state.is_from_checkpoint,
+            is_before_first_step=lambda: self.batches_committed == 0,
+        )
         self.own_count = OwnCount()
         self.uneven_passes = UnevenPasses(self.modules.in_order, self._announce_pass)
         # The gate knows where an iteration ends, and whether this group sits out.
@@ -192,7 +197,12 @@ class Engine:
         )
         self._optimizer_hook = register_optimizer_step_pre_hook(self._before_any_optimizer_steps)
         if settings.lighthouse is not None:
-            self.at_end.callback(self.advice.watch_default_group().stop)
+            watch = self.advice.watch_default_group(
+                presence,
+                has_other_groups=lambda: max(self.announced_groups, self.num_participants()) > 1,
+                has_ever_begun=lambda: self.has_ever_begun,
+            )
+            self.at_end.callback(watch.stop)
         if self._sigterm is not None:
             self._sigterm.install()
         self._open_checkpoints()
@@ -614,7 +624,9 @@ class Engine:
             if is_average:
                 group_result /= copies.siblings.size
             elif op == "sum":
-                self.advice.sums_over_copies(copies.siblings.size)
+                self.advice.sums_over_copies(
+                    copies.siblings.size, are_copies_assumed=self.holdings.are_copies_assumed
+                )
         return self.issue(TensorReduction(tensor, reduce_op, is_average, group_result))
 
     def issue(self, reduction: Reduction) -> AllReduce:
@@ -658,7 +670,11 @@ class Engine:
             self._note_commit(decision)
         if decision.is_left_out:
             self._main_rank.left_out()
-        self.advice.step_decided(decision)
+        self.advice.step_decided(
+            decision,
+            has_script_reduction=self.step_so_far.has_script_reduction,
+            join=self.stepper.along.mode,
+        )
 
         # The script itself may skip an update, as a GradScaler does. The samplers then do not go
         # back, and the modules keep their buffers as if the step had committed.

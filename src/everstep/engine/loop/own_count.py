@@ -15,10 +15,9 @@ import os
 import sys
 import sysconfig
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    from everstep.engine.member.presence import Presence
+from everstep.engine.member.presence import Presence
 
 _RANGE_FUNCTIONS = ("range", "trange")
 # A loop follows the job's count if its iterable or an exit condition uses one of these attributes.
@@ -58,7 +57,7 @@ class OwnCount:
         """Never warn, since the script takes its steps from the Manager."""
         self._is_done = True
 
-    def check_loop(self, step: int, presence: "Presence") -> None:
+    def check_loop(self, step: int, presence: Presence) -> None:
         """Warn if this process's first step is not 0, but its `range` loop has a fixed start."""
         if self._is_done:
             return

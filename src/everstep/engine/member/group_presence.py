@@ -117,6 +117,15 @@ class RankPresence(Presence):
 
     # ---- waiting and leaving
 
+    def check_within(self, timeout_s: float) -> None:
+        """Do as `check`, but wait that long for an error."""
+        # `check` returns None, so the wait goes on until it raises.
+        with self.changed:
+            self.changed.wait_for(self.check, timeout_s)
+
+    def has_left_without_sibling(self) -> bool:
+        return self.replica.has_left and self.replica.has_some_script_ended
+
     def _wait_until(self, is_reached: Callable[[], bool], timeout_s: float) -> bool:
         """Wait until `is_reached()`, and return False if the time runs out first.
 

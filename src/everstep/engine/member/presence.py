@@ -251,7 +251,7 @@ class Presence:
             nccl = NcclProcessGroup(device, environ=self._settings.nccl_environment)
             group = ProcessGroupByDevice(group, nccl)
             self._device = device
-        self.process_group = ProcessGroupWithVotes(group, self._waiting)
+        self.process_group = ProcessGroupWithVotes(group, self.waiting)
         place = Place(
             host=host,
             token=self._settings.token or b"",
@@ -259,8 +259,8 @@ class Presence:
         )
         return open_transport(self.transport, place)
 
-    def _waiting(self) -> contextlib.AbstractContextManager[None]:
-        """The process group is made before the timekeeper, and reaches it through this."""
+    def waiting(self) -> contextlib.AbstractContextManager[None]:
+        """Mark the training thread as waiting. This is for parts that exist before the timekeeper."""
         return self.timekeeper.waiting()
 
     def _make_machine(self, config: ReplicaConfig) -> Replica | Follower:

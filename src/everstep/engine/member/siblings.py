@@ -16,7 +16,7 @@ import contextlib
 import itertools
 import select
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from everstep.collectives.process_group import Membership, Work, nothing
 from everstep.collectives.store import StoreClient, connect_store
@@ -29,9 +29,6 @@ from everstep.errors import (
     OperationsDiffer,
     StepInterrupted,
 )
-
-if TYPE_CHECKING:
-    from everstep.engine.member.presence import Presence
 
 # The minimum timeout of a collective among the ranks, in a job without lighthouse and agent.
 TIMEOUT_MIN_S = 1800.0
@@ -52,12 +49,31 @@ _SCRIPTS_DIFFER = (
 )
 
 
+class OwnRank(Protocol):
+    """What this process knows of its group's part in the job (group_presence.py)."""
+
+    group_rank: int
+    group_size: int
+
+    def check(self) -> None:
+        """Raise the error that has ended the group's part in the job, if there is one."""
+
+    def check_within(self, timeout_s: float) -> None:
+        """Do as `check`, but wait that long for such an error."""
+
+    def has_left_without_sibling(self) -> bool:
+        """Return whether the group has left the job, and the script of one of its ranks has ended."""
+
+    def waiting(self) -> contextlib.AbstractContextManager[None]:
+        """Mark the training thread as waiting during a block."""
+
+
 class Siblings:
     """The training thread's connection to its siblings. All ranks must make the same calls."""
 
     def __init__(
         self,
-        presence: "Presence",
+        own_rank: OwnRank,
         *,
         store: str,
         key: bytes,
@@ -68,13 +84,11 @@ class Siblings:
     ) -> None:
         """`store` is the address of the leader's store, which admits only clients with `key`.
 
-        `presence` keeps this process in the job (presence.py). Its `check()` raises the error that
-        has ended this group's part in the job, if there is one. `is_watched` says that the job has
-        a lighthouse or an agent.
+        `is_watched` says that the job has a lighthouse or an agent.
         """
-        self.rank = presence.group_rank
-        self.size = presence.group_size
-        self._presence = presence
+        self.rank = own_rank.group_rank
+        self.size = own_rank.group_size
+        self._own_rank = own_rank
         self._membership = Membership(
             # A Membership needs a quorum id. A constant will do, since the siblings never change.
             quorum_id=QuorumId(epoch=0, seq=1),
@@ -109,7 +123,7 @@ class Siblings:
                 poll = select.poll()
                 poll.register(client.fileno(), select.POLLIN)
                 while not poll.poll(_POLL_INTERVAL_MS):
-                    self._presence.check()
+                    self._own_rank.check()
                     meanwhile()
                 return client.take(key, self.size, _STORE_TIMEOUT_S)
 
@@ -158,17 +172,16 @@ class Siblings:
 
     def _raise_if_waiting_in_vain(self) -> None:
         """Raise if the group has failed, or if it has left the job and a sibling has ended."""
-        self._presence.check()
+        self._own_rank.check()
         # Having left the job is not enough. The scripts may still evaluate after their last step,
         # and a rank that gave up here would leave the others waiting in their next collective.
-        replica = self._presence.replica
-        if replica.has_left and replica.has_some_script_ended:
+        if self._own_rank.has_left_without_sibling():
             raise GroupDrained
 
     @contextlib.contextmanager
     def _marked_as_waiting(self) -> Iterator[None]:
         """Mark this rank as waiting, so that it is not mistaken for the one that is stuck."""
-        with self._presence.timekeeper.waiting():
+        with self._own_rank.waiting():
             self.is_waiting = True
             try:
                 yield
@@ -183,8 +196,6 @@ class Siblings:
         except OperationsDiffer as error:
             raise ConfigError(_SCRIPTS_DIFFER.format(error)) from None
         except StepInterrupted as error:
-            # Wait briefly for a better error, which names the rank that has ended. `check` raises
-            # that one as soon as it is known. Until then it returns None, and the wait goes on.
-            with self._presence.changed:
-                self._presence.changed.wait_for(self._presence.check, _CAUSE_TIMEOUT_S)
+            # Wait briefly for a better error, which names the rank that has ended.
+            self._own_rank.check_within(_CAUSE_TIMEOUT_S)
             raise GroupFailed(f"this replica group has failed: a rank is lost ({error})") from None

@@ -7,16 +7,12 @@ not show them. Using one gives a warning that names its replacement.
 import datetime
 import sys
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from everstep.compat.releases import say_outdated
 from everstep.errors import ConfigError
 from everstep.launcher.config import option_kinds
-from everstep.launcher.config.option_declaration import Option
+from everstep.launcher.config.option_declaration import Option, RawOption
 from everstep.settings import spelling
-
-if TYPE_CHECKING:
-    from everstep.launcher.config.options import RawOption
 
 NO_TEMPLATE = Option(
     name="no_template",
@@ -34,7 +30,7 @@ RANK_ASSIGNMENT = Option(
 FORMER_OPTIONS = (NO_TEMPLATE, RANK_ASSIGNMENT)
 
 
-def with_current_names(given: Mapping[str, "RawOption"]) -> dict[str, "RawOption"]:
+def with_current_names(given: Mapping[str, RawOption]) -> dict[str, RawOption]:
     """Return the given options, with each old one added under its new name. Raises ConfigError."""
     current = dict(given)
     if no_template := given.get(NO_TEMPLATE.name):
@@ -47,7 +43,7 @@ def with_current_names(given: Mapping[str, "RawOption"]) -> dict[str, "RawOption
     return current
 
 
-def _with_ranks(conf: "RawOption | None", assignment: "RawOption") -> "RawOption":
+def _with_ranks(conf: RawOption | None, assignment: RawOption) -> RawOption:
     """Return --rdzv-conf with the value of the old --rank-assignment added as `ranks`."""
     named = _flag_with_origin(RANK_ASSIGNMENT, assignment)
     ranks = str(RANK_ASSIGNMENT.kind.parse(assignment.value, named))
@@ -61,7 +57,7 @@ def _with_ranks(conf: "RawOption | None", assignment: "RawOption") -> "RawOption
     return (conf or assignment)._replace(value={**settings, "ranks": ranks})
 
 
-def _flag_with_origin(option: Option, raw: "RawOption") -> str:
+def _flag_with_origin(option: Option, raw: RawOption) -> str:
     return f"{option.flag} ({raw.origin})"
 
 

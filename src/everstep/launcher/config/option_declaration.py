@@ -5,9 +5,9 @@ option_table.py declares every option with `option` or `switch`. An option's *ki
 """
 
 import dataclasses
-from typing import Any, TypeVar, overload
+from typing import Any, NamedTuple, TypeVar, overload
 
-from everstep.settings.spelling import FLAG, Kind
+from everstep.settings.spelling import FLAG, Kind, Written
 
 T = TypeVar("T")
 
@@ -119,3 +119,10 @@ def option(kind: Kind[Any], purpose: str, *, default: str | None = None, **detai
 def switch(purpose: str) -> bool:
     """Declare an option that is off unless it is given."""
     return option(FLAG, purpose, default="0")
+
+
+class RawOption(NamedTuple):
+    """A value as it was written. Its origin is COMMAND_LINE, or names a variable or a file."""
+
+    value: Written
+    origin: str

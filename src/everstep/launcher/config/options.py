@@ -10,13 +10,12 @@ import json
 import logging
 import sys
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
 
 from everstep.core.commands import shell_command
 from everstep.errors import ConfigError
 from everstep.launcher.config import command_line, option_files
 from everstep.launcher.config.former_options import FORMER_OPTIONS, with_current_names
-from everstep.launcher.config.option_declaration import Option
+from everstep.launcher.config.option_declaration import Option, RawOption
 from everstep.launcher.config.option_kinds import AUTO, FILTERS, SCRIPT_ARGUMENTS, SETTINGS
 from everstep.launcher.config.option_table import (
     BY_NAME,
@@ -34,13 +33,6 @@ from everstep.settings.worker_environment import without_job
 COMMAND_LINE = "command line"
 # These loggers report protocol details. Below WARNING they are shown only with `--log-level debug`.
 PROTOCOL_LOGGERS = ("everstep.lighthouse", "everstep.link", "everstep.rendezvous")
-
-
-class RawOption(NamedTuple):
-    """A value as it was written. Its origin is COMMAND_LINE, or names a variable or a file."""
-
-    value: Written
-    origin: str
 
 
 class ParsedOptions(TorchrunOptions, EverstepOptions, FtLauncherOptions):
