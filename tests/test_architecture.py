@@ -72,6 +72,11 @@ def test_no_folder_has_too_many_files_side_by_side(src):
     assert [folder for folder, count in counts.items() if count > rules.FILES_IN_A_FOLDER_MAX] == []
 
 
+def test_no_import_in_the_core_the_engine_or_the_launcher_hides_a_circle(src):
+    ours = [source for source in src if source.unit in ("core", "engine", "launcher")]
+    assert [source.path for source in ours if "TYPE_CHECKING" in source.text] == []
+
+
 def test_the_manual_has_the_same_map_of_rooms():
     page = (ROOT / "docs/ARCHITECTURE.md").read_text()
     for package, rooms in rules.ROOMS.items():
