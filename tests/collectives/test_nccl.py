@@ -483,6 +483,9 @@ def reduce():
     group.allreduce(tensor).wait()
     return tensor.unique().tolist()
 
+def helpers():
+    return sum(thread.name == "everstep-nccl" for thread in threading.enumerate())
+
 with NcclProcessGroup(device, environ=os.environ, uses_nccl_when_alone=True) as group:
     for line in sys.stdin:
         order, seq = line.split()
@@ -494,10 +497,15 @@ with NcclProcessGroup(device, environ=os.environ, uses_nccl_when_alone=True) as 
                 answer = group.size
             elif order == "reduce":
                 answer = reduce()
+                group.release_previous()
             elif order == "reduce-aborted":
                 threading.Timer(0.3, group.abort, [QuorumId(1, int(seq))]).start()
                 answer = reduce()
             elif order == "free-mib":
+                # The group before is freed by a thread. The current one has a thread too.
+                deadline = time.monotonic() + 10.0
+                while helpers() > 1 and time.monotonic() < deadline:
+                    threading.Event().wait(0.01)
                 torch.cuda.synchronize()
                 answer = torch.cuda.mem_get_info()[0] >> 20
         except StepInterrupted as error:

@@ -54,7 +54,7 @@ def test_a_kill_costs_no_step_though_torchs_cache_holds_all_free_memory(spawn, t
         job.until_whole()
         job.kill(group=2)
         job.until_whole()
-        job.until_logged("out of memory")
+        job.until_logged("NCCL could not connect")
 
 
 def test_a_group_whose_gpu_fails_ends_and_returns_as_a_new_process(spawn, tmp_path):
@@ -79,9 +79,10 @@ def test_a_group_whose_nccl_cannot_connect_stays_out_until_it_is_mended(
             job.excuse(group=2)
         wait_until(lambda: "let in again 20 s after" in job.why(), DEADLINE_S, every_s=1.0)
         why = job.why()
-        assert "No device found" in why
+        # torch 2.16 passes on only the kind of NCCL's error.
+        assert re.search("No device found|unhandled system error", why)
         assert "All is well" not in why
         job.take_network_down(group=2, is_down=False)
         job.until(lambda report: report.participants == 2)
         job.until_whole()
-    assert job.agent.stderr_path.read_text().count("NCCL could not connect") < 8
+    assert 0 < job.agent.stderr_path.read_text().count("NCCL could not connect") < 8

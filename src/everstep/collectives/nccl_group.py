@@ -158,19 +158,22 @@ class NcclGroup(QuorumGroup[NcclWork]):
         if isinstance(nccl, Alone):
             return Ended()
         check_tensor(tensor, self.gpu.device)
-        assert self._stream is not None
         try:
-            with self._issue_lock:
-                if self.is_condemned:
-                    raise self.failure()
-                work = nccl.allreduce([tensor], _OPTIONS[op])
-            return self._add_pending(NcclWork(self, work, self.gpu.end_of(work, self._stream)))
+            return self._issue(nccl, tensor, op)
         except RuntimeError as error:
             # Not every release of torch has an exception type for a communicator's errors.
             if "NCCL" not in str(error) and not self.is_condemned:
                 raise
             self.fail_with(str(error))
             raise self.failure() from None
+
+    def _issue(self, nccl: TorchNccl, tensor: Tensor, op: ReduceOp) -> NcclWork:
+        assert self._stream is not None
+        with self._issue_lock:
+            if self.is_condemned:
+                raise self.failure()
+            work = nccl.allreduce([tensor], _OPTIONS[op])
+        return self._add_pending(NcclWork(self, work, self.gpu.end_of(work, self._stream)))
 
     def confirm_beside(self, votes: Wires) -> None:
         """From now on, confirm each operation with the members that `votes` connects."""
@@ -337,9 +340,10 @@ class NcclGroup(QuorumGroup[NcclWork]):
             self._share_id(store)
         self._raise_if_condemned()
         nccl.eager_connect_single_device(gpu.device)
-        # From torch 2.15 on, the communicator connects only during its first operation.
+        # From torch 2.15 on, the communicator connects only during its first operation. So that
+        # operation's error must reach `_build` as it is.
         present = torch.ones(1, dtype=torch.int32, device=gpu.device)
-        self.allreduce(present, ReduceOp.SUM).wait()
+        self._issue(nccl, present, ReduceOp.SUM).wait()
         count = int(present.item())
         if count != me.size:
             raise PeerLost(
