@@ -9,6 +9,8 @@ export PYTHONDONTWRITEBYTECODE :=
 VENV := .venv
 PY := $(VENV)/bin/python
 TRAINERS := .venv-trainers
+OLDEST := .compat/oldest
+OLDEST_TESTS ?= tests/link tests/lighthouse tests/recovery tests/train/checkpoints tests/launcher/test_values.py tests/test_demo.py
 # Written last, so a venv without it is half-made. Holds the checkout's path: a venv does not survive being moved.
 STAMP := $(VENV)/.installed
 SOAK_SEEDS ?= 0:60000
@@ -23,7 +25,7 @@ DIST_PYTHON ?= $(PY)
 # `make gpu-emulated EMULATED_TORCHES=2.15.0` tries another release.
 EMULATED_TORCHES ?= 2.14.1 2.16.0
 
-.PHONY: help venv demo quick quick-tests test tests-alone test-extra test-clusters extra-programs lint sim soak campaign bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
+.PHONY: help venv demo quick quick-tests test tests-alone test-extra test-oldest test-clusters extra-programs lint sim soak campaign bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -74,7 +76,17 @@ tests-alone: $(STAMP)
 
 test-extra: $(TRAINERS)/.installed $(TRAINERS)/torch-tests extra-programs ## the tests that need more than Python: a browser, a terminal, trainers, etcd, Prometheus, clusters, emulated GPUs
 	$(TRAINERS)/bin/python -m pytest -m extra -o faulthandler_timeout=1800
-	$(MAKE) --no-print-directory gpu-emulated
+	$(MAKE) --no-print-directory test-oldest gpu-emulated
+
+# Its venv has the oldest releases itself, and takes all else from .venv. `make compat` tries the oldest torch.
+test-oldest: $(STAMP) ## of those, the tests that use our dependencies, with the oldest release of each that pyproject.toml allows
+	rm -rf $(OLDEST)
+	$(PY) -m venv $(OLDEST)
+	$(PY) -m tests.oldest_releases >$(OLDEST)/requirements.txt
+	$(OLDEST)/bin/python -m pip install --quiet --disable-pip-version-check -r $(OLDEST)/requirements.txt
+	$(PY) -c 'import site; print(f"import site; site.addsitedir({site.getsitepackages()[0]!r})")' \
+	  >"$$($(OLDEST)/bin/python -c 'import site; print(site.getsitepackages()[0])')/rest.pth"
+	$(OLDEST)/bin/python -m pytest $(OLDEST_TESTS)
 
 test-clusters: $(STAMP) extra-programs ## of those, only Slurm, Kubernetes and the Containerfile; needs root
 	$(PY) -m pytest -m extra -o faulthandler_timeout=600 tests/clusters

@@ -1,6 +1,7 @@
 """A file system for fsspec, `faulty:///path`: the local disk, with a hook around every call."""
 
 import contextlib
+import os
 
 import fsspec
 import fsspec.asyn
@@ -64,9 +65,14 @@ def _hooked(call):
 class FaultyFileSystem(LocalFileSystem):
     protocol = "faulty"
 
-    ls, info, makedirs, mv, rm_file, rmdir = map(
-        _hooked, ("ls", "info", "makedirs", "mv", "rm_file", "rmdir")
+    ls, info, makedirs, rm_file, rmdir = map(
+        _hooked, ("ls", "info", "makedirs", "rm_file", "rmdir")
     )
+
+    def mv(self, path, new_path):
+        """Rename, as Everstep does on a local disk. In older releases of fsspec, `mv` copies."""
+        with FAULTS.around("mv", path):
+            os.replace(self._strip_protocol(path), self._strip_protocol(new_path))
 
     @classmethod
     def _strip_protocol(cls, path):
