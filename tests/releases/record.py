@@ -8,7 +8,8 @@ The folder gets:
     surface.txt     a line for each name, argument, option, variable, route, key and message
     programs/       the examples, and the Python blocks of the manual that run alone
     stored/         what the jobs of stored_jobs.py left half way, and what they came to in the end
-    pickled.pt      the objects of pickled_objects.py
+
+The objects of pickled_objects.py go to pickled/VERSION.pt.
 """
 
 import dataclasses
@@ -126,7 +127,8 @@ def main() -> None:
     write_surface(checkout, folder)
     write_programs(checkout, folder / "programs")
     write_stored(folder / "stored")
-    subprocess.run([sys.executable, HERE / "pickled_objects.py", folder / "pickled.pt"], check=True)
+    pickled = HERE / "pickled" / f"{folder.name}.pt"
+    subprocess.run([sys.executable, HERE / "pickled_objects.py", pickled], check=True)
 
 
 if __name__ == "__main__":

@@ -66,7 +66,7 @@ def test_a_trainer_goes_on_from_what_a_release_saved(
 
 
 @pytest.mark.parametrize(
-    "file", sorted(recorded.HERE.glob("*/pickled.pt")), ids=lambda file: file.parent.name
+    "file", sorted(recorded.HERE.glob("pickled/*.pt")), ids=lambda file: file.stem
 )
 def test_a_module_and_a_result_that_a_release_has_pickled_open(file):
     saved = torch.load(file, weights_only=False)
