@@ -14,7 +14,7 @@ JOINER = Peer(rank=0, name="joiner")
 
 
 class GroupDonor:
-    """One a donor's process: lends its state for one transfer after the other."""
+    """One a donor's process: serves its state for one transfer after the other."""
 
     def __init__(self) -> None:
         self._transport = transport_for("process_group")

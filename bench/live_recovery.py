@@ -103,7 +103,7 @@ def donate(mib: int, pipe: Any) -> None:
         pipe.send((url, plain.getsockname()[1], tuned.getsockname()[1]))
         while (order := pipe.recv()) != "end":
             if order == "offer":
-                # A loan of its own for every fetch: its digests have to be computed again.
+                # An offer of its own for every fetch: its digests have to be computed again.
                 server.offer(Snapshot.lend(state), [_transfer(url)])
             elif isinstance(order, Transfer):
                 over_group.offer(state, order)

@@ -74,9 +74,9 @@ class Changes(logging.Handler):
 
 def watch_operations(manager: es.Manager, orders: Orders) -> None:
     """Strike when gradients are being reduced, and when the members vote on the step."""
-    presence = manager._engine._presence
-    assert presence is not None
-    allreduce, least = presence.process_group.allreduce, presence.process_group.least
+    runtime = manager._engine._runtime
+    assert runtime is not None
+    allreduce, least = runtime.process_group.allreduce, runtime.process_group.least
 
     def watched(tensor: torch.Tensor, op: ReduceOp = ReduceOp.SUM, *what: str | None) -> Any:
         work = allreduce(tensor, op, *what)
@@ -88,8 +88,8 @@ def watch_operations(manager: es.Manager, orders: Orders) -> None:
         orders.strike("vote")
         return least(what, numbers, is_patient=is_patient)
 
-    presence.process_group.allreduce = watched  # type: ignore[method-assign]
-    presence.process_group.least = watched_vote  # type: ignore[method-assign]
+    runtime.process_group.allreduce = watched  # type: ignore[method-assign]
+    runtime.process_group.least = watched_vote  # type: ignore[method-assign]
 
 
 def main() -> None:

@@ -216,7 +216,7 @@ def test_starting_up_is_no_loss_in_the_goodput():
     stopwatch.ledger.begin(time.monotonic() - 1000)
     times = JobTimes()
     times.begin(stopwatch)
-    # The first group lends its state before the first step.
+    # The first group serves its state before the first step.
     times.load_state_dict(times.state_dict())
     stopwatch.ledger.begin(time.monotonic() - 2000)
     stopwatch.ledger.enter(Account.TRAINING, time.monotonic() - 500)

@@ -137,7 +137,7 @@ def test_the_lead_is_not_forced_while_somebody_leads_or_without_the_token(agents
         ask(target_of(stranger, first.url), "force-lead")
 
 
-def test_a_relay_does_not_lend_its_users_right_to_read_without_the_token(agents):
+def test_a_relay_does_not_serve_its_users_right_to_read_without_the_token(agents):
     own = {"EVERSTEP_TOKEN": local_lighthouses.own_token()}
     first, second = (agents.start("--replica-groups auto", own) for _ in range(2))
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from everstep.core.lighthouse.membership.leaving import GRACE_S
-from everstep.engine.member.group_presence import ABANDONED_S
+from everstep.engine.member.group_runtime import ABANDONED_S
 from everstep.exit_codes import ExitCode
 from everstep.launcher.config.settings import SHUTDOWN_TIMEOUT_S
 from everstep.lighthouse.app import Lighthouse

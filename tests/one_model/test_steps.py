@@ -113,9 +113,9 @@ def test_the_group_that_finishes_last_does_not_become_main_by_that():
         for _ in manager.steps(2):
             make_step(model, optimizer, torch.randn(3, 2))
         if group == 1:
-            presence = manager._engine.presence
-            with presence.changed:
-                assert presence.changed.wait_for(lambda: manager.num_participants() == 1, 60.0)
+            runtime = manager._engine.runtime
+            with runtime.changed:
+                assert runtime.changed.wait_for(lambda: manager.num_participants() == 1, 60.0)
         return bool(manager.is_main)
 
     assert run_groups(2, train) == [True, False]

@@ -17,7 +17,7 @@ CHUNK_BYTES = 1 << 16
 
 @contextlib.contextmanager
 def far_donors(count: int, mib: float, token: bytes = b"") -> Iterator[list[tuple[Forked, str]]]:
-    """Each with its URL; they lend the same state, `state_of(mib)`."""
+    """Each with its URL; they serve the same state, `state_of(mib)`."""
     with contextlib.ExitStack() as stack:
         donors = [stack.enter_context(Forked(_donate, mib, token)) for _ in range(count)]
         yield [(donor, donor.hear()) for donor in donors]

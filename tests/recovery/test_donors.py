@@ -253,17 +253,17 @@ def test_an_abort_ends_all_of_it() -> None:
     wait_until(lambda: set(threading.enumerate()) <= before, what="the donors' threads have ended")
 
 
-# ---- lent, and in place
+# ---- served, and in place
 
 
-def test_what_is_lent_is_not_copied() -> None:
+def test_what_is_served_is_not_copied() -> None:
     state = state_of(1)
     snapshot = Snapshot.lend(state)
     state["model"]["w"][0, 0] = 9.0
     assert bytes(snapshot.chunk(0)[0][:4]) == struct.pack("=f", 9.0)
 
 
-def test_no_chunk_that_was_read_after_the_loan_ended_is_ever_believed() -> None:
+def test_no_chunk_that_was_read_after_the_offer_ended_is_ever_believed() -> None:
     """The owner goes on at any moment; who was reading has all of the old state, or an error."""
     for changed_at in range(0, 64, 7):
         state = state_of(4)

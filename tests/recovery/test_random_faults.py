@@ -65,7 +65,7 @@ def damaged(rng: random.Random) -> Tamper:
 def striking(
     offered: list[tuple[Donor, dict[str, Any]]], rng: random.Random
 ) -> Callable[[int, int], None]:
-    """Withdraws, changes what was lent, and maybe offers again, when so much has arrived."""
+    """Withdraws, changes what was served, and maybe offers again, when so much has arrived."""
     plans = [
         (rng.randrange(TOTAL), rng.choice(["withdraw", "withdraw", "again", "none"]))
         for _ in offered

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from types import ModuleType
 
 Parameter = inspect.Parameter
-# It stands for a default that is no plain value. Only its presence is compared.
+# It stands for a default that is no plain value. Only its runtime is compared.
 SOME_DEFAULT = ...
 # Programs are handed objects of these classes, and the pages speak of the objects.
 HANDED_OUT = {

@@ -48,8 +48,8 @@ RANK_POINTS = (
     "RankBallot",
     "RankCollectiveFailed",
 )
-# Reached where live state is lent: by a donor that keeps still, by a joiner that has read a chunk, or all of them.
-LOAN_POINTS = ("Lent", "Landed", "Fetched")
+# Reached where live state is served: by a donor that keeps still, by a joiner that has read a chunk, or all of them.
+OFFER_POINTS = ("Served", "Landed", "Fetched")
 GROUPS_MANY = 6
 # After the message went to one link, before it goes to the next: only for "lighthouse_sending", which draws from these.
 SENDING_POINTS = tuple(

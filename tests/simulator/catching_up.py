@@ -1,4 +1,4 @@
-"""What a partial member's training thread does in the virtual world (engine/joining/catching_up.py).
+"""What a learner's training thread does in the virtual world (engine/joining/catching_up.py).
 
 Its weights are wrong until some pieces have come, one in each step. Which bytes travel is not in
 this world: tests/train/test_running_along.py has that.
@@ -8,7 +8,7 @@ import enum
 import random
 from typing import TYPE_CHECKING
 
-from everstep.core.member.partial import Setback, Standing
+from everstep.core.member.learners import CatchUpStage, Setback
 from everstep.core.member.replica_events import StepAside
 from tests.simulator.checkers import TORN, Weights
 
@@ -37,43 +37,43 @@ class CatchUp:
         self._lacking = random.Random(f"{world.seed} {party.name}").randint(0, PIECES_MAX)
         self._entered_at = party.weights.step
         self._was_repaired = False
-        self._said: dict[tuple[int, int], Standing] = {}
+        self._said: dict[tuple[int, int], CatchUpStage] = {}
         if self._lacking:
             party.weights = Weights(TORN, party.weights.step)
 
-    def standing(self) -> Standing:
+    def stage(self) -> CatchUpStage:
         """Fetch or check, once in each attempt, and return what to say in its vote."""
         replica = self._party.replica
         key = (replica.step, replica.attempt)
         if key not in self._said:
-            self._said[key] = self._go_on(replica.partial[replica.rank])
+            self._said[key] = self._go_on(replica.learners[replica.rank])
         return self._said[key]
 
-    def _go_on(self, said_last: Standing) -> Standing:
-        if said_last is Standing.FETCHING and self._lacking:
+    def _go_on(self, said_last: CatchUpStage) -> CatchUpStage:
+        if said_last is CatchUpStage.FETCHING and self._lacking:
             self._lacking -= 1
             if not self._lacking:
                 self._party.weights = self._of_donor()
-        if said_last is Standing.CHECKING:
+        if said_last is CatchUpStage.CHECKING:
             self._world.faults.reached("Checked", self._party)
             return self._check()
-        return Standing.FETCHING if self._lacking else Standing.CHECKING
+        return CatchUpStage.FETCHING if self._lacking else CatchUpStage.CHECKING
 
     def _of_donor(self) -> Weights:
         lineage = self._party.replica.lineage
         return Weights(self._world.checkers.weights[lineage], lineage.step)
 
-    def _check(self) -> Standing:
+    def _check(self) -> CatchUpStage:
         party = self._party
         has_stepped = party.weights.step > self._entered_at
         if self._is_equal():
-            return Standing.WHOLE if has_stepped else Standing.CHECKING
+            return CatchUpStage.FULL if has_stepped else CatchUpStage.CHECKING
         if self._was_repaired and party.replica.quorum is not None:
             party.say(StepAside(party.replica.quorum.id, Setback.UNSETTLED, "weights differ again"))
         self._was_repaired = True
         self._entered_at = party.weights.step
         party.weights = self._of_donor()
-        return Standing.CHECKING
+        return CatchUpStage.CHECKING
 
     def _is_equal(self) -> bool:
         return self._party.weights == self._of_donor()

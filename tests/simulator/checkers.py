@@ -44,11 +44,11 @@ class Memory:
 
 
 @dataclasses.dataclass
-class Loan:
+class Offer:
     """Live state that readers may believe, until it is revoked."""
 
     quorum_id: QuorumId
-    lent: Memory
+    served: Memory
     is_revoked: bool = False
 
 
@@ -82,7 +82,7 @@ class Checkers:
         if lineage is None:
             return
         self._lineage_of[process] = lineage
-        if not replica.is_partial:
+        if not replica.is_learner:
             self.last_held[process] = lineage
         if before is not None and before.step + 1 == lineage.step:
             self._parents[lineage] = before
@@ -173,21 +173,21 @@ class Checkers:
         if known != weights.value:
             raise Violation(f"I2 {process} recovered other weights at step {lineage.step}")
 
-    # ---- the loan of live state (docs/recovery.md)
+    # ---- the offer of live state (docs/recovery.md)
 
-    def lent(self, process: str, lineage: Lineage, weights: Weights) -> None:
-        """A donor lends the state of the step that it committed to."""
+    def served(self, process: str, lineage: Lineage, weights: Weights) -> None:
+        """A donor serves the state of the step that it committed to."""
         known = self.weights.setdefault(lineage, weights.value)
         if known != weights.value or weights.step != lineage.step:
-            raise Violation(f"R1 {process} lends {weights} for step {lineage.step}")
+            raise Violation(f"R1 {process} serves {weights} for step {lineage.step}")
 
-    def changes(self, process: str, loan: Loan | None) -> None:
-        if loan is not None:
-            raise Violation(f"R2 {process} changes what it has lent in quorum {loan.quorum_id}")
+    def changes(self, process: str, offer: Offer | None) -> None:
+        if offer is not None:
+            raise Violation(f"R2 {process} changes what it has served in quorum {offer.quorum_id}")
 
-    def believed(self, process: str, loan: Loan, seen: Memory) -> None:
-        if seen != loan.lent:
-            raise Violation(f"R3 {process} believes {seen}, and {loan.lent} was lent")
+    def believed(self, process: str, offer: Offer, seen: Memory) -> None:
+        if seen != offer.served:
+            raise Violation(f"R3 {process} believes {seen}, and {offer.served} was served")
 
     def let_go(self, process: str, quorum_id: QuorumId, *, have_all: bool) -> None:
         """A donor has met the joiners' ranks of its own rank, and goes on."""

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from everstep.core.types import natural_key
-from tests.simulator.budgets import LOAN_POINTS, RANK_POINTS, Faults, Trigger
+from tests.simulator.budgets import OFFER_POINTS, RANK_POINTS, Faults, Trigger
 
 if TYPE_CHECKING:
     from tests.simulator.party import Party
@@ -25,7 +25,7 @@ class Injector:
         self._world = world
         self._rng = world.rng
         self._faults = faults
-        more_points = (RANK_POINTS if world.ranks > 1 else ()) + LOAN_POINTS * 3
+        more_points = (RANK_POINTS if world.ranks > 1 else ()) + OFFER_POINTS * 3
         drawn = [Trigger.drawn(self._rng, more_points) for _ in range(faults.at_points)]
         spare = random.Random(f"sending {world.seed}")  # older seeds still mean what they meant
         drawn += [Trigger.drawn_of_sends(spare) for _ in range(faults.lighthouse_sending)]

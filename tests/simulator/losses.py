@@ -145,7 +145,7 @@ class LossWatch:
 
     def _has_something_to_lose(self, process: "Party") -> bool:
         replica = process.replica
-        if not process.is_alive or replica.step <= 0 or replica.has_left or replica.is_partial:
+        if not process.is_alive or replica.step <= 0 or replica.has_left or replica.is_learner:
             return False
         if process.name in self._world.operator.gave_up:
             return False
@@ -158,7 +158,7 @@ class LossWatch:
         """The last step does not count: the others may have voted for it, and commit it next."""
         checkers = self._world.checkers
         held = other.replica.lineage
-        if other.replica.may_have_voted_without_state or other.replica.is_partial:
+        if other.replica.may_have_voted_without_state or other.replica.is_learner:
             # Its word that its weights differ may still be on its way.
             held = checkers.last_held.get(other.name)
         return held is not None and checkers.is_ancestor(checkers.parent_of(lineage), held)

@@ -38,12 +38,12 @@ class Process(Trainer):
             self.wait_for(("stopped",), self.frozen_until - self._world.now, lambda: None)
             return
         self._revoke()
-        if self._settling is not None and self._lends():
+        if self._settling is not None and self._serves():
             return
         self._take_decisions()
         if self._is_leaving:
             return
-        self._note_whole()
+        self._note_full_member()
         self._hand_over(self.replica.units)
         has_everything = len(self._seen) == self._world.script.units_of(self.replica.step)
         move = self.replica.next_move(at_vote=has_everything)

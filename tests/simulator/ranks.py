@@ -29,7 +29,7 @@ class RankParty(GroupRank):
         self._is_agreeing = False
         self._number = 0  # of batches that ended
         self._fetched: tuple[Lineage, Weights]
-        # those who lent what was fetched: before it is applied
+        # those who served what was fetched: before it is applied
         self._meets_in: Quorum | None = None
         self._reset()
 
@@ -79,7 +79,7 @@ class RankParty(GroupRank):
             if replica.awaits_plan and replica.quorum.id == self._settling:
                 return False  # for the other ranks' barriers
             self._note_history()
-            if self._lends():
+            if self._serves():
                 return False
         if self._is_agreeing:
             return self._agree()
@@ -110,7 +110,7 @@ class RankParty(GroupRank):
             self._close()
             return True
         if self._try is None:
-            self._note_whole()
+            self._note_full_member()
         if self._try is None and replica.has_leader_begun:
             self._begin()
             return True
@@ -149,7 +149,7 @@ class RankParty(GroupRank):
         self._fetched = (lineage, weights)
 
     def _apply(self) -> None:
-        """Having let go of those who lent it, or lost them."""
+        """Having let go of those who served it, or lost them."""
         quorum, self._meets_in = self._meets_in, None
         if quorum is not None and (self._severed is None or self._severed < quorum.id):
             self._mark(Activity.RECOVERING)

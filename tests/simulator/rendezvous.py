@@ -300,7 +300,7 @@ class RendezvousWorld:
             if not self.clock.step(when):
                 return
             members = [n for n in self.living() if n.machine.stage is NodeStage.MEMBER]
-            self.checker.standing(members, self.clock.now)
+            self.checker.stage(members, self.clock.now)
 
     def _all_arrived(self) -> bool:
         living = self.living()

@@ -49,7 +49,7 @@ class RoundChecker:
                 f"round {info.round}: rank {info.rank} of {info.size} for {name} and {ranks}"
             )
 
-    def standing(self, members: "list[SimNode]", now: float) -> None:
+    def stage(self, members: "list[SimNode]", now: float) -> None:
         """Of those that must have heard by now, all are in one round. Which is newest their numbers do not say: a
         lighthouse that was started again learns the numbers of before only from nodes that come back."""
         heard = [m for m in members if now > m.must_have_heard_at()]

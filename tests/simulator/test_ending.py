@@ -114,7 +114,7 @@ class EndingWorld(World):
 
     def check_step(self, process):
         replica = process.replica
-        if replica.is_partial or not self.hears_every_goodbye:
+        if replica.is_learner or not self.hears_every_goodbye:
             return
         before = self.checkers.parent_of(replica.lineage)
         finishers = [other for other in self._started if other.finished_at == before]

@@ -5,16 +5,16 @@ import dataclasses
 import pytest
 
 from everstep.core.types import Cause
-from tests.simulator.budgets import LOAN_POINTS, SLOW_TRANSFERS, Faults, Trigger
-from tests.simulator.schedules import DIES_AS_IT_LETS_GO, HASTY, LAN, LOANS, SLUGGISH
+from tests.simulator.budgets import OFFER_POINTS, SLOW_TRANSFERS, Faults, Trigger
+from tests.simulator.schedules import DIES_AS_IT_LETS_GO, HASTY, LAN, OFFERS, SLUGGISH
 from tests.simulator.teams import GROUP_ENDS_S
 from tests.simulator.world import World
 
 
-@pytest.mark.parametrize("name", LOANS)
-def test_a_fault_while_ranks_lend_live_state_ends_well(name: str) -> None:
+@pytest.mark.parametrize("name", OFFERS)
+def test_a_fault_while_ranks_serve_live_state_ends_well(name: str) -> None:
     """Of the leader, or of its first follower, which has a meeting of its own."""
-    groups, triggers = LOANS[name]
+    groups, triggers = OFFERS[name]
     for struck in (triggers, tuple(of_follower(trigger) for trigger in triggers)):
         conditions = {"faults": Faults(), "triggers": struck, "climate": SLOW_TRANSFERS}
         outcome = World(1, groups=groups, steps=4, ranks=2, **conditions).run()  # type: ignore[arg-type]
@@ -22,7 +22,7 @@ def test_a_fault_while_ranks_lend_live_state_ends_well(name: str) -> None:
 
 
 def of_follower(trigger: Trigger) -> Trigger:
-    if trigger.point not in LOAN_POINTS or not trigger.victim.startswith("g"):
+    if trigger.point not in OFFER_POINTS or not trigger.victim.startswith("g"):
         return trigger
     return dataclasses.replace(
         trigger, victim=f"follower of {trigger.victim}", fault=f"rank_{trigger.fault}"

@@ -11,7 +11,7 @@ from everstep.core.member.follower import Follower
 from everstep.core.member.replica import Replica
 from everstep.core.messages import AskDonor
 from everstep.core.types import Member, Phase, Quorum, QuorumId
-from tests.simulator import sabotaged_partial
+from tests.simulator import sabotaged_learners
 from tests.simulator.budgets import Faults
 from tests.simulator.catching_up import CatchUp, Trouble
 from tests.simulator.schedules import HEAVY, LAN, at
@@ -84,7 +84,7 @@ def test_a_slow_group_becomes_whole_where_only_timeouts_end_collectives() -> Non
     assert len(world.lighthouse.rounds_opened()) == 1
 
 
-def test_nothing_goes_on_from_a_partial_member_when_the_last_whole_one_dies() -> None:
+def test_nothing_goes_on_from_a_learner_when_the_last_whole_one_dies() -> None:
     triggers = (*A_RETURN, at("StateRecovered", "kill", "g0", nth=2, by="g1", seconds=0.05))
     worlds = [world_of(seed, triggers, groups=2) for seed in range(4)]
     # With min_replicas=2 nobody runs along.
@@ -94,46 +94,46 @@ def test_nothing_goes_on_from_a_partial_member_when_the_last_whole_one_dies() ->
 
 
 SABOTAGES: dict[str, tuple[str, Any, dict[str, Any]]] = {
-    "a partial member reports the lineage": (
+    "a learner reports the lineage": (
         "P",
         THE_DONOR_DIES,
-        {"replica_type": sabotaged_partial.ReportsTheLineage},
+        {"replica_type": sabotaged_learners.ReportsTheLineage},
     ),
-    "a partial member claims the lineage in the next quorum": (
+    "a learner claims the lineage in the next quorum": (
         "P1",
         ANOTHER_LEAVES,
-        {"replica_type": sabotaged_partial.ClaimsTheLineage},
+        {"replica_type": sabotaged_learners.ClaimsTheLineage},
     ),
-    "a partial member's no counts": (
+    "a learner's no counts": (
         "P2",
         A_RETURN,
-        {"replica_type": sabotaged_partial.VotesAgainstTheOthers},
+        {"replica_type": sabotaged_learners.VotesAgainstTheOthers},
     ),
-    "partial members count for min_replicas": (
+    "learners count for min_replicas": (
         "P1",
         A_RETURN,
-        {"replica_type": sabotaged_partial.CountsPartialMembers},
+        {"replica_type": sabotaged_learners.CountsLearners},
     ),
-    "the last whole member leaves a partial one behind": (
+    "the last full member leaves a learner behind": (
         "without a member that holds the state",
         THE_DONOR_LEAVES,
-        {"replica_type": sabotaged_partial.LeavesOnlyPartialMembers},
+        {"replica_type": sabotaged_learners.LeavesOnlyLearners},
     ),
-    "a partial member contributes without a check": (
+    "a learner contributes without a check": (
         "P3",
         A_RETURN,
-        {"catch_up_type": sabotaged_partial.BelievesWithoutACheck},
+        {"catch_up_type": sabotaged_learners.BelievesWithoutACheck},
     ),
     "a group that cannot join tries for ever": (
         "STUCK",
         A_RETURN,
-        {"replica_type": sabotaged_partial.NeverGivesUp},
+        {"replica_type": sabotaged_learners.NeverGivesUp},
     ),
 }
 TROUBLES = {
-    "a partial member reports the lineage": Trouble.WEIGHTS_STAY_WRONG,
-    "a partial member's no counts": Trouble.SCRIPT_OBJECTS,
-    "a partial member contributes without a check": Trouble.WEIGHTS_STAY_WRONG,
+    "a learner reports the lineage": Trouble.WEIGHTS_STAY_WRONG,
+    "a learner's no counts": Trouble.SCRIPT_OBJECTS,
+    "a learner contributes without a check": Trouble.WEIGHTS_STAY_WRONG,
     "a group that cannot join tries for ever": Trouble.DONOR_RAISES,
 }
 
@@ -156,7 +156,7 @@ def test_a_dropped_rule_is_caught(name: str) -> None:
 
 @pytest.mark.parametrize(
     ("replica_type", "is_granted"),
-    [(Replica, False), (sabotaged_partial.SaysThatNothingCommitted, True)],
+    [(Replica, False), (sabotaged_learners.SaysThatNothingCommitted, True)],
 )
 def test_a_group_that_has_run_along_is_no_proof_that_its_quorum_made_no_step(
     replica_type: type[Replica], is_granted: bool
@@ -238,15 +238,15 @@ def test_schedules_end_well_whenever_each_process_allows_it(ranks: int) -> None:
     assert 0 < len(seeds_along) < len(seeds), "some groups run along, and some are waited for"
 
 
-class GoesByTheStandings(Follower):
-    """It takes its group for whole as soon as the view has no standing of it."""
+class GoesByTheStages(Follower):
+    """It takes its group for whole as soon as the view has no stage of it."""
 
     def _copy_fields(self, view):
         super()._copy_fields(view)
-        self.is_partial = view.lineage is not None and self.rank in view.partial
+        self.is_learner = view.lineage is not None and self.rank in view.learners
 
 
-@pytest.mark.parametrize(("follower", "verdict"), [(Follower, "ok"), (GoesByTheStandings, "P3")])
+@pytest.mark.parametrize(("follower", "verdict"), [(Follower, "ok"), (GoesByTheStages, "P3")])
 def test_no_rank_of_a_partial_group_claims_the_state_when_too_few_whole_groups_stay(
     follower, verdict
 ):

@@ -9,10 +9,10 @@ from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.member.follower import Follower
 from everstep.core.member.leader import Leader
 from everstep.core.member.replica import Replica
-from tests.simulator import sabotage, sabotaged_loans, sabotaged_ranks
+from tests.simulator import sabotage, sabotaged_offers, sabotaged_ranks
 from tests.simulator.budgets import SLOW_TRANSFERS, Climate, Faults, Trigger
 from tests.simulator.group_ends import FollowerParty, LeaderParty
-from tests.simulator.loans import Transfer
+from tests.simulator.offers import Transfer
 from tests.simulator.process import Process
 from tests.simulator.schedules import (
     ALL_DONORS_DIE,
@@ -86,15 +86,15 @@ class Sabotage:
 NOTHING = Faults()
 BUSY = Faults(kill=2, join=2, link=2, veto=2, error=2, drain=1)
 BROKEN_PATHS = Faults(broken_path=1)
-_LOAN: dict[str, Any] = {
+_OFFER: dict[str, Any] = {
     "groups": 3,
     "climate": SLOW_TRANSFERS,
     "faults": NOTHING,
     "triggers": ONE_DONOR_DIES,
     "seeds": 10,
 }
-_LOAN_OF_RANKS: dict[str, Any] = _LOAN | {"ranks": 2, "steps": 6, "seeds": 3}
-_LETS_GO: dict[str, Any] = _LOAN_OF_RANKS | {"climate": SLUGGISH, "triggers": DIES_AS_IT_LETS_GO}
+_OFFER_OF_RANKS: dict[str, Any] = _OFFER | {"ranks": 2, "steps": 6, "seeds": 3}
+_LETS_GO: dict[str, Any] = _OFFER_OF_RANKS | {"climate": SLUGGISH, "triggers": DIES_AS_IT_LETS_GO}
 _UNITS: dict[str, Any] = {
     "groups": 2,
     "steps": 8,
@@ -299,52 +299,52 @@ CASES = {
         follower=sabotaged_ranks.KeepsItsCollectives, expect="STUCK", seeds=10, ranks=2, steps=6
     ),
     "donors do not keep still": Sabotage(
-        process=sabotaged_loans.DoesNotKeepStill, expect="R2", **_LOAN
+        process=sabotaged_offers.DoesNotKeepStill, expect="R2", **_OFFER
     ),
-    "a donor revokes its loan after it went on": Sabotage(
-        process=sabotaged_loans.RevokesAfterwards, expect="R2", **_LOAN
+    "a donor revokes its offer after it went on": Sabotage(
+        process=sabotaged_offers.RevokesAfterwards, expect="R2", **_OFFER
     ),
     "a notice does not end the meeting": Sabotage(
-        process=sabotaged_loans.MeetsWithoutEnd, expect="STUCK", **(_LOAN | {"groups": 4})
+        process=sabotaged_offers.MeetsWithoutEnd, expect="STUCK", **(_OFFER | {"groups": 4})
     ),
-    "a joiner believes what it read before the look at the loan": Sabotage(
-        transfer=sabotaged_loans.BelievesWithoutALook,
+    "a joiner believes what it read before the look at the offer": Sabotage(
+        transfer=sabotaged_offers.BelievesWithoutALook,
         expect="R3",
-        **(_LOAN | {"triggers": UNHEARD_ROUND, "seeds": 40}),
+        **(_OFFER | {"triggers": UNHEARD_ROUND, "seeds": 40}),
     ),
     "a history is founded on weights that are half overwritten": Sabotage(
-        process=sabotaged_loans.FoundsWhileTorn,
+        process=sabotaged_offers.FoundsWhileTorn,
         expect="R4",
-        **(_LOAN | {"triggers": ALL_DONORS_DIE}),
+        **(_OFFER | {"triggers": ALL_DONORS_DIE}),
     ),
     "a joiner's rank lets go of the donors before the others have their parts": Sabotage(
-        rank_types=(sabotaged_loans.LeaderLetsGoAtOnce, sabotaged_loans.FollowerLetsGoAtOnce),
+        rank_types=(sabotaged_offers.LeaderLetsGoAtOnce, sabotaged_offers.FollowerLetsGoAtOnce),
         expect="R5",
-        **_LOAN_OF_RANKS,
+        **_OFFER_OF_RANKS,
     ),
     "a donor's ranks do not keep still": Sabotage(
         rank_types=(
-            sabotaged_loans.LeaderDoesNotKeepStill,
-            sabotaged_loans.FollowerDoesNotKeepStill,
+            sabotaged_offers.LeaderDoesNotKeepStill,
+            sabotaged_offers.FollowerDoesNotKeepStill,
         ),
         expect="R2",
         is_sharded=True,
-        **_LOAN_OF_RANKS,
+        **_OFFER_OF_RANKS,
     ),
-    "a donor's ranks revoke their loans after they went on": Sabotage(
+    "a donor's ranks revoke their offers after they went on": Sabotage(
         rank_types=(
-            sabotaged_loans.LeaderRevokesAfterwards,
-            sabotaged_loans.FollowerRevokesAfterwards,
+            sabotaged_offers.LeaderRevokesAfterwards,
+            sabotaged_offers.FollowerRevokesAfterwards,
         ),
         expect="R2",
         is_sharded=True,
-        **_LOAN_OF_RANKS,
+        **_OFFER_OF_RANKS,
     ),
-    "a joiner's rank believes what it read before the look at the loan": Sabotage(
-        transfer=sabotaged_loans.BelievesWithoutALook,
+    "a joiner's rank believes what it read before the look at the offer": Sabotage(
+        transfer=sabotaged_offers.BelievesWithoutALook,
         expect="R3",
         seed=1,
-        **(_LOAN_OF_RANKS | {"triggers": UNHEARD_ROUND}),
+        **(_OFFER_OF_RANKS | {"triggers": UNHEARD_ROUND}),
     ),
     "a rank begins its leader's step in the quorum of later on": Sabotage(
         follower=sabotaged_ranks.BeginsInItsOwnQuorum,

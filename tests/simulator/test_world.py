@@ -11,9 +11,9 @@ from tests.simulator.schedules import (
     HASTY,
     HEAVY,
     LAN,
-    LOANS,
     MODEL_BUDGETS,
     MOVING_STATE,
+    OFFERS,
     SCRIPTED,
 )
 from tests.simulator.world import World
@@ -76,9 +76,9 @@ def test_a_schedule_that_broke_a_draft_ends_well(name: str) -> None:
         assert outcome.faults, "the schedule never reached its points"
 
 
-@pytest.mark.parametrize("name", LOANS)
-def test_a_fault_while_live_state_is_lent_ends_well(name: str) -> None:
-    groups, triggers = LOANS[name]
+@pytest.mark.parametrize("name", OFFERS)
+def test_a_fault_while_live_state_is_served_ends_well(name: str) -> None:
+    groups, triggers = OFFERS[name]
     for seed in range(1):
         world = World(
             seed, groups=groups, steps=6, faults=Faults(), triggers=triggers, climate=SLOW_TRANSFERS

@@ -1,10 +1,10 @@
-"""What every training thread of the virtual world does: its collectives, and live state, lent and taken over."""
+"""What every training thread of the virtual world does: its collectives, and live state, served and taken over."""
 
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from everstep.core.member.learners import CatchUpStage, Setback
 from everstep.core.member.moves import Ballot, Recover, VoteCast
-from everstep.core.member.partial import Setback, Standing
 from everstep.core.member.replica_events import (
     BarrierEnded,
     CollectiveFailed,
@@ -20,7 +20,7 @@ from everstep.core.messages import Activity
 from everstep.core.recovery import Claim
 from everstep.core.types import NO_ROUND, Lineage, MemberId, Quorum, QuorumId
 from tests.simulator.catching_up import CatchUp, Trouble
-from tests.simulator.checkers import TORN, Batch, Loan, Memory, Unit, Violation, Weights
+from tests.simulator.checkers import TORN, Batch, Memory, Offer, Unit, Violation, Weights
 from tests.simulator.network import RUBBISH, NoAnswer, Outcome
 from tests.simulator.party import Party
 
@@ -47,7 +47,7 @@ class Trainer(Party):
     def __init__(self, world: "World", name: str, replica_id: str, initial: Weights) -> None:
         super().__init__(world, name, replica_id, initial)
         self._settling: QuorumId | None = None  # past its own barrier; what comes of it is next
-        self.loan: Loan | None = None  # while others may believe what they read here
+        self.offer: Offer | None = None  # while others may believe what they read here
         self.is_torn = False  # what it trains is neither its old state nor a new one
         self._changes = 0  # of what it trains
         self._fetch: object = None  # the newest that is complete
@@ -62,7 +62,7 @@ class Trainer(Party):
         self._turn = 0  # the optimizer whose step it makes
         self._round = NO_ROUND  # the last failure, when it built a group last
         self._catch_up: CatchUp | None = None  # from an entry until it is whole, or enters again
-        self._is_entry = False  # its newest fetch is that of a partial member
+        self._is_entry = False  # its newest fetch is that of a learner
         self._entered_after = 0  # so many evictions
 
     def say(self, event: ReplicaEvent) -> None:
@@ -97,7 +97,7 @@ class Trainer(Party):
     ) -> None:
         token = (kind, str(quorum.id))
         self._busy = token
-        if kind != "meet" or self.loan is not None:  # a joiner is recovering until then
+        if kind != "meet" or self.offer is not None:  # a joiner is recovering until then
             self._mark(Activity.WAITING)
 
         def done(values: Outcome) -> None:
@@ -284,9 +284,9 @@ class Trainer(Party):
 
     def _ballot(self, objection: str) -> Ballot:
         first, samples = self._seen[0], repr(self._seen).encode()
-        standing = Standing.WHOLE
-        if self._catch_up is not None and self.replica.is_partial:
-            standing = self._catch_up.standing()
+        stage = CatchUpStage.FULL
+        if self._catch_up is not None and self.replica.is_learner:
+            stage = self._catch_up.stage()
             if self._world.trouble is Trouble.SCRIPT_OBJECTS:
                 objection = "its own loss"
         return Ballot(
@@ -296,7 +296,7 @@ class Trainer(Party):
             samples=samples,
             shares=samples,
             ends_iteration=self._turn + 1 == self._world.script.optimizers,
-            standing=standing,
+            stage=stage,
         )
 
     def _issue_vote(self, quorum: Quorum, cast: VoteCast) -> None:
@@ -308,7 +308,7 @@ class Trainer(Party):
             cast.proposal,
             self._differs,
             self._turn,
-            cast.standing,
+            cast.stage,
             self._runs_along,
         )
 
@@ -322,7 +322,7 @@ class Trainer(Party):
             is_ok = all(vote[2] for vote in votes)
             are_equal = not any(vote[4] for vote in votes)
             if any(vote[7] and not vote[2] for vote in votes) and not is_too_few(votes):
-                raise Violation(f"P2 a partial member aborts a step of quorum {quorum.id}")
+                raise Violation(f"P2 a learner aborts a step of quorum {quorum.id}")
             said = tuple(vote[6] for vote in votes if vote[6] is not None)
             if len(said) not in (0, len(votes)):
                 raise Violation(f"P3 the members of {quorum.id} disagree on who runs along")
@@ -350,7 +350,7 @@ class Trainer(Party):
     def _recover(self, move: Recover) -> None:
         self._mark(Activity.RECOVERING)
         if move.runs_along and self._world.trouble is Trouble.DONOR_RAISES:
-            self._report(StepAside(move.quorum.id, Setback.NOT_LENT, "the donor has raised"))
+            self._report(StepAside(move.quorum.id, Setback.NOT_SERVED, "the donor has raised"))
             return
         self._is_entry = move.runs_along
         self._world.transfer_type(
@@ -358,7 +358,7 @@ class Trainer(Party):
         ).start()
 
     def _fetched_all(self, move: Recover, fetched: Weights) -> None:
-        """Let go of those who lent it, and go on with it."""
+        """Let go of those who served it, and go on with it."""
         self._has_fetched(move.quorum)
         newest = self._fetch = object()
 
@@ -378,7 +378,7 @@ class Trainer(Party):
         self._report(CollectiveFailed(move.quorum.id, move.source, f"recovery: {why}"))
 
     def may_overwrite(self, lineage: Lineage) -> bool:
-        """As `taking_over.py`: a fresh process of a group of one rank, and not at the beginning of a history."""
+        """As `fetching.py`: a fresh process of a group of one rank, and not at the beginning of a history."""
         replica = self.replica
         return (
             self._world.ranks == 1
@@ -397,7 +397,7 @@ class Trainer(Party):
     def memory(self) -> Memory:
         return Memory(self.weights.value, self.weights.step, self._changes)
 
-    def _lends(self) -> bool:
+    def _serves(self) -> bool:
         """After a barrier, before anything changes: where others need the state it keeps still until they have it."""
         quorum_id, self._settling = self._settling, None
         replica = self.replica
@@ -406,10 +406,10 @@ class Trainer(Party):
             return False
         if not plan.source_of or replica.rank in plan.source_of:
             return False
-        if not replica.is_partial:
-            self.loan = Loan(quorum.id, self.memory)
-            self._world.checkers.lent(self.name, plan.lineage, self.weights)
-            self._world.faults.reached("Lent", self)
+        if not replica.is_learner:
+            self.offer = Offer(quorum.id, self.memory)
+            self._world.checkers.served(self.name, plan.lineage, self.weights)
+            self._world.faults.reached("Served", self)
         replica.book(replica.next_move(), self._world.now)
         return self._keep_still(quorum, [quorum.members[rank].id for rank in plan.source_of])
 
@@ -426,12 +426,12 @@ class Trainer(Party):
 
     def _revoke(self) -> None:
         """The training thread goes on, for whatever reason."""
-        if self.loan is not None:
-            self.loan.is_revoked, self.loan = True, None
+        if self.offer is not None:
+            self.offer.is_revoked, self.offer = True, None
 
     def _change(self) -> None:
         """What it trains is about to change: by a forward pass (running means), an optimizer, or a state taken over."""
-        self._world.checkers.changes(self.name, self.loan)
+        self._world.checkers.changes(self.name, self.offer)
         self._changes += 1
 
     def _take(self, lineage: Lineage, weights: Weights) -> None:
@@ -445,13 +445,13 @@ class Trainer(Party):
             self.is_torn = True
             self._entered_after = self.replica.evictions
 
-    # ---- a partial member
+    # ---- a learner
 
     @property
     def _runs_along(self) -> bool:
-        return self._catch_up is not None and bool(self.replica.is_partial)
+        return self._catch_up is not None and bool(self.replica.is_learner)
 
-    def _note_whole(self) -> None:
+    def _note_full_member(self) -> None:
         """Between two steps: a rank that has run along, and holds the state now, must have it."""
         replica = self.replica
         is_unbroken = replica.evictions == self._entered_after
@@ -462,7 +462,7 @@ class Trainer(Party):
             raise Violation(f"P3 {self.name} is whole, with other weights than the members'")
 
     def _step_optimizer(self, lineage: Lineage, units: tuple[Unit, ...]) -> None:
-        """Apply a committed step. What a partial member makes of it proves nothing."""
+        """Apply a committed step. What a learner makes of it proves nothing."""
         self._change()
         self.weights = self.weights.applied(units)
         if self._catch_up is None:

@@ -9,7 +9,7 @@ from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.member.follower import Follower
 from everstep.core.member.leader import Leader
-from everstep.core.member.partial import SETBACKS_MAX
+from everstep.core.member.learners import SETBACKS_MAX
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.types import Cause, Log, MemberId, Quorum, QuorumId
@@ -20,8 +20,8 @@ from tests.simulator.checkers import Checkers, Violation, Weights
 from tests.simulator.faults import Injector
 from tests.simulator.group_ends import FollowerParty, LeaderParty
 from tests.simulator.lighthouse_node import LighthouseNode
-from tests.simulator.loans import Transfer
 from tests.simulator.network import Channel, Clock, Collectives, Delays, Meeting
+from tests.simulator.offers import Transfer
 from tests.simulator.operator import Operator
 from tests.simulator.party import Party
 from tests.simulator.process import Process
@@ -425,7 +425,7 @@ class World:
         # after each event: most often somebody is found soon
         for process in self.processes.values():
             replica = process.replica
-            is_behind = replica.step < goal or replica.is_partial
+            is_behind = replica.step < goal or replica.is_learner
             if process.is_alive and is_behind and not replica.stays_out:
                 return False
         living = self._able()

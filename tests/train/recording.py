@@ -51,10 +51,10 @@ class RecordingSampler(es.DistributedSampler):
     def contribution(self) -> Contribution:
         contribution = super().contribution()
         stepper = self._engine.stepper
-        presence = self._engine.presence
+        runtime = self._engine.runtime
         batch = stepper._begun.attempt_id if stepper._begun is not None else None
-        with presence.changed:
-            member, evictions = str(presence.replica.member), presence.replica.evictions
+        with runtime.changed:
+            member, evictions = str(runtime.replica.member), runtime.replica.evictions
         # else it is nobody's: that member is out already
         if batch is not None and batch.evictions == evictions:
             positions = self.positions()
@@ -84,20 +84,20 @@ class Commits:
 
     def note(self) -> None:
         """When the vote is cast: what it is about is fixed then."""
-        presence = self._engine.presence
+        runtime = self._engine.runtime
         stepper = self._engine.stepper
-        self._units = [str(unit.issued_in) for unit in stepper._journal.needed_units]
-        with presence.changed:
-            self._tag, lineage = presence.replica.tag, presence.replica.lineage
+        self._units = [str(unit.issued_in) for unit in stepper._reduction_log.needed_units]
+        with runtime.changed:
+            self._tag, lineage = runtime.replica.tag, runtime.replica.lineage
         self._lineage = (
             lineage.extended(self._tag) if lineage is not None and self._tag is not None else None
         )
 
     def record(self, step: int) -> Record:
         """After that step has committed: what this member holds now, unless it was evicted a moment ago."""
-        presence = self._engine.presence
-        with presence.changed:
-            lineage, member = presence.replica.lineage, str(presence.replica.member)
+        runtime = self._engine.runtime
+        with runtime.changed:
+            lineage, member = runtime.replica.lineage, str(runtime.replica.member)
         if lineage is None or lineage.step != step:
             lineage = self._lineage
         return {

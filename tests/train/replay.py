@@ -29,7 +29,7 @@ from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.engine import Engine
 from everstep.engine.reductions.buckets import GradientReduction
 from everstep.engine.reductions.header import Contribution, StepHeader
-from everstep.engine.reductions.journal import Reduction, StepJournal, TensorReduction
+from everstep.engine.reductions.reduction_log import Reduction, ReductionLog, TensorReduction
 from tests.checkers.history import History, Record, draws_of, entries_of, entry_of, load, members_of
 from tests.kit.forks import forks
 from tests.train.recording import HistoryFile, digest_of, lineage_text
@@ -116,7 +116,7 @@ class Conductor(Engine):
         comparison = Comparison(0, levels_without_majority=False)
         super().__init__({}, comparison, init_sync=False, host=None, drain_on_sigterm=False)
         self._group = group
-        self._journal = StepJournal()
+        self._reduction_log = ReductionLog()
         self._header: StepHeader | None = None
         self._step: Step | None = None
 
@@ -141,22 +141,22 @@ class Conductor(Engine):
         if self._header is None:
             self._header = StepHeader(Contribution(*self._step.draws[self._group.rank]["columns"]))
             if not (isinstance(reduction, GradientReduction) and reduction.carry(self._header)):
-                self._journal.append(self._header)
-        self._journal.append(reduction)
-        unit = self._step.units[len(self._journal.units) - 1]
+                self._reduction_log.append(self._header)
+        self._reduction_log.append(reduction)
+        unit = self._step.units[len(self._reduction_log.units) - 1]
         group: Any = InOrderOf(self._group, self._step.quorum.member_ids.index(unit.member_ids[0]))
-        self._journal.issue_pending(group, unit)
+        self._reduction_log.issue_pending(group, unit)
 
     def complete_reductions(self) -> None:
-        self._journal.close(is_awaited=True)
-        while not self._journal.is_given:
-            self._journal.wait_next()
-            self._journal.hand_over(self._journal.given + 1)
+        self._reduction_log.close(is_awaited=True)
+        while not self._reduction_log.is_given:
+            self._reduction_log.wait_next()
+            self._reduction_log.hand_over(self._reduction_log.given + 1)
 
     def end_step(self) -> LineageEntry:
         """What the lineage says of this step, by what was reduced here."""
         assert self._step is not None
-        if len(self._journal.units) < len(self._step.units):
+        if len(self._reduction_log.units) < len(self._step.units):
             # This stands for the buffers, on which no weight depends.
             self.reduce(TensorReduction(torch.zeros(1), ReduceOp.SUM, is_average=False))
             self.complete_reductions()
@@ -167,10 +167,10 @@ class Conductor(Engine):
             attempt=recorded.attempt,
             quorum_id=recorded.quorum_id,
             contributors=len(self._header.contributions),
-            samples=self._header.digest(self._journal.made_by()),
+            samples=self._header.digest(self._reduction_log.made_by()),
         )
         self.modules.step_decided(keeps_buffers=True)
-        self._journal.clear()
+        self._reduction_log.clear()
         return entry
 
 

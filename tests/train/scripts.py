@@ -27,7 +27,7 @@ from everstep.collectives.process_group import Membership, ReduceOp, Work, nothi
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.member.replica_events import CollectiveFailed
 from everstep.core.types import QuorumId
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.errors import GroupDrained, StepInterrupted
 from tests.train import local_loops, manual_loops
 from tests.train.namespaces import enter
@@ -375,9 +375,9 @@ class Worker:
             **self.plan.options,
         ) as manager:
             self.manager = manager
-            presence = manager._engine._presence
-            assert presence is not None
-            presence.process_group = FaultyGroup(presence.process_group, self)
+            runtime = manager._engine._runtime
+            assert runtime is not None
+            runtime.process_group = FaultyGroup(runtime.process_group, self)
             model = es.DistributedDataParallel(manager, net, ranks="parts")
             commits = self.commits = Commits(manager)
             optimizer = es.Optimizer(manager, inner)
@@ -418,7 +418,7 @@ class Worker:
                         self._hold()
                     if self.step == self.plan.fail_at_step and not self.has_failed:
                         self.has_failed = True
-                        self._report_failure(presence)
+                        self._report_failure(runtime)
                     if self.step == self.plan.object_at_step and not self.has_objected:
                         self.has_objected = True
                         manager.report_error(ValueError("the test objects"))
@@ -446,14 +446,14 @@ class Worker:
                 raise TimeoutError("the test never said go")
             self.pipe.recv()
 
-    def _report_failure(self, presence: Presence) -> None:
+    def _report_failure(self, runtime: MemberRuntime) -> None:
         """As if a collective had failed; returns when the others are frozen too and the round is decided."""
-        with presence.changed:
-            before = presence.replica.quorum
+        with runtime.changed:
+            before = runtime.replica.quorum
             assert before is not None
-            presence.feed(CollectiveFailed(before.id, None, "the test says so"))
-            decided = presence.changed.wait_for(
-                lambda: presence.replica.quorum != before, HOLD_DEADLINE_S
+            runtime.feed(CollectiveFailed(before.id, None, "the test says so"))
+            decided = runtime.changed.wait_for(
+                lambda: runtime.replica.quorum != before, HOLD_DEADLINE_S
             )
             assert decided
 

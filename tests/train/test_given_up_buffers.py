@@ -10,7 +10,7 @@ from torch import Tensor
 from everstep.collectives.process_group import ReduceOp, Work, nothing
 from everstep.core.types import Member, MemberId, Quorum, QuorumId
 from everstep.engine.reductions.buckets import Bucket, GradientReduction
-from everstep.engine.reductions.journal import TensorReduction
+from everstep.engine.reductions.reduction_log import TensorReduction
 from everstep.errors import StepInterrupted
 from tests.support.local_group import LocalProcessGroup
 

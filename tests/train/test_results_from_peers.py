@@ -9,8 +9,8 @@ from everstep.collectives.process_group import Membership
 from everstep.core.types import Member, MemberId, Quorum, QuorumId
 from everstep.engine.reductions.buckets import Bucket, GradientReduction
 from everstep.engine.reductions.header import Contribution, StepHeader
-from everstep.engine.reductions.journal import Reduction
 from everstep.engine.reductions.module_buffers import Broadcast, ModuleBuffers, buffers_of
+from everstep.engine.reductions.reduction_log import Reduction
 from tests.support.local_group import LocalProcessGroup
 
 PAIR = Quorum(QuorumId(1, 1), (Member(MemberId("a", 1)), Member(MemberId("b", 1))))

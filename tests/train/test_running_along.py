@@ -324,7 +324,7 @@ def test_a_group_that_is_let_in_before_an_extra_backward_pass_tries_another_step
             is_first_try = not is_time.is_set()
             if manager.current_step() % 3 == 2 and manager.num_participants() == 1 and is_first_try:
                 is_time.set()
-                wait_until(lambda: manager._engine.presence.replica._proposals, 60)
+                wait_until(lambda: manager._engine.runtime.replica._proposals, 60)
             result = run.note(make_step(model, optimizer, run.batch(4, 8)))
             if result and result.step % 3 == 0:
                 model(run.batch(4, 8)).sum().backward()

@@ -240,7 +240,7 @@ def test_a_rank_of_a_joiner_killed_in_the_middle_costs_no_rank_a_step(
         job.stop(job.everyone())
         assert_nothing_lost(survivors)
         assert_ranks_agree(job)
-        assert_lent(survivors)
+        assert_served(survivors)
 
 
 def test_a_donors_rank_killed_in_the_middle_costs_the_other_ranks_no_step(network: Network) -> None:
@@ -261,10 +261,10 @@ def test_a_donors_rank_killed_in_the_middle_costs_the_other_ranks_no_step(networ
         job.stop([*survivors, *team])
         assert_nothing_lost(survivors)
         assert_ranks_agree(job)
-        assert_lent(survivors)
+        assert_served(survivors)
 
 
-def assert_lent(donors: list[Running]) -> None:
+def assert_served(donors: list[Running]) -> None:
     """They kept still until the joiners had the state, and no forward pass changed what these read."""
     for donor in donors:
         assert any(line.startswith("sent step=") for line in donor.logs), donor.logs

@@ -111,7 +111,7 @@ def steps_with_old_gradients(manager, group, calls_submodules):
 
     is_damaged = False
     has_made_extra_step = False
-    # Without `current_step()` in its condition, the loop has no entrance.
+    # Without `current_step()` in its condition, the loop has no iteration start.
     while calls_submodules or manager.current_step() < 30:
         if step().step >= 30:
             break

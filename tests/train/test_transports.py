@@ -10,7 +10,7 @@ import pytest
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.messages import Sever
 from everstep.core.types import QuorumId
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.errors import RecoveryFailed, StepInterrupted
 from everstep.recovery import Arrival, Snapshot, Transfer
 from everstep.recovery.transports import GroupFetch, GroupTransport
@@ -134,10 +134,12 @@ def test_a_member_with_another_transport_is_told_so_and_the_others_go_on() -> No
 
 def test_a_fetch_that_begins_when_its_quorum_is_severed_already_ends_at_once() -> None:
     """Nobody would sever it again, and nobody has what it waits for."""
-    with Presence(ManagerSettings(), ReplicaConfig(replica_id="0", nonce="n"), None) as presence:
-        with presence.changed:
-            presence._perform([Sever(QuorumId(1, 5))])
+    with MemberRuntime(
+        ManagerSettings(), ReplicaConfig(replica_id="0", nonce="n"), None
+    ) as runtime:
+        with runtime.changed:
+            runtime._perform([Sever(QuorumId(1, 5))])
         for number, error in ((5, StepInterrupted), (6, RecoveryFailed)):
             fetch = fetching("http://127.0.0.1:1")  # where nobody listens
-            with presence.fetching(fetch, QuorumId(1, number)), pytest.raises(error):
+            with runtime.fetching(fetch, QuorumId(1, number)), pytest.raises(error):
                 fetch.run()

@@ -1,6 +1,6 @@
 """A process group that serves both CPU and CUDA tensors, by joining two process groups into one.
 
-engine/member/presence.py makes it from a Gloo and an NCCL process group.
+engine/member/runtime.py makes it from a Gloo and an NCCL process group.
 """
 
 from torch import Tensor

@@ -1,6 +1,6 @@
 """The reconfigurable process group over NCCL, and the checks that NCCL can be used safely.
 
-engine/member/presence.py and within_group.py make this process group for tensors on a GPU. It
+engine/member/runtime.py and within_group.py make this process group for tensors on a GPU. It
 builds an NCCL communicator for each quorum (rebuilt.py). nccl_group.py has that communicator and
 its abort.
 

@@ -82,8 +82,8 @@ class Work(Protocol):
 
         After an error the tensor's content is undefined. Usually nothing writes to the tensor once
         this has returned or raised. But NCCL needs a while to stop a failed operation, and Gloo may
-        be unable to, which *gives it up*. Then this raises, `is_completed` is False, and the backend
-        may still write to the tensor. Use another tensor then.
+        be unable to, which *gives it up*. Then this raises, `is_completed` is False, and the
+        backend may still write to the tensor. Use another tensor then.
 
         During a long wait `meanwhile` is called every few milliseconds. It may raise to end the
         wait.

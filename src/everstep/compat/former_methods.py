@@ -12,8 +12,8 @@ import torch
 
 from everstep.compat.releases import takes_before_step
 from everstep.engine.engine import Engine
-from everstep.engine.loop.turns import BY_SCRIPT
-from everstep.engine.reductions.journal import Reduction
+from everstep.engine.loop.optimizer_order import BY_SCRIPT
+from everstep.engine.reductions.reduction_log import Reduction
 from everstep.engine.reductions.sample_sources import Samples
 from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.state.live_state import Checkpoints, LiveState

@@ -137,7 +137,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     # The releases of Everstep that its ranks run, sorted, each once. Release 0.2.0 sends none.
     releases: tuple[str, ...] = ()
     # The Manager's `drain_grace_s`. A group that is asked to leave may have to wait, for example
-    # until another group has taken over its state. The lighthouse derives that wait from this time.
+    # until another group has fetched its state. The lighthouse derives that wait from this time.
     drain_grace_s: Seconds = 0.0
     # For each rank, the address at which it serves its state while it trains. A new group reads the
     # state there before joining (see AskDonor). This is empty if the member does not offer that.
@@ -181,8 +181,8 @@ class Failed(msgspec.Struct, frozen=True, tag="failed"):
     # The peer's host did not answer at all. This is False if the peer has closed the connection.
     is_unreachable: bool = False
     # True marks a second use of this message, in which no collective has failed. The sender is a
-    # joiner that was let into the quorum, but has not taken over the state. The joiner asks for a
-    # round that leaves it out (member/partial.py).
+    # joiner that was let into the quorum, but has not fetched the state. The joiner asks for a
+    # round that leaves it out (member/learners.py).
     steps_aside: bool = False
     # The quorum's process group could not be built.
     is_of_build: bool = False
@@ -230,7 +230,8 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     last_step: int = 0
     # The script's current line, such as "train.py:48", if it has stayed there a while; else "".
     place: str = ""
-    # The member takes part in steps, but is still fetching the state of `step` (member/partial.py).
+    # The member takes part in steps, but is still fetching the state of `step`
+    # (member/learners.py).
     is_partial: bool = False
     # The group has left the quorum after a failed try to join, and must not be let in again yet.
     is_away: bool = False
@@ -263,7 +264,7 @@ class Goodbye(msgspec.Struct, frozen=True, tag="goodbye"):
     """The process ends; its link closes next."""
 
     reason: str = ""
-    # The member held the job's state when it left. This is False for a partial member.
+    # The member held the job's state when it left. This is False for a learner.
     had_state: bool = False
     # An exception ends the process. The others go on at once, while it cleans up.
     is_failure: bool = False

@@ -5,7 +5,7 @@ state it has. From these claims every member computes the same RecoveryPlan (rul
 docs/protocol.md). A member that fetches the state shows its progress in a RecoveryReport.
 
 A *holder* is a member that has the state, and a *donor* is a holder that sends it to a joiner. A
-joiner *runs along* if it takes part in steps while it still fetches the state (member/partial.py).
+joiner *runs along* if it takes part in steps while it still fetches the state (member/learners.py).
 Otherwise the whole quorum waits until the transfer is done. In a plan, a rank is a member's
 position in the quorum.
 """
@@ -40,10 +40,10 @@ class Claim(msgspec.Struct, frozen=True):
     lineage: Lineage | None
     attempt: int
     units: int = 0
-    # The member can run along, or let others do so (core/member/partial.py).
+    # The member can run along, or let others do so (core/member/learners.py).
     runs_along: bool = False
     # The member ran along in the previous quorum, and keeps what it fetched. Its `lineage` is None.
-    is_partial: bool = False
+    is_learner: bool = False
     # The member lacks the current state, but still has the state of an earlier step in memory.
     has_older_state: bool = False
     min_replicas: int = 1
@@ -66,14 +66,14 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
     # Maps each rank that runs along to its only donor. A rank that begins to run along is in
     # `source_of` too, since it fetches a part of the state before its first step. A rank that ran
     # along in the previous quorum has done that already, and is only here.
-    partial: dict[int, int] = {}
+    learners: dict[int, int] = {}
     # The highest `pace_s` of the holders.
     pace_s: float = 0.0
 
     def donors_of(self, receiver: int) -> tuple[int, ...]:
         """Return the receiver's source, then other ranks that may send it parts of the state."""
-        if receiver in self.partial:
-            return (self.partial[receiver],)
+        if receiver in self.learners:
+            return (self.learners[receiver],)
         # The holders' capacity is split evenly among the receivers. For example, 4 holders can
         # serve 4 * 16 = 64 transfers, so each of 20 receivers gets 3 donors.
         fair_share = RECEIVERS_MAX * len(self.holders) // len(self.source_of)
@@ -108,11 +108,11 @@ def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
     joiners = [rank for rank, claim in enumerate(claims) if claim.lineage is None]
     donor_of = {rank: holders[i % len(holders)] for i, rank in enumerate(joiners)}
     # A joiner that ran along in the previous quorum keeps what it fetched, and needs no source.
-    source_of = {rank: donor for rank, donor in donor_of.items() if not claims[rank].is_partial}
+    source_of = {rank: donor for rank, donor in donor_of.items() if not claims[rank].is_learner}
     all_run_along = _may_run_along(claims, reference.lineage, len(holders))
     # A joiner that ran along keeps doing so. The other joiners all run along, or none does.
-    partial = {
-        rank: donor for rank, donor in donor_of.items() if all_run_along or claims[rank].is_partial
+    learners = {
+        rank: donor for rank, donor in donor_of.items() if all_run_along or claims[rank].is_learner
     }
     return RecoveryPlan(
         lineage=reference.lineage,
@@ -120,7 +120,7 @@ def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
         source_of=source_of,
         holders=tuple(holders),
         units=units,
-        partial=partial,
+        learners=learners,
         pace_s=max(claims[rank].pace_s for rank in holders),
     )
 

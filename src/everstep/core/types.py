@@ -26,8 +26,8 @@ NAMES_MAX = 64
 DETAIL_CHARS_MAX = 200
 # The maximum number of workers of one agent.
 WORKERS_MAX = 1024
-# A member is a newcomer until its process has made this many steps. From then on its computing times
-# count for the limit after which a member is stuck, and that limit applies to it.
+# A member is a newcomer until its process has made this many steps. From then on its computing
+# times count for the limit after which a member is stuck, and that limit applies to it.
 STEPS_ENOUGH = 10
 _DIGITS = re.compile(r"(\d+)")
 _encoder = msgspec.msgpack.Encoder()
@@ -289,11 +289,11 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     # A vote also says which proposal the member is ready to adopt. This is set only while VOTING.
     voted_for: QuorumId | None = None
     # The member reports no state, but may have voted in its last quorum. Either it has dropped its
-    # state since, or it ran along there as a partial member (member/partial.py).
+    # state since, or it ran along there as a learner (member/learners.py).
     has_dropped: bool = False
     # The newest quorum that the member has heard of: its own, or one that was proposed.
     newest: QuorumId | None = None
-    # The group has left the quorum after a failed try to join (member/partial.py). It must not be
+    # The group has left the quorum after a failed try to join (member/learners.py). It must not be
     # let in again until a heartbeat clears this flag.
     is_away: bool = False
 

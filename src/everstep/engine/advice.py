@@ -4,7 +4,7 @@ import enum
 from collections.abc import Callable
 
 from everstep.engine.default_group import DefaultGroupWatch
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.reductions.step_result import StepResult
 from everstep.settings.config import JoinMode
 
@@ -85,7 +85,7 @@ class Advice:
         # The warning _GROUP_LOST_AFTER_COUNT is logged at most once.
         self.may_warn_of_counts = True
         self._has_summed_over_copies = False
-        # _PAUSES_FOR_JOINER is logged once in a job. Joiners take this flag over with the state.
+        # _PAUSES_FOR_JOINER is logged once in a job. Joiners fetch this flag with the state.
         self.has_named_running_along = False
 
     def step_decided(
@@ -163,7 +163,7 @@ class Advice:
 
     def watch_default_group(
         self,
-        presence: Presence,
+        runtime: MemberRuntime,
         has_other_groups: Callable[[], bool],
         has_ever_begun: Callable[[], bool],
     ) -> DefaultGroupWatch:
@@ -172,10 +172,10 @@ class Advice:
         def warn(text: str) -> None:
             # All groups run the same script, so one warning from the main rank is enough. Before
             # the first step the main rank is not known for sure, so rank 0 of each group warns.
-            is_main_unknown = not has_ever_begun() and presence.group_rank == 0
+            is_main_unknown = not has_ever_begun() and runtime.group_rank == 0
             if self._is_main() or is_main_unknown:
                 self._warn("%s", text)
 
-        watch = DefaultGroupWatch(presence.group_size, has_other_groups, warn)
+        watch = DefaultGroupWatch(runtime.group_size, has_other_groups, warn)
         watch.start()
         return watch

@@ -8,15 +8,16 @@ The wrappers in train/ call these as the script reaches them. All calls belong t
 thread, except `drain` and `report_error`.
 
 A step *begins* at the first sign of it, such as a draw from the sampler or a forward pass. That is
-where state is sent to joiners, taken over, or saved. The step is *open* once the script has reduced
+where state is sent to joiners, fetched, or saved. The step is *open* once the script has reduced
 gradients or a tensor of its own in it. An open step ends only with a vote.
 
-An *entrance* is a call at which an iteration of the script's loop begins, such as `start_step`
-(entrances.py). A joiner's script starts at the top of its loop, so the state should be transferred
-at an entrance. The *gate* (step_gate.py) therefore holds a step back in two cases:
+An *iteration start* is a call at which an iteration of the script's loop begins, such as
+`start_step` (iteration_starts.py). A joiner's script starts at the top of its loop, so the state
+should be transferred at an iteration start. The *gate* (step_gate.py) therefore holds a step back
+in two cases:
 
-- This group has to send or receive the state, and an entrance is about to come. The step is then
-  put off until that entrance.
+- This group has to send or receive the state, and an iteration start is about to come. The step is
+  then put off until that iteration start.
 - This group is *left out* in the middle of an iteration: it has lost its place in the quorum, and
   must join again. It first *sits out* the rest of the iteration. Its script goes on meanwhile, but
   nothing is reduced or voted on.
@@ -35,7 +36,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from everstep.collectives.torch_private.backward import backward_pass_id
-from everstep.core.member.partial import Setback
+from everstep.core.member.learners import Setback
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.types import Quorum
 from everstep.engine.advice import Advice, SkipReason
@@ -44,20 +45,20 @@ from everstep.engine.divergence.optimizer_settings import has_zero_rate
 from everstep.engine.evaluation.evaluator import Evaluator
 from everstep.engine.joining.recovering import Recovery
 from everstep.engine.last_checkpoint import LastCheckpoint
+from everstep.engine.loop.optimizer_order import ANY_OPTIMIZER, BY_SCRIPT, ONLY_REDUCTIONS
 from everstep.engine.loop.own_count import OwnCount
 from everstep.engine.loop.stale_gradients import StaleGradients
 from everstep.engine.loop.step_gate import StepGate
-from everstep.engine.loop.turns import ANY_OPTIMIZER, BY_SCRIPT, ONLY_REDUCTIONS
 from everstep.engine.member.drain_on_sigterm import DrainOnSigterm
-from everstep.engine.member.group_presence import make_presence
+from everstep.engine.member.group_runtime import make_runtime
 from everstep.engine.member.job_time import JobTimes
 from everstep.engine.member.main_rank import MainRank, is_main_before_first_step
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.ranks.copies import Copies
-from everstep.engine.ranks.holdings import Holdings
+from everstep.engine.ranks.rank_layout import RankLayout
 from everstep.engine.ranks.regrouping import start_again_as_groups
 from everstep.engine.reductions.header import Contribution
-from everstep.engine.reductions.journal import Reduction, TensorReduction
+from everstep.engine.reductions.reduction_log import Reduction, TensorReduction
 from everstep.engine.reductions.sample_sources import SampleSources
 from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.reductions.uneven_passes import Announcement, UnevenPasses
@@ -124,9 +125,9 @@ class Engine:
         self.join_mode = join_mode
         self._sigterm = DrainOnSigterm(self._on_sigterm) if drain_on_sigterm else None
 
-        # `start()` sets these. `end()` sets `_presence` back to None.
+        # `start()` sets these. `end()` sets `_runtime` back to None.
         self._settings: ManagerSettings | None = None
-        self._presence: Presence | None = None
+        self._runtime: MemberRuntime | None = None
         self._stepper: Stepper | None = None
         self._optimizer_hook: RemovableHandle | None = None
         # This undoes what the running Manager has changed in torch.
@@ -136,7 +137,7 @@ class Engine:
         self.comparison = comparison
         self.live_state = LiveState()
         self.modules = WrappedModules()
-        self.holdings = Holdings(comparison)
+        self.rank_layout = RankLayout(comparison)
         self.samples = SampleSources()
         self.rescuing = Rescuing(self.live_state, comparison, self._poll_signals)
         # These run before this group joins. There is one for each registered optimizer.
@@ -145,7 +146,7 @@ class Engine:
         # These follow the script's loop.
         self.step_so_far = StepSoFar()
         self.advice = Advice(
-            warn=lambda text, *values: self.presence.log.warning(text, *values),
+            warn=lambda text, *values: self.runtime.log.warning(text, *values),
             is_main=self.is_main,
             is_resumed=lambda: self.live_state.is_from_checkpoint,
             is_before_first_step=lambda: self.batches_committed == 0,
@@ -175,7 +176,7 @@ class Engine:
 
     def start(self) -> None:
         """Connect to the lighthouse. The group joins the job later, at its first step."""
-        if self._presence is not None:
+        if self._runtime is not None:
             raise ConfigError("the Manager has already been started")
         is_placed_by_launcher = all(self._arguments[name] is None for name in PLACE_ARGUMENTS)
         if is_placed_by_launcher and has_lighthouse() and not dist.is_initialized():
@@ -185,20 +186,20 @@ class Engine:
             start_again_as_groups()
         settings = manager_settings(**self._arguments)
         self._settings = settings
-        presence = make_presence(settings, self._replica_config(settings), self._host)
-        presence.__enter__()
-        self._presence = presence
-        self.holdings.start(presence.siblings, is_placed_by_launcher=is_placed_by_launcher)
+        runtime = make_runtime(settings, self._replica_config(settings), self._host)
+        runtime.__enter__()
+        self._runtime = runtime
+        self.rank_layout.start(runtime.siblings, is_placed_by_launcher=is_placed_by_launcher)
         self.own_count.manager_starts()
-        self.times.begin(presence.replica.stopwatch)
-        recovery = Recovery(presence, self.live_state, self.comparison)
+        self.times.begin(runtime.replica.stopwatch)
+        recovery = Recovery(runtime, self.live_state, self.comparison)
         self._stepper = Stepper(
-            presence, recovery, self.comparison, self._contribution, self._gate.ends_iteration
+            runtime, recovery, self.comparison, self._contribution, self._gate.ends_iteration
         )
         self._optimizer_hook = register_optimizer_step_pre_hook(self._before_any_optimizer_steps)
         if settings.lighthouse is not None:
             watch = self.advice.watch_default_group(
-                presence,
+                runtime,
                 has_other_groups=lambda: max(self.announced_groups, self.num_participants()) > 1,
                 has_ever_begun=lambda: self.has_ever_begun,
             )
@@ -216,7 +217,7 @@ class Engine:
     def _can_run_along(self) -> bool:
         """Whether groups can run along. Only HttpTransport can serve a state during training."""
         uses_lighthouse = self._place().lighthouse is not None
-        is_http = type(self.presence.transport) is HttpTransport
+        is_http = type(self.runtime.transport) is HttpTransport
         return self.join_mode is not JoinMode.WAIT and uses_lighthouse and is_http
 
     def prefer_running_along(self) -> None:
@@ -255,21 +256,21 @@ class Engine:
         if self._optimizer_hook is not None:
             self._optimizer_hook.remove()
         self.at_end.close()
-        presence = self._presence
-        self._presence = None
-        self.holdings.end()
+        runtime = self._runtime
+        self._runtime = None
+        self.rank_layout.end()
         committed = self.rescuing.state
         try:
-            if presence is None:
+            if runtime is None:
                 return
             recovery = None if self._stepper is None else self._stepper.recovery
             if recovery is not None:
                 recovery.catch_up.close()
-            presence.has_finished = has_finished
+            runtime.has_finished = has_finished
             # A group that must leave may be anywhere in its next step.
-            is_amid_step = presence.replica.is_departing and committed.step is not None
+            is_amid_step = runtime.replica.is_departing and committed.step is not None
             checkpoint = LastCheckpoint(
-                self._last_step, presence, self.live_state, self._main_rank, recovery
+                self._last_step, runtime, self.live_state, self._main_rank, recovery
             )
             try:
                 if has_finished and self._stepper and self._stepper.has_returned_members:
@@ -277,11 +278,11 @@ class Engine:
                     # group has left. If this group dies while it writes, they still hold the state.
                     checkpoint.write_before_leaving()
             finally:
-                presence.__exit__(None, error, None)
+                runtime.__exit__(None, error, None)
             # A script that has failed writes no last checkpoint: its weights may be half updated.
             is_clean_exit = isinstance(error, SystemExit) and not error.code
             if error is None or is_clean_exit:
-                self._warn_if_without_step(presence)
+                self._warn_if_without_step(runtime)
                 checkpoint.write_after_leaving(committed.read if is_amid_step else None)
         finally:
             committed.forget()
@@ -289,9 +290,9 @@ class Engine:
             if self._sigterm is not None:
                 self._sigterm.remove()
 
-    def _warn_if_without_step(self, presence: Presence) -> None:
+    def _warn_if_without_step(self, runtime: MemberRuntime) -> None:
         if self._has_optimizer and not self.has_ever_begun:
-            presence.log.warning(
+            runtime.log.warning(
                 "the script ends without a step: its loop got no batch. With drop_last=True a "
                 "dataset that is smaller than a batch yields no batch"
             )
@@ -303,30 +304,30 @@ class Engine:
         script's code after the block must not use those. So if the block ends without an error
         while the weights are inexact, this raises GroupDrained.
         """
-        is_inexact = self._presence is not None and self.stepper.recovery.catch_up.is_inexact
+        is_inexact = self._runtime is not None and self.stepper.recovery.catch_up.is_inexact
         if is_inexact and error is None:
-            self.presence.log.warning(_ENDS_WITHOUT_STATE)
+            self.runtime.log.warning(_ENDS_WITHOUT_STATE)
         self.end(error, has_finished=error is None)
         if is_inexact and error is None:
             raise GroupDrained
 
     def _abandon(self, error: BaseException) -> None:
         """End a Manager that has no `with` block, when its restartable function fails."""
-        if self._presence is not None:
+        if self._runtime is not None:
             self.end(error)
 
     def drain(self) -> None:
         """Ask to leave the job at a step boundary. Any thread may call this."""
-        self.presence.ask_to_leave(self._arguments["drain_grace_s"])
+        self.runtime.ask_to_leave(self._arguments["drain_grace_s"])
 
     def _poll_signals(self) -> None:
         if self._sigterm is not None:
             self._sigterm.poll()
 
     def _on_sigterm(self) -> None:
-        # Without a presence the group has left already. It may be writing the last checkpoint, so
+        # Without a runtime the group has left already. It may be writing the last checkpoint, so
         # the signal is ignored.
-        if self._presence is not None:
+        if self._runtime is not None:
             self.drain()
 
     # ---- what the script hands over
@@ -337,7 +338,7 @@ class Engine:
         If `owner` is a module or an optimizer, its weights are compared between the groups. The
         default for `owner` is the object of which `save` is a bound method.
 
-        If this group has taken over the job's state already, the new part is loaded from that state
+        If this group has fetched the job's state already, the new part is loaded from that state
         at the next forward pass or vote.
         """
         self.comparison.watch(name, save if owner is None else owner)
@@ -358,12 +359,12 @@ class Engine:
             self.live_state.load_if_late(name)
 
     def add_optimizer(self, name: str, prepare: Callable[[], object]) -> str:
-        """Register an optimizer, and return the `turn` that identifies it to `decide` (turns.py).
+        """Register an optimizer, and return the `turn` that identifies it to `decide` (optimizer_order.py).
 
         `prepare` is called before this group joins, while no other group waits for it.
         """
         self._preparations.append(prepare)
-        return self._gate.turns.add(name)
+        return self._gate.optimizer_order.add(name)
 
     def set_checkpoints(self, checkpoints: Checkpoints) -> None:
         if self.live_state.has_checkpointer:
@@ -373,7 +374,7 @@ class Engine:
                 "make the Checkpointer before the first step: the job may begin with a checkpoint"
             )
         self.live_state.checkpoints = checkpoints
-        if self._presence is not None:
+        if self._runtime is not None:
             self._open_checkpoints()
 
     def _open_checkpoints(self) -> None:
@@ -381,10 +382,10 @@ class Engine:
             # `open` below takes this rank's place in its replica group. But in a job without a
             # lighthouse, the workers may still be one torch.distributed world. So first have the
             # agent restart such workers as groups, unless they might hold parts of one model.
-            self.holdings.ask_for_groups()
+            self.rank_layout.ask_for_groups()
         self.live_state.checkpoints.open(*self.group_place())
         self._last_step = self.live_state.checkpoints.newest() or self._last_step
-        self.rescuing.start(self.presence, self._main_rank, self.modules)
+        self.rescuing.start(self.runtime, self._main_rank, self.modules)
 
     def resume_at(self, step: int, batches_committed: int) -> None:
         """Note that the script has loaded a checkpoint of its own. Call it before the start."""
@@ -397,21 +398,22 @@ class Engine:
     # script's loop, and call `be_in_step` if the step should begin at that place.
 
     def start_step(self) -> None:
-        """Begin a step at an entrance, such as a draw from the sampler."""
+        """Begin a step at an iteration start, such as a draw from the sampler."""
         if not self.has_open_step:
-            self._gate.entrances.note_entrance()
+            self._gate.iteration_starts.note_start()
         self.save_after_epoch()
         self.be_in_step()
         self.rescuing.give_way()
 
-    def current_step_as_entrance(self) -> int:
-        """Return `current_step()` to the script, and note whether the call is an entrance.
+    def current_step_as_iteration_start(self) -> int:
+        """Return `current_step()` to the script, and note whether the call is an iteration start.
 
-        It is an entrance if it is a loop's condition, as in `while manager.current_step() < 1000`.
+        It is an iteration start if it is a loop's condition, as in `while manager.current_step() <
+        1000`.
         """
-        may_be_entrance = self._presence is not None and not self.has_open_step
-        if may_be_entrance and self._gate.entrances.is_condition():
-            self._gate.entrances.note_entrance()
+        may_be_start = self._runtime is not None and not self.has_open_step
+        if may_be_start and self._gate.iteration_starts.is_condition():
+            self._gate.iteration_starts.note_start()
             # Only a transfer needs the step to begin right here. Otherwise it may begin later.
             if self._is_transfer_due:
                 self.be_in_step()
@@ -419,20 +421,20 @@ class Engine:
 
     def begin_step_for_forward(self) -> None:
         """Begin the step for a forward pass with gradients, unless the gate holds the step back."""
-        self._begin_unless_entrance_follows()
+        self._begin_unless_start_follows()
         self._stale_gradients.forward_begins()
-        if not self._gate.awaits_entrance:
-            self._gate.entrances.note_forward()
+        if not self._gate.awaits_iteration_start:
+            self._gate.iteration_starts.note_forward()
             self.step_so_far.has_forward = True
 
-    def _begin_unless_entrance_follows(self) -> None:
-        """Begin the step, unless a transfer of state is due and an entrance is about to come.
+    def _begin_unless_start_follows(self) -> None:
+        """Begin the step, unless a transfer of state is due and an iteration start is about to come.
 
-        Before that entrance the model may hold temporary weights, which a joiner must not get. A
-        script may swap in an average of the weights to draw a picture, for example.
+        Before that iteration start the model may hold temporary weights, which a joiner must not
+        get. A script may swap in an average of the weights to draw a picture, for example.
         """
-        if self._gate.entrances.is_entrance_ahead and self._is_transfer_due:
-            self._gate.await_entrance()
+        if self._gate.iteration_starts.is_start_ahead and self._is_transfer_due:
+            self._gate.await_iteration_start()
         else:
             self.be_in_step()
 
@@ -450,15 +452,15 @@ class Engine:
         In a group of several ranks this is always False. The ranks would notice the eviction at
         different times, so they all learn of it from `decide` instead.
         """
-        return self.presence.group_size == 1 and self.stepper.is_left_out
+        return self.runtime.group_size == 1 and self.stepper.is_left_out
 
-    def _handle_missing_entrance(self) -> None:
-        """Stop waiting for an entrance, because the script is about to reduce or vote.
+    def _handle_missing_start(self) -> None:
+        """Stop waiting for an iteration start, because the script is about to reduce or vote.
 
-        This matters only if the step was put off until an entrance that has not come. The gate then
-        decides whether this group begins the step now, or sits it out.
+        This matters only if the step was put off until an iteration start that has not come. The
+        gate then decides whether this group begins the step now, or sits it out.
         """
-        must_begin = self._gate.give_up_entrance()
+        must_begin = self._gate.give_up_iteration_start()
         if must_begin:
             self.be_in_step()
 
@@ -468,7 +470,7 @@ class Engine:
         If a step has already begun, this only loads the job's state into parts that the script has
         registered late (see `register`). While this group sits out, no step begins.
         """
-        self._gate.stop_awaiting_entrance()
+        self._gate.stop_awaiting_iteration_start()
         if not self.has_ever_begun:
             self.stepper.along.mode = self.join_mode if self._can_run_along else JoinMode.WAIT
             for prepare in self._preparations:
@@ -484,11 +486,11 @@ class Engine:
         # `begin` may wait for long, and may replace the state. So this comes before and after it.
         self._note_state_between_steps()
         if self.stepper.begin():
-            self._main_rank.step_begun(self.presence, self.stepper.current_beginning())
+            self._main_rank.step_begun(self.runtime, self.stepper.current_beginning())
             # A joiner's script starts at the top of its loop. If the members have let this group
             # join in the middle of their iteration, the scripts would stay at different places.
             # In that case this group leaves the quorum again, and enters at a later step.
-            if self._gate.entrances.declines_entry() and self.runs_along_now:
+            if self._gate.iteration_starts.declines_entry() and self.runs_along_now:
                 self.stepper.along.step_aside(_LET_IN_MID_ITERATION, Setback.LATE)
         self.live_state.load_late()
         self._note_state_between_steps()
@@ -501,7 +503,7 @@ class Engine:
         """Begin a step if `place`, the line that calls `zero_grad()`, is at the top of the loop."""
         is_top_of_loop = self._gate.note_zero_grad(place)
         if is_top_of_loop:
-            self._begin_unless_entrance_follows()
+            self._begin_unless_start_follows()
 
     # ---- a loop goes on, or ends
 
@@ -557,7 +559,7 @@ class Engine:
 
     def reduce(self, reduction: Reduction) -> None:
         """Add gradients to the step. `complete_reductions` waits for them."""
-        self._handle_missing_entrance()
+        self._handle_missing_start()
         self.step_so_far.has_gradients = True
         if not self._gate.sits_out:
             self.stepper.append(reduction)
@@ -569,8 +571,8 @@ class Engine:
         # The gradients of a group that runs along do not count anyway.
         if not self._stale_gradients.are_stale or self.runs_along_now:
             return
-        with self.presence.changed:
-            lineage = self.presence.replica.lineage
+        with self.runtime.changed:
+            lineage = self.runtime.replica.lineage
         # Before a history's first step, `init_sync` copies weights that the groups usually share.
         is_first_step = lineage is not None and lineage.is_before_first_step
         if self.live_state.is_from_checkpoint or not is_first_step:
@@ -585,17 +587,17 @@ class Engine:
         """Make a reduction that the step can do without, and wait for it.
 
         The broadcast of buffers before a forward pass is one. It is skipped while this group sits
-        out or waits for an entrance, and once optional reductions have been turned off.
+        out or waits for an iteration start, and once optional reductions have been turned off.
         """
         if not self._gate.holds_step_back and self.stepper.makes_optional:
             self.stepper.reduce_optional(reduction)
 
     def _announce_pass(self, numbers: torch.Tensor, *, waits: bool) -> None:
         """Tell the other members of a backward pass (uneven_passes.py)."""
-        self._handle_missing_entrance()
+        self._handle_missing_start()
         if self._gate.sits_out:
             return
-        announcement = Announcement(numbers, lambda: self.presence.process_group)
+        announcement = Announcement(numbers, lambda: self.runtime.process_group)
         self.stepper.append(announcement)
         self.stepper.end_unit(is_awaited=False)
         if waits:
@@ -625,13 +627,13 @@ class Engine:
                 group_result /= copies.siblings.size
             elif op == "sum":
                 self.advice.sums_over_copies(
-                    copies.siblings.size, are_copies_assumed=self.holdings.are_copies_assumed
+                    copies.siblings.size, are_copies_assumed=self.rank_layout.are_copies_assumed
                 )
         return self.issue(TensorReduction(tensor, reduce_op, is_average, group_result))
 
     def issue(self, reduction: Reduction) -> AllReduce:
         """Start one of the script's own reductions, and return a handle to wait for it."""
-        self._handle_missing_entrance()
+        self._handle_missing_start()
         self.step_so_far.has_script_reduction = True
         if self._gate.sits_out:
             return AllReduce(None, reduction)
@@ -688,10 +690,10 @@ class Engine:
         self._stale_gradients.step_decided()
         self.step_so_far = StepSoFar()
         # Compare the weights between this group's ranks. A group that runs along skips that, since
-        # its ranks take the state over at different speeds. `step_committed` numbers the steps from
+        # its ranks fetch the state at different speeds. `step_committed` numbers the steps from
         # 0, whereas `decision.step` is 1 after the first commit.
         if decision.committed and not decision.ran_along:
-            self.holdings.step_committed(decision.step - 1)
+            self.rank_layout.step_committed(decision.step - 1)
         return decision
 
     def skip_open_step(self) -> None:
@@ -713,14 +715,14 @@ class Engine:
 
     def _prepare_vote(self, turn: str) -> None:
         """Finish the step's bookkeeping, and issue the reductions that are still outstanding."""
-        self._handle_missing_entrance()
+        self._handle_missing_start()
         # After a transfer, the received state is kept for parts that the script registers late.
         # Drop that state now. It is an error if the script has still not registered all its parts.
         # Exception: a group that runs along or sits out may register a part later.
         self.live_state.drop_recovered(may_lack_parts=self._gate.sits_out or self.runs_along_now)
         self._gate.step_made(turn)
         # Warn of a loop like `for step in range(1000)`, if this process began after step 0.
-        self.own_count.check_loop(self.known_step(), self.presence)
+        self.own_count.check_loop(self.known_step(), self.runtime)
         # If other groups make more backward passes in this step, take part in their reductions.
         self.uneven_passes.close(holds_state=not self.runs_along_now)
         self.modules.average_gradients()
@@ -734,7 +736,7 @@ class Engine:
         return self.samples.check(self.stepper.contributions)
 
     def _note_commit(self, decision: StepResult) -> None:
-        presence = self.presence
+        runtime = self.runtime
         checkpoints = self.live_state.checkpoints
         self.batches_committed += decision.participants
         self.commits += 1
@@ -742,28 +744,28 @@ class Engine:
         # Stop postponing checkpoints. Normally `save_after_epoch` has done that already. But a
         # script that trains on without a sampler after its epochs may never reach that method.
         self.stepper.postpones_checkpoint = False
-        if presence.group_size > 1 and self.uneven_passes.may_be_uneven(decision.contributions):
+        if runtime.group_size > 1 and self.uneven_passes.may_be_uneven(decision.contributions):
             # Optional reductions work only while all groups make equally many passes in a step,
             # and from now on the groups may differ. Turn those reductions off in advance, because
             # this group's ranks could notice a mismatch at different times. A group of one rank
             # can wait until a mismatch happens (stepper.py).
             self.stepper.makes_optional = False
-        is_first_group = self._main_rank.step_committed(presence, tuple(decision.contributions))
+        is_first_group = self._main_rank.step_committed(runtime, tuple(decision.contributions))
         checkpoints.step_committed(decision.step, is_due=decision.saves, is_first=is_first_group)
         all_groups = max(decision.participants, self.announced_groups)
         self.times.step_committed(
             share=decision.participants / all_groups, groups=decision.participants
         )
-        presence.replica.saved_at = checkpoints.saved_at
-        presence.replica.failed_save = checkpoints.failed_save
-        presence.replica.expects_save_since = checkpoints.expects_save_since
-        presence.log_if_back(decision.step, decision.contributions)
+        runtime.replica.saved_at = checkpoints.saved_at
+        runtime.replica.failed_save = checkpoints.failed_save
+        runtime.replica.expects_save_since = checkpoints.expects_save_since
+        runtime.log_if_back(decision.step, decision.contributions)
 
     def script_differs(self, text: str) -> None:
         """React to this group's script doing something else than the others. `text` says what.
 
-        A group that runs along leaves the quorum. A group that sits out or waits for an entrance
-        does nothing. Any other group raises ConfigError.
+        A group that runs along leaves the quorum. A group that sits out or waits for an iteration
+        start does nothing. Any other group raises ConfigError.
         """
         if self.runs_along_now:
             self.stepper.along.step_aside(text)
@@ -792,7 +794,7 @@ class Engine:
 
     def _is_first_local_step(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether a script that wraps nothing is about to train a registered module."""
-        if self._presence is None or self._has_optimizer or self.holdings.has_wrapped_modules:
+        if self._runtime is None or self._has_optimizer or self.rank_layout.has_wrapped_modules:
             return False
         # torch.distributed.checkpoint steps with a learning rate of 0, only to create the
         # optimizer's state. That is no training, so such parameter groups are left out.
@@ -825,12 +827,12 @@ class Engine:
             self._evaluator.next_name(self.current_step),  # `next_name` calls `current_step()`
             batches,
             measure,
-            copies=self.holdings.copies_of_all(),
+            copies=self.rank_layout.copies_of_all(),
             known_step=self.known_step(),
-            presence=self.presence,
+            runtime=self.runtime,
             runs_modules=runs_modules,
         )
-        self._main_rank.evaluation_ended(self.presence, is_first_survivor)
+        self._main_rank.evaluation_ended(self.runtime, is_first_survivor)
         return total
 
     def run_in_first_group(self, compute: Callable[[], Any]) -> torch.Tensor:
@@ -851,7 +853,7 @@ class Engine:
     @contextlib.contextmanager
     def section(self, name: str) -> Iterator[None]:
         """Mark a block in which this group may keep the others waiting, and is not called stuck."""
-        with self.presence.timekeeper.script_section(name):
+        with self.runtime.timekeeper.script_section(name):
             yield
 
     @contextlib.contextmanager
@@ -859,7 +861,7 @@ class Engine:
         """Mark a block in which the script waits for a batch."""
         self._note_state_between_steps()
         try:
-            with self.presence.timekeeper.loading():
+            with self.runtime.timekeeper.loading():
                 yield
         except Exception as error:
             self.rescuing.error_of_draw = error
@@ -867,26 +869,26 @@ class Engine:
 
     def note_forward(self) -> None:
         """Note that a forward pass in training mode begins, for the timing of the step."""
-        self.presence.timekeeper.note_forward()
+        self.runtime.timekeeper.note_forward()
 
     def note_evaluation(self) -> None:
         """Note that a forward pass in eval mode begins. That may happen outside of a job, too."""
-        if self._presence is not None:
-            self._presence.timekeeper.note_evaluation()
+        if self._runtime is not None:
+            self._runtime.timekeeper.note_evaluation()
 
     # ---- questions about this process's progress
 
     @property
-    def presence(self) -> Presence:
+    def runtime(self) -> MemberRuntime:
         """This process's connection to the job. Raises ConfigError unless the engine is running."""
-        if self._presence is None:
+        if self._runtime is None:
             raise ConfigError(_NOT_STARTED)
-        return self._presence
+        return self._runtime
 
     @property
     def stepper(self) -> Stepper:
         """The Stepper that runs each step. Raises ConfigError unless the engine is running."""
-        if self._presence is None or self._stepper is None:
+        if self._runtime is None or self._stepper is None:
             raise ConfigError(_NOT_STARTED)
         return self._stepper
 
@@ -896,17 +898,17 @@ class Engine:
 
     @property
     def is_running(self) -> bool:
-        return self._presence is not None
+        return self._runtime is not None
 
     @property
     def has_ever_begun(self) -> bool:
-        """Whether this group has begun its first step, and so has taken over the job's state."""
+        """Whether this group has begun its first step, and so has fetched the job's state."""
         return self._stepper is not None and self._stepper.has_ever_begun
 
     @property
     def runs_along_now(self) -> bool:
         """Whether this group runs along in the current step."""
-        return self._stepper is not None and self._stepper.along.is_partial
+        return self._stepper is not None and self._stepper.along.is_learner
 
     @property
     def is_between_steps(self) -> bool:
@@ -932,26 +934,26 @@ class Engine:
 
     def current_step(self) -> int:
         """Return the job's step. If the script has an optimizer, join the job to learn it."""
-        if self._presence is not None and not self.has_ever_begun and self._has_optimizer:
+        if self._runtime is not None and not self.has_ever_begun and self._has_optimizer:
             self.be_in_step()
         return self.known_step()
 
     def known_step(self) -> int:
         """Return how many committed steps this group knows of. This never joins."""
-        if self._presence is None or not self.has_ever_begun:
+        if self._runtime is None or not self.has_ever_begun:
             return self._last_step
-        with self._presence.changed:
-            step = self._presence.replica.step
+        with self._runtime.changed:
+            step = self._runtime.replica.step
         # The step is -1 while this member has no lineage.
         return step if step >= 0 else self._last_step
 
     def num_participants(self) -> int:
-        presence = self.presence
-        with presence.changed:
-            return len(presence.replica.whole_members)
+        runtime = self.runtime
+        with runtime.changed:
+            return len(runtime.replica.full_members)
 
     def participating_rank(self) -> int | None:
-        return self._main_rank.participating_rank(self.presence)
+        return self._main_rank.participating_rank(self.runtime)
 
     def is_main(self) -> bool:
         is_main = self._main_rank.is_main
@@ -959,8 +961,8 @@ class Engine:
 
     def is_first_in(self, quorum: Quorum) -> bool:
         """Return whether this group ranks lowest of the members that made the most recent step."""
-        presence = self.presence
-        return self._main_rank.first_among(presence, quorum.member_ids) == presence.replica.member
+        runtime = self.runtime
+        return self._main_rank.first_among(runtime, quorum.member_ids) == runtime.replica.member
 
     @property
     def is_alone(self) -> bool:
@@ -977,22 +979,22 @@ class Engine:
         returns that member's name as its own. Its script then makes as many passes as that member.
         """
         begun = self.stepper.current_beginning()
-        me = begun.members[-1] if begun.is_partial else begun.member
+        me = begun.members[-1] if begun.is_learner else begun.member
         return tuple(map(str, begun.members)), str(me)
 
     def group_place(self) -> tuple[int, int]:
         """Return this rank's number within its replica group, and how many ranks that has."""
-        return self.presence.group_rank, self.presence.group_size
+        return self.runtime.group_rank, self.runtime.group_size
 
     def lineage(self) -> str:
         """Return history, step and digest. They are equal on members with equal weights."""
-        with self.presence.changed:
-            return str(self.presence.replica.lineage)
+        with self.runtime.changed:
+            return str(self.runtime.replica.lineage)
 
     def has_been_drained(self) -> bool:
         """Return whether this group has left the quorum, as it was asked to."""
-        with self.presence.changed:
-            return self.presence.replica.has_left
+        with self.runtime.changed:
+            return self.runtime.replica.has_left
 
     @property
     def announced_groups(self) -> int:
@@ -1020,15 +1022,15 @@ class Engine:
         """
         return self._settings or manager_settings(**self._arguments)
 
-    # ---- the engine's own part of the state that a joiner takes over
+    # ---- the engine's own part of the state that a joiner fetches
 
     def _state_dict(self) -> dict[str, object]:
         return {
             "batches_committed": self.batches_committed,
             "comparison": self.comparison.state_dict(),
             "since_checkpoint_s": self.live_state.checkpoints.since_due_s,
-            "turns": self._gate.turns.state_dict(),
-            "entrances": self._gate.entrances.state_dict(),
+            "turns": self._gate.optimizer_order.state_dict(),
+            "entrances": self._gate.iteration_starts.state_dict(),
             "time": self.times.state_dict(),
             "announces_passes": self.uneven_passes.are_announced,
             "first_members": self.uneven_passes.first_members,
@@ -1038,8 +1040,8 @@ class Engine:
 
     def _load_state_dict(self, state: dict[str, Any]) -> None:
         self.comparison.load_state_dict(state["comparison"])
-        self.holdings.state_replaced()
-        self._gate.turns.load_state_dict(state["turns"])
+        self.rank_layout.state_replaced()
+        self._gate.optimizer_order.load_state_dict(state["turns"])
         if self.live_state.is_from_checkpoint:
             # A checkpoint begins a new history, so two of the saved values are ignored:
             # - `first_members` describes the first step of the old history.
@@ -1048,7 +1050,7 @@ class Engine:
             self.uneven_passes.first_members = []
         else:
             self.uneven_passes.first_members = state.get("first_members", [])
-            self._gate.entrances.load_state_dict(state.get("entrances", {}))
+            self._gate.iteration_starts.load_state_dict(state.get("entrances", {}))
             self.advice.has_named_running_along = state.get("has_named_running_along", False)
             if self._stepper is not None:
                 self._stepper.makes_optional = state.get("makes_optional", True)

@@ -17,7 +17,7 @@ A group never writes the last checkpoint in these three cases:
 
 from everstep.engine.joining.recovering import Recovery
 from everstep.engine.member.main_rank import MainRank
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import LiveState, Save
 
 
@@ -27,14 +27,14 @@ class LastCheckpoint:
     def __init__(
         self,
         step: int,
-        presence: Presence,
+        runtime: MemberRuntime,
         live_state: LiveState,
         main_rank: MainRank,
         recovery: Recovery | None,
     ) -> None:
         """`recovery` is None if the Manager has failed while it started."""
         self._step = step
-        self._presence = presence
+        self._runtime = runtime
         self._live_state = live_state
         self._main_rank = main_rank
         self._recovery = recovery
@@ -52,9 +52,9 @@ class LastCheckpoint:
         """
         # The quorum may still change, so the ranks of one group could each choose a different
         # writer now. A group of several ranks therefore keeps the writer of the most recent step.
-        if self._presence.group_size == 1:
+        if self._runtime.group_size == 1:
             self._choose_writer_again()
-        with self._presence.timekeeper.section("checkpoint"):
+        with self._runtime.timekeeper.section("checkpoint"):
             self._write(self._live_state.save)
 
     def write_after_leaving(self, state: Save | None = None) -> None:
@@ -71,7 +71,7 @@ class LastCheckpoint:
         if self._is_torn:
             return
         # `participating_rank` is this group's index among the step's contributors in the quorum.
-        is_writer = self._main_rank.participating_rank(self._presence) == 0
+        is_writer = self._main_rank.participating_rank(self._runtime) == 0
         # The Checkpointer learns who writes only through `step_committed`. So report the step a
         # second time. `is_due=False` keeps this call from asking for a periodic save.
         self._live_state.checkpoints.step_committed(self._step, is_due=False, is_first=is_writer)
@@ -80,7 +80,7 @@ class LastCheckpoint:
         """Write the job's last checkpoint, unless it exists or is another group's to write."""
         # `others_stay` is set if this group has left on request while the others train on, or was
         # told to end because they have finished. The normal end of a script does not set it.
-        is_left_to_others = self._is_torn or self._presence.replica.others_stay
+        is_left_to_others = self._is_torn or self._runtime.replica.others_stay
         # `end` takes a function that returns the training state, and writes only in the writer.
         # Given None, `end` writes nothing, and only waits for a save that is under way.
         self._live_state.checkpoints.end(None if is_left_to_others else state)

@@ -19,7 +19,7 @@ POSITION_KEY = "everstep"
 LOCAL_STATE_FIELDS = ("is_local_process_zero", "is_world_process_zero")
 
 
-# ---- what a joiner takes over, besides the model, the optimizer and the sampler
+# ---- what a joiner fetches, besides the model, the optimizer and the sampler
 
 
 def progress_of(trainer: Any) -> Mapping[str, object]:

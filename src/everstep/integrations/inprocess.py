@@ -322,8 +322,8 @@ class _HookModule:
 
 
 # Scripts use these names as modules, as in `inprocess.initialize.RetryController(...)`. The idle
-# hooks are NVIDIA's base classes, the hooks whose work Everstep does in every call anyway, and those
-# of `nested_restarter`, which only write lines for NVIDIA's log.
+# hooks are NVIDIA's base classes, the hooks whose work Everstep does in every call anyway, and
+# those of `nested_restarter`, which only write lines for NVIDIA's log.
 initialize = _HookModule(
     "initialize", RetryController=_RetryController, **_idle_hooks("Initialize")
 )

@@ -62,7 +62,7 @@ def _is_whole_epoch(setting: Any) -> bool:
     return isinstance(setting, float) and setting == 1.0
 
 
-# ---- what a joiner takes over, besides the model, the optimizers and the sampler
+# ---- what a joiner fetches, besides the model, the optimizers and the sampler
 
 
 def progress_of(trainer: Any) -> Mapping[str, object]:
@@ -78,7 +78,7 @@ def progress_of(trainer: Any) -> Mapping[str, object]:
 def load_progress(trainer: Any, state: dict[str, Any]) -> None:
     """Load what `progress_of` has returned in another group."""
     # Loading the loops' state makes Lightning act as after a resume. That is wrong at the start
-    # of a job, where the groups take over the first group's state before any batch.
+    # of a job, where the groups fetch the first group's state before any batch.
     has_begun_training = any(state["loops"]["epoch_loop.batch_progress"]["total"].values())
     if has_begun_training:
         trainer.fit_loop.load_state_dict(state["loops"])

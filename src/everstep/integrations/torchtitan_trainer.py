@@ -2,7 +2,7 @@
 
 torchtitan's trainer believes that it trains alone, on the ranks of its group. This module adds what
 several groups need: it averages the gradients, picks the group's part of the data, repeats aborted
-steps, and registers the state that a joining group takes over. Only the *first* group writes
+steps, and registers the state that a joining group fetches. Only the *first* group writes
 checkpoints and logs. That is the lowest-ranked of the groups that made the most recent step.
 
 The trainer and the Manager each count steps. Normally their counts are equal. With DiLoCo, the
@@ -119,7 +119,7 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
         # Everstep will call `newest`, `load`, `step_committed` and `end`, which override methods of
         # the base class Checkpoints. They count steps as the Manager does.
         engine_of(manager).set_checkpoints(self)
-        # A joiner takes over the trainer's counters, too.
+        # A joiner fetches the trainer's counters, too.
         manager.register("trainer", self)
         # Keep the checkpointer's original methods, and put ours in their place.
         self._original_load = self.checkpointer.load
@@ -210,7 +210,7 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
     def _join(self, step: int = _NOT_SET) -> None:
         """Join the job. The trainer calls this in place of loading a checkpoint.
 
-        If the job is running already, this group takes the state over from a member. If the job
+        If the job is running already, this group fetches the state from a member. If the job
         begins with this group, the Manager calls `load` to read the newest checkpoint.
         """
         newest = self.newest()

@@ -128,7 +128,7 @@ class Orders:
         """End a drained member after `grace_s`, if it is still there then and holds no state.
 
         A drained member normally leaves by itself, at its next step boundary. But suppose it is a
-        partial member, and hangs while it still copies the state. It then drops out of the quorum,
+        learner, and hangs while it still copies the state. It then drops out of the quorum,
         and never reaches that boundary. Its processes stay until its agents are told to end them.
         """
         links = self.book.links_of(name)

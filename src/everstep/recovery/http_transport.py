@@ -12,7 +12,7 @@ job. It sends a manifest of the state's structure, the tensors' bytes in chunks,
 
 A *snapshot* is the state as it is served, straight from the live tensors (snapshot.py). Each one is
 served under a *key*, a name that donor and joiner both compute, so that the joiner can ask for it.
-A later snapshot may have the same key (engine/joining/lending.py). So each also has a random *id*,
+A later snapshot may have the same key (engine/joining/serving.py). So each also has a random *id*,
 which keeps a joiner from reading one snapshot's chunks with another's manifest.
 
 A joiner accepts no chunk without its digest. Before the donor changes the tensors, it revokes the
@@ -76,10 +76,10 @@ class HttpTransport:
 
     - An *offer* is what every transport has: the donor calls `offer` and pauses, and the joiner
       calls `fetch`. There is one offer at a time, so a new one replaces the old one.
-    - A *loan* is read while the donor trains (pieces.py): the donor calls `lend`, and the joiner
-      calls `read`. Several loans may be open at once. Only this transport has them.
+    - A *live offer* is read while the donor trains (pieces.py): the donor calls `lend`, and the
+      joiner calls `read`. Several may be open at once. Only this transport has them.
 
-    `withdraw` ends an offer or a loan.
+    `withdraw` ends either kind.
     """
 
     name = "http"
@@ -87,11 +87,11 @@ class HttpTransport:
     def __init__(self, stall_s: float = STALL_S) -> None:
         self.stall_s = stall_s
         self._token = b""
-        # This is the lock for the offer, the loans and the joiners.
+        # This is the lock for the offers and the joiners.
         self._changed = threading.Condition()
         self._offer: _Offer | None = None
         # The snapshots of `lend`, by key. They are served in addition to the offer.
-        self._loans: dict[str, Snapshot] = {}
+        self._live_offers: dict[str, Snapshot] = {}
         # Maps each joiner's connection to the key that it may ask for, and its serving thread.
         self._joiners: dict[socket.socket, tuple[str, threading.Thread]] = {}
         self._listener: socket.socket | None = None
@@ -130,14 +130,14 @@ class HttpTransport:
         if self._offer is not None and self._offer.key == key:
             self._replace_offer(None)
         with self._changed:
-            if key in self._loans:
-                self._loans.pop(key).revoke()
+            if key in self._live_offers:
+                self._live_offers.pop(key).revoke()
                 self._disconnect(lambda other: other == key)
 
     def lend(self, key: str, snapshot: Snapshot) -> None:
         """Serve this snapshot under `key` until it is withdrawn. Other snapshots stay available."""
         with self._changed:
-            self._loans[key] = snapshot
+            self._live_offers[key] = snapshot
             self._changed.notify_all()
 
     def is_asked_for(self, key: str) -> bool:
@@ -145,7 +145,7 @@ class HttpTransport:
         return any(joiner_key == key for joiner_key, _ in tuple(self._joiners.values()))
 
     def read(self, address: str, key: str, arrival: Arrival) -> Fetch:
-        """Return a fetch of what one donor lends under this key. It writes into `arrival`."""
+        """Return a fetch of what one donor serves under this key. It writes into `arrival`."""
         return Fetch([address], key, self._token, arrival)
 
     def fetch(self, transfer: Transfer, arrival: Arrival) -> Fetch:
@@ -156,7 +156,7 @@ class HttpTransport:
     def close(self) -> None:
         self._is_closed = True
         self._replace_offer(None)
-        for key in tuple(self._loans):
+        for key in tuple(self._live_offers):
             self.withdraw(key)
         if self._listener is None or self._gate is None:
             return
@@ -174,7 +174,7 @@ class HttpTransport:
         self._unguard()
 
     def offered(self, key: str, wait_s: float = 0.0) -> Snapshot | None:
-        """Return the offer or loan under this key, or None if none comes within `wait_s`."""
+        """Return the offer under this key, or None if none comes within `wait_s`."""
         with self._changed:
             self._changed.wait_for(lambda: self._is_closed or self._snapshot_for(key), wait_s)
             return self._snapshot_for(key)
@@ -182,7 +182,7 @@ class HttpTransport:
     def _snapshot_for(self, key: str) -> Snapshot | None:
         if self._offer is not None and self._offer.key == key:
             return self._offer.snapshot
-        return self._loans.get(key)
+        return self._live_offers.get(key)
 
     def list_fds(self) -> list[int]:
         """List the sockets for the fork guard.

@@ -185,7 +185,7 @@ class Chunks:
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
-    """The largest manifest and state that a receiver accepts from a peer, and a donor lends."""
+    """The largest manifest and state that a receiver accepts from a peer, and a donor serves."""
 
     # The addition leaves room for the samples of all chunks, and for a transport's header.
     manifest_bytes: int = DESCRIPTION_BYTES_MAX + (64 << 20)

@@ -3,7 +3,7 @@
 A snapshot has a manifest, which describes the state's structure, and the tensors' bytes, which are
 cut into chunks (manifest.py). Each chunk has a *digest*, its checksum.
 
-A snapshot copies nothing: it lends the live tensors. These rules keep a reader from accepting a
+A snapshot copies nothing: it serves the live tensors. These rules keep a reader from accepting a
 chunk that changed while it was read (the idea of a seqlock):
 
 - The owner revokes the snapshot before it changes any tensor.

@@ -3,7 +3,8 @@
 argparse takes any beginning of a flag that fits only one option. So a new option takes
 abbreviations away from older ones: beside `--restart-on-hang`, `--restart` would no longer mean
 `--restart-policy`. The tables here give such abbreviations back. Each has an option's flag, and the
-shortest abbreviation that is kept for it. tests/releases/test_abbreviations.py finds what they lack.
+shortest abbreviation that is kept for it. tests/releases/test_abbreviations.py finds what they
+lack.
 """
 
 import argparse

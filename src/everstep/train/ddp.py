@@ -43,7 +43,7 @@ class DistributedDataParallel(torch.nn.Module):
     Sparse gradients are reduced as dense ones. A parameter that no group has used keeps
     `.grad = None`. Before a forward pass, all groups get the first group's buffers, such as
     BatchNorm's statistics. The module's state is registered with the manager as `name`, so that
-    joiners take it over. The script may call the inner module, too, on the same thread.
+    joiners fetch it. The script may call the inner module, too, on the same thread.
 
     `ranks` matters in a replica group of several ranks. "copies" says that each rank holds the
     whole module: all begin with the weights of rank 0, and gradients are averaged over all ranks.
@@ -73,7 +73,7 @@ class DistributedDataParallel(torch.nn.Module):
         self._engine = engine
         _check_module(module, manager.backend)
         _warn_of_ignored_parameters(engine, module)
-        engine.holdings.add(
+        engine.rank_layout.add(
             name, module, ranks, shares_buffers=self._options.shares_initial_buffers
         )
         self.module = module

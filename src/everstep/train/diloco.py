@@ -59,7 +59,7 @@ class DiLoCo:
       the group in `step()`.
 
     Pass torch's own module and optimizer, without Everstep's wrappers. Each group keeps its own
-    buffers. A joiner takes everything over from one group, also the schedulers of both optimizers.
+    buffers. A joiner fetches everything from one group, also the schedulers of both optimizers.
     Use it on the training thread only.
     """
 
@@ -92,8 +92,9 @@ class DiLoCo:
             raise ConfigError(
                 "Everstep's own wrappers average in every step: pass torch's module and optimizer"
             )
-        # `holdings` tracks whether the ranks of this group hold copies of a module, or parts of it.
-        engine.holdings.add(name, module, ranks)
+        # `rank_layout` tracks whether the ranks of this group hold copies of a module, or parts of
+        # it.
+        engine.rank_layout.add(name, module, ranks)
         # Each group has its own weights between two averages, so `join="run_along"` cannot work.
         engine.join_mode = JoinMode.WAIT
         self._engine = engine
@@ -123,7 +124,7 @@ class DiLoCo:
         self._fragments = [
             _Fragment(*parameters) for parameters in _split(self._local, [*self._agreed], fragments)
         ]
-        # The first forward pass joins the job, and takes over the job's state.
+        # The first forward pass joins the job, and fetches the job's state.
         start_step_hook = BeforeForward(weakref.ref(engine), self._before_forward, module)
         module.register_forward_pre_hook(start_step_hook, prepend=True)
         # The lambda around `state_dict` hides the module from the Manager. Given a bound method
@@ -171,7 +172,7 @@ class DiLoCo:
         if self._has_looked_for_copies:
             return
         self._has_looked_for_copies = True
-        copies = self._engine.holdings.begin_training(self._name)
+        copies = self._engine.rank_layout.begin_training(self._name)
         if copies is not None:
             # Each rank of this group holds a copy of the module. All take rank 0's agreed weights.
             copies.share([*self._agreed])

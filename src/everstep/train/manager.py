@@ -69,7 +69,7 @@ class Manager(FormerMethods):
     - `group_rank` (RANK), `group_size` (WORLD_SIZE): this process among the ranks of its group.
       All ranks make the same steps.
     - `min_replicas`: the fewest groups that may train. With fewer, the job waits and logs why.
-    - `init_sync`: before step 1, all groups take over the initial weights of the first group.
+    - `init_sync`: before step 1, all groups fetch the initial weights of the first group.
     - `backend`: "gloo" reduces tensors on the CPU. "nccl" also reduces those on this process's
       current GPU.
     - `host`: the local address at which other groups reach this one. By default it is the local
@@ -81,8 +81,8 @@ class Manager(FormerMethods):
       until they fail by themselves or reach `collective_timeout_s`.
     - `recovery_transport`: how the job's state is sent to a group that joins: "http",
       "process_group", or an object of your own. All groups need the same.
-    - `join` (EVERSTEP_JOIN): how a group joins a running job. With "run_along" it follows the steps,
-      and takes the state over while the others train. With "wait" the others pause until it has
+    - `join` (EVERSTEP_JOIN): how a group joins a running job. With "run_along" it follows the
+      steps, and fetches the state while the others train. With "wait" the others pause until it has
       the state. The default is "run_along" in a script that calls `steps()`, in the trainers, and
       in groups that `everstep run` has chosen. Elsewhere it is "wait".
     - `compare_within`: the groups compare a part of their weights in each step, and cover all of
@@ -93,7 +93,7 @@ class Manager(FormerMethods):
       the agent's or comes within a second. It works only if the Manager starts on the main thread,
       and the script has no handler of its own.
     - `drain_grace_s`: how long a group that is asked to leave waits for a step boundary, and for
-      another group to take over state that only it holds.
+      another group to fetch state that only it holds.
 
     Call all methods from the training thread, except `report_error`, `drain` and `metrics`.
     `start()` and `with` may raise ConfigError, LighthouseUnreachable or LighthouseRefused. If such
@@ -213,11 +213,11 @@ class Manager(FormerMethods):
         self._engine.prefer_running_along()
         if self._engine.is_running:
             # The lighthouse is told where the loop ends, only to show it in the job's status.
-            self._engine.presence.last_step = count
+            self._engine.runtime.last_step = count
         return Steps(count, self._engine.begin_step_below, self._engine.current_step)
 
     def start_step(self) -> None:
-        """Begin a step: join the job, take over its state and wait for other groups, as needed.
+        """Begin a step: join the job, fetch its state and wait for other groups, as needed.
 
         The sampler, `zero_grad()` and the forward pass do this, too. If a step has begun already,
         it returns at once. Called at the top of the loop, it marks where joining groups enter.
@@ -235,7 +235,7 @@ class Manager(FormerMethods):
         hold parts, rank r reduces only with rank r of the other groups.
         """
         # `copies` is set if every rank of this group holds a copy of every module, and else None.
-        copies = self._engine.holdings.copies_of_all()
+        copies = self._engine.rank_layout.copies_of_all()
         return self._engine.allreduce(tensor, op, copies)
 
     @property
@@ -285,7 +285,7 @@ class Manager(FormerMethods):
     # ---- state
 
     def register(self, name: str, stateful: Stateful) -> None:
-        """Make this object's `state_dict()` a part of what joiners take over and checkpoints hold.
+        """Make this object's `state_dict()` a part of what joiners fetch and checkpoints hold.
 
         Every group registers the same names. The parameters of a module or an optimizer are
         compared between the groups from then on. Once training has begun, registering a name again
@@ -311,7 +311,7 @@ class Manager(FormerMethods):
             )
         else:
             engine.register(name, stateful.state_dict, stateful.load_state_dict, owner=stateful)
-        # If this group has just taken the job's state over, the new object has missed that load.
+        # If this group has just fetched the job's state, the new object has missed that load.
         # It is loaded now, or by this step's forward pass if that is still to come.
         self._engine.load_unless_forward_follows(name)
 
@@ -381,7 +381,7 @@ class Manager(FormerMethods):
         gets the step of the others. In the condition of the training loop, as in
         `while manager.current_step() < n:`, it also marks where joining groups enter.
         """
-        return self._engine.current_step_as_entrance()
+        return self._engine.current_step_as_iteration_start()
 
     def batches_committed(self) -> int:
         """Return the number of participating groups, summed over all committed steps."""
@@ -418,7 +418,7 @@ class Manager(FormerMethods):
         job's web page and `everstep top` show it.
         """
         engine = self._engine
-        replica = engine.presence.replica
+        replica = engine.runtime.replica
         metrics = {"everstep/participants": float(engine.num_participants())}
         if loss is not None:
             metrics["loss"] = float(loss.item() if isinstance(loss, torch.Tensor) else loss)
@@ -426,7 +426,7 @@ class Manager(FormerMethods):
             replica.loss = (step, metrics["loss"])
         metrics["everstep/goodput"] = engine.times.goodput()
         metrics["everstep/steps_per_s"] = engine.times.steps_per_s()
-        spent = engine.presence.timekeeper.spent()
+        spent = engine.runtime.timekeeper.spent()
         for name, milliseconds in msgspec.structs.asdict(spent).items():
             metrics[f"everstep/seconds_{name.removesuffix('_ms')}"] = milliseconds / 1e3
         return metrics

@@ -1,8 +1,8 @@
 """`manager.process_group`: a torch ProcessGroup across the replica groups, for code that needs one.
 
 The members are the replica groups that train together. Each operation runs as an all-reduce of the
-current step (engine/reductions/journal.py). When a member fails, the operation is repeated with the
-remaining members, and its result is the same on all of them.
+current step (engine/reductions/reduction_log.py). When a member fails, the operation is repeated
+with the remaining members, and its result is the same on all of them.
 
 The ranks of this process group stay the same within a step: a member's rank is its place among the
 members that began the step. The quorum's ranks cannot be used, because a failure changes them. One

@@ -1,7 +1,7 @@
 """`es.Optimizer`: a wrapper whose `step()` updates the weights in all replica groups, or in none.
 
 The groups vote on each step, which then commits or aborts. The wrapper also provides the optimizer
-state that a *joiner*, a group that enters the running job, takes over.
+state that a *joiner*, a group that enters the running job, fetches.
 """
 
 import dataclasses
@@ -49,7 +49,7 @@ class Optimizer(torch.optim.Optimizer):
     float32 copies of bfloat16 weights, if the script sets their gradients.
 
     - `schedulers`: `step()` advances these, but only if the step commits. Do not pass a scheduler
-      that the script steps itself. Joiners take over a scheduler's state in either case.
+      that the script steps itself. Joiners fetch a scheduler's state in either case.
     - `skip_nonfinite`: abort the step on every member if an averaged gradient is infinite or NaN.
     - `before_step` is called in `step()`, before the vote. It is kept for scripts of release 0.1.0.
 

@@ -18,11 +18,11 @@ class RngState:
 
     It covers the generators of torch (including the current GPU's), Python and NumPy. A job that
     resumes from a checkpoint draws the numbers that it would have drawn without the interruption.
-    Each replica group draws different numbers: a group that takes over another's state derives a
+    Each replica group draws different numbers: a group that fetches another's state derives a
     new seed from that state and its own name.
 
     Without a manager it behaves as in release 0.1.0: the script registers it, and a group that
-    joins draws the same numbers as the group whose state it takes over.
+    joins draws the same numbers as the group whose state it fetches.
     """
 
     def __init__(self, manager: Manager | None = None) -> None:

@@ -57,7 +57,8 @@ class _Rank(msgspec.Struct):
     state_since: float = 0.0
     # When the next poll is due.
     poll_at: float = 0.0
-    # When the rank's clocks were last restarted: it had waited for a rank that hung, or was held up.
+    # When the rank's clocks were last restarted: it had waited for a rank that hung, or was held
+    # up.
     timeouts_restarted_at: float = -math.inf
     # R8 applies: the rank is held up, or another rank moves its state.
     is_excused: bool = False

@@ -378,7 +378,7 @@ class LighthouseMachine:
         state = self._state
         if not state.is_current(peer.member):
             return []
-        # With `steps_aside`, no collective has failed: a partial member wants to leave the quorum.
+        # With `steps_aside`, no collective has failed: a learner wants to leave the quorum.
         # In the round it will answer that it holds no training state, so the Grant leaves it out.
         # The cause WARMING_UP says that the member has not failed.
         if message.steps_aside and state.round is None:

@@ -6,7 +6,7 @@ draw matching samples and see the same result. A *quorum rank* is a group's posi
 
 import msgspec
 
-from everstep.core.member.partial import Standing
+from everstep.core.member.learners import CatchUpStage
 from everstep.core.types import MemberId, QuorumId
 
 
@@ -22,7 +22,7 @@ class AttemptId(msgspec.Struct, frozen=True, array_like=True):
 class Beginning(msgspec.Struct, frozen=True):
     """An attempt, and the quorum at the moment when the leader began it. All ranks get the same.
 
-    `members` are the quorum's members without the partial ones, ordered by quorum rank. They
+    `members` are the quorum's members without the learners, ordered by quorum rank. They
     determine which samples a rank draws.
     """
 
@@ -30,20 +30,20 @@ class Beginning(msgspec.Struct, frozen=True):
     members: tuple[MemberId, ...]
     member: MemberId  # this group
 
-    # -- All five fields below keep their defaults unless the quorum has partial members.
-    # Each partial member's progress, by quorum rank.
-    partial: dict[int, Standing] = {}
-    # Maps each partial member's quorum rank to the quorum rank of its donor.
+    # -- All five fields below keep their defaults unless the quorum has learners.
+    # Each learner's progress, by quorum rank.
+    learners: dict[int, CatchUpStage] = {}
+    # Maps each learner's quorum rank to the quorum rank of its donor.
     donors: dict[int, int] = {}
     quorum_id: QuorumId | None = None
-    # This group's quorum rank, or -1 if the quorum has no partial members.
+    # This group's quorum rank, or -1 if the quorum has no learners.
     rank: int = -1
-    # The ids of the members whose quorum ranks are the keys of `partial`.
-    partial_members: tuple[MemberId, ...] = ()
+    # The ids of the members whose quorum ranks are the keys of `learners`.
+    learner_ids: tuple[MemberId, ...] = ()
 
     @property
-    def is_partial(self) -> bool:
-        return self.rank in self.partial
+    def is_learner(self) -> bool:
+        return self.rank in self.learners
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):

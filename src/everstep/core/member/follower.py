@@ -106,7 +106,7 @@ class Follower(ReplicaState):
                 self.have_all_scripts_ended = True
                 return []
             case GroupEnds():
-                # FollowerPresence acts on this message.
+                # FollowerRuntime acts on this message.
                 return []
         return self._report_to_leader(event)
 
@@ -250,8 +250,8 @@ class Follower(ReplicaState):
         self._waiting_for = view.waiting_for
         self.beat_interval_s = view.beat_interval_s
         self._is_comparing = view.is_comparing
-        self.partial = view.partial
-        self.is_partial = view.is_partial
+        self.learners = view.learners
+        self.is_learner = view.is_learner
         self.needs_all_at_once = view.needs_all_at_once
         self.donor = view.donor
         self.donors_named = view.donors_named

@@ -23,8 +23,8 @@ def group_ballot(by_rank: Mapping[int, Ballot]) -> Ballot:
         objection=_group_objection(ballots),
         samples=_digest([ballot.samples for ballot in ballots]),
         weights=_combined_digest(weight_digests) if are_weights_compared else None,
-        # A partial member has copied the state only as far as its slowest rank has.
-        standing=min(ballot.standing for ballot in ballots),
+        # A learner has copied the state only as far as its slowest rank has.
+        stage=min(ballot.stage for ballot in ballots),
         # This tells whether a joiner wants to read the state of any rank.
         is_asked=any(ballot.is_asked for ballot in ballots),
     )

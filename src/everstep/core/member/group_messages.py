@@ -11,8 +11,8 @@ never reopened: when it ends, the group ends. docs/protocol.md has the whole pic
 import msgspec
 
 from everstep.core.member.attempts import AttemptId, Outcome
+from everstep.core.member.learners import CatchUpStage
 from everstep.core.member.moves import Ballot
-from everstep.core.member.partial import Standing
 from everstep.core.member.replica_events import EventOfAnyRank
 from everstep.core.messages import Activity, Donor, Refused
 from everstep.core.recovery import RecoveryPlan, RecoveryReport
@@ -114,9 +114,9 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     waiting_for: str
     # The interval of the group's heartbeats, as the lighthouse has set it.
     beat_interval_s: float
-    # A *partial* member is a group that follows the steps while it still copies the training state
-    # (partial.py). This dict has the progress of each such group, by its position in the quorum.
-    partial: dict[int, Standing] = {}
+    # A *learner* is a group that follows the steps while it still copies the training state
+    # (learners.py). This dict has the progress of each such group, by its position in the quorum.
+    learners: dict[int, CatchUpStage] = {}
     # This group has failed to copy the state piece by piece while the other groups train. They must
     # now pause while this group fetches the whole state.
     needs_all_at_once: bool = False
@@ -129,9 +129,9 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     is_departing: bool = False
     # The script has ended on some rank of the group.
     has_some_script_ended: bool = False
-    # This group itself is a partial member. The dict `partial` cannot replace this flag: the dict
+    # This group itself is a learner. The dict `learners` cannot replace this flag: the dict
     # is reset for each new quorum, and may then be empty while this group still copies the state.
-    is_partial: bool = False
+    is_learner: bool = False
 
 
 class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):

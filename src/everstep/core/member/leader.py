@@ -94,9 +94,9 @@ class Leader(Replica):
     def __init__(self, config: ReplicaConfig, group_size: int, now: float) -> None:
         super().__init__(config)
         self.group_size = group_size
-        # The inherited `_lends_at` has the address at which each rank serves its state to joiners.
+        # The inherited `_serves_at` has the address at which each rank serves its state to joiners.
         # A follower's address is "" until all ranks have reported ReadyToJoin.
-        self._lends_at += ("",) * (group_size - 1)
+        self._serves_at += ("",) * (group_size - 1)
         # The events that the ranks have reported, by the event's type and then by rank. An event
         # that belongs to a quorum or an attempt is forgotten when that is over.
         self._reports: collections.defaultdict[type, dict[int, Any]] = collections.defaultdict(dict)
@@ -318,7 +318,7 @@ class Leader(Replica):
         match event:
             case ReadyToJoin():
                 follower_addresses = (reports[rank].recovery for rank in range(1, self.group_size))
-                self._lends_at = (self.config.recovery, *follower_addresses)
+                self._serves_at = (self.config.recovery, *follower_addresses)
                 runs_along = all(report.runs_along for report in reports.values())
                 return super().receive(ReadyToJoin(runs_along=runs_along), now)
             case BarrierEnded():
@@ -448,13 +448,13 @@ class Leader(Replica):
             refusal=self.refusal,
             waiting_for=self.waiting_for,
             beat_interval_s=self._link.beat_interval_s,
-            partial=self.partial,
+            learners=self.learners,
             needs_all_at_once=self.needs_all_at_once,
             donor=self.donor,
             donors_named=self.donors_named,
             is_departing=self.is_departing,
             has_some_script_ended=self.has_some_script_ended,
-            is_partial=self.is_partial,
+            is_learner=self.is_learner,
         )
 
 

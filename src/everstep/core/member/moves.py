@@ -9,7 +9,7 @@ A *rank* is a process of one group here. A *quorum rank* is a group's position i
 
 import msgspec
 
-from everstep.core.member.partial import Standing
+from everstep.core.member.learners import CatchUpStage
 from everstep.core.recovery import Claim
 from everstep.core.types import Lineage, Quorum, QuorumId
 
@@ -40,7 +40,7 @@ class Recover(msgspec.Struct, frozen=True):
     source: int
     lineage: Lineage
     donors: tuple[int, ...] = ()
-    # The group will be a partial member. So it may leave large tensors for later.
+    # The group will be a learner. So it may leave large tensors for later.
     runs_along: bool = False
 
 
@@ -112,8 +112,8 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=
     weights: int | None = None
     # Whether this step is the last of an iteration of the script's loop, so that others may join.
     ends_iteration: bool = True
-    # If this group is a partial member, how far this rank has got with copying the state.
-    standing: Standing = Standing.WHOLE
+    # If this group is a learner, how far this rank has got with copying the state.
+    stage: CatchUpStage = CatchUpStage.FULL
     # A group that has not joined yet wants to read this rank's state.
     is_asked: bool = False
 
@@ -126,5 +126,5 @@ class VoteCast(msgspec.Struct, frozen=True):
     # The quorum that this group wants for the next step. It may be the current one.
     proposal: QuorumId
     weights: int | None = None
-    # How far this group has copied the state. It is None unless the quorum has partial members.
-    standing: Standing | None = None
+    # How far this group has copied the state. It is None unless the quorum has learners.
+    stage: CatchUpStage | None = None

@@ -5,7 +5,7 @@ engine/member/news_log.py also writes a sentence for the user. It uses only the 
 extra attributes, so the text of a debug line may change freely.
 """
 
-from everstep.core.member.partial import Setback
+from everstep.core.member.learners import Setback
 from everstep.core.types import Cause, Log
 
 

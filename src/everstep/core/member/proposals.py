@@ -8,7 +8,7 @@ as T4b name rules in docs/protocol.md.
 
 import dataclasses
 
-from everstep.core.member.partial import Standing
+from everstep.core.member.learners import CatchUpStage
 from everstep.core.member.replica_events import VoteEnded
 from everstep.core.types import LocalProtocolError, Quorum, QuorumId
 
@@ -49,17 +49,17 @@ class Proposals:
         return self.joiners_waited_steps >= JOINER_WAIT_STEPS_MAX
 
     def choose(
-        self, quorum: Quorum, partial: dict[int, Standing], *, ends_iteration: bool
+        self, quorum: Quorum, learners: dict[int, CatchUpStage], *, ends_iteration: bool
     ) -> QuorumId:
         """Return the quorum to vote for: the newest proposal, or else the current quorum.
 
-        `quorum` is the current one. `partial` has the ranks of its *partial* members, which are
-        still copying the state (partial.py).
+        `quorum` is the current one. `learners` has the ranks of its *learners*, which are
+        still copying the state (learners.py).
 
         The member puts a proposal off, by voting for the current quorum, in two cases:
 
-        - The proposal keeps only partial members, so nobody would hold the state. The proposal
-          waits until one of them has become whole (P4).
+        - The proposal keeps only learners, so nobody would hold the state. The proposal
+          waits until one of them has become a full member (P4).
         - The proposal has joiners, and the script is in the middle of an iteration, such as between
           the two optimizers of a GAN. A joiner's script starts at the top of its loop, so the
           proposal waits for the iteration's end, or for JOINER_WAIT_STEPS_MAX steps (T4b).
@@ -68,7 +68,7 @@ class Proposals:
         if newest == quorum.id:
             return newest
         proposal = self._by_id[newest]
-        if partial and not _keeps_a_whole_member(proposal, whole=quorum.without(partial)):
+        if learners and not _keeps_a_full_member(proposal, full_members=quorum.without(learners)):
             return quorum.id
         if ends_iteration or self.have_joiners_waited_too_long:
             return newest
@@ -96,6 +96,6 @@ def has_joiners(proposal: Quorum, quorum: Quorum) -> bool:
     return not all(map(quorum.is_member, proposal.member_ids))
 
 
-def _keeps_a_whole_member(proposal: Quorum, whole: Quorum) -> bool:
-    """Return whether the proposal keeps a member of `whole`, or is empty and so ends the job."""
-    return not proposal.members or any(map(proposal.is_member, whole.member_ids))
+def _keeps_a_full_member(proposal: Quorum, full_members: Quorum) -> bool:
+    """Return whether the proposal keeps a member of `full_members`, or is empty and so ends the job."""
+    return not proposal.members or any(map(proposal.is_member, full_members.member_ids))

@@ -1,7 +1,7 @@
 """The state machine by which a replica group follows the protocol: it joins, votes and recovers.
 
 Labels such as T1, L7 and P3 name rules in docs/protocol.md. T rules run on the training thread, L
-rules on the link thread, and P rules concern partial members (partial.py). These words recur:
+rules on the link thread, and P rules concern learners (learners.py). These words recur:
 
 - *Frozen*: after a failure the lighthouse sends a Notice. The member then aborts its collectives,
   and accepts no result until the lighthouse's decision arrives, which is called a Grant.
@@ -10,7 +10,7 @@ rules on the link thread, and P rules concern partial members (partial.py). Thes
 - *Settled*: the member has passed that barrier and has a `lineage`, so it can reduce and vote. A
   joiner gets its `lineage` when it has received the state, or when it begins to run along.
 - *Without state*: `holds_state` is False. That is so for a member that has no `lineage`. It is also
-  so for a partial member, whose `lineage` only says which step it follows.
+  so for a learner, whose `lineage` only says which step it follows.
 - *Away*: a joiner has stepped aside, and is not let in until its script begins another iteration.
 
 Each replica group has one such machine, in its leader (rank 0). Two threads share it under one
@@ -45,9 +45,10 @@ import math
 import msgspec
 
 from everstep.core.member import replica_log
+from everstep.core.member.catch_up_stages import expected_stages, stage_to_send, stages_after
+from everstep.core.member.learners import COLD_STEPS, LATENESS_CHECK_S, CatchUpStage, Setback
 from everstep.core.member.moves import Ballot, VoteCast
 from everstep.core.member.news import JoinedWithinIteration, Left
-from everstep.core.member.partial import COLD_STEPS, LATENESS_CHECK_S, Setback, Standing
 from everstep.core.member.proposals import has_joiners
 from everstep.core.member.replica_events import (
     AskToLeave,
@@ -69,7 +70,6 @@ from everstep.core.member.replica_events import (
     VoteEnded,
 )
 from everstep.core.member.replica_state import DroppedAttempt, ReplicaState
-from everstep.core.member.standings import expected_standings, standing_to_send, standings_after
 from everstep.core.member.transitions import Transition
 from everstep.core.messages import (
     Activity,
@@ -116,7 +116,7 @@ FAILED_AGAIN_S = 2.0
 class Replica(ReplicaState):
     """The state machine of one member. Only events change it. Read it under the lock."""
 
-    # When a partial member next checks whether its slow first steps keep the others waiting.
+    # When a learner next checks whether its slow first steps keep the others waiting.
     _check_lateness_at = 0.0
 
     @property
@@ -526,10 +526,10 @@ class Replica(ReplicaState):
             # In a group of several ranks, a slower rank may not have handed all counted units to
             # its script yet. It must still do so, and needs the count (`ReplicaState.given_in`).
             self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)
-            # A whole member's tensors keep their values, which are an outdated state from now on.
-            self._has_older_state = not self.is_partial
+            # A full member's tensors keep their values, which are an outdated state from now on.
+            self._has_older_state = not self.is_learner
         self.lineage = None
-        self.is_partial = False
+        self.is_learner = False
         self._change_phase(Transition.EVICTED)
         self._reset_for_attempt(0)
         self.is_frozen = False
@@ -549,12 +549,13 @@ class Replica(ReplicaState):
             return []
         self.plan = self._plan(event.claims)
         self.units = self.plan.units
-        self.partial = dict.fromkeys(self.plan.partial, Standing.ENTERED)
-        if self.is_partial and self._is_below_minimum(self.quorum):
-            # Too few whole members are left to commit a step. So this partial member steps aside,
+        self.learners = dict.fromkeys(self.plan.learners, CatchUpStage.ENTERED)
+        if self.is_learner and self._is_below_minimum(self.quorum):
+            # Too few full members are left to commit a step. So this learner steps aside,
             # and joins again without running along (P1).
-            # A group that steps aside too often gives up joining (partial.py). Only the reason LATE
-            # is exempt from that limit. So the member gives that reason, although it is not late.
+            # A group that steps aside too often gives up joining (learners.py). Only the reason
+            # LATE is exempt from that limit. So the member gives that reason, although it is not
+            # late.
             why = "without it there are fewer groups than min_replicas, so it is needed at once"
             return self._step_aside(Setback.LATE, why, now)
         self.is_settled = self.lineage is not None
@@ -571,13 +572,13 @@ class Replica(ReplicaState):
         self.attempt = self.plan.attempt
         self.is_settled = True
         self._has_older_state = False
-        self.is_partial = self.rank in self.partial
-        if self.is_partial:
-            # The lighthouse assumes that a member that reports no state has never voted. A partial
-            # member reports no state, but does vote. This flag tells the lighthouse so.
+        self.is_learner = self.rank in self.learners
+        if self.is_learner:
+            # The lighthouse assumes that a member that reports no state has never voted. A learner
+            # reports no state, but does vote. This flag tells the lighthouse so.
             self.may_have_voted_without_state = True
         else:
-            self._become_whole()
+            self._become_full_member()
         self._change_phase(Transition.STATE_TAKEN)
         return [Log("recovered", {"quorum": str(quorum_id), "step": self.step})]
 
@@ -617,29 +618,29 @@ class Replica(ReplicaState):
         assert self.quorum is not None
         # A vote that is cast again after a failure keeps its first value.
         if self.vote is None:
-            # A partial member always votes ok (P2). If it objects to a step that then commits, it
+            # A learner always votes ok (P2). If it objects to a step that then commits, it
             # steps aside in `_vote_ended`.
-            self.vote = not ballot.objection or self.is_partial
+            self.vote = not ballot.objection or self.is_learner
             self.objection = ballot.objection
         # This entry extends the lineage if the step commits.
         self.tag = LineageEntry(
             self.step + 1, self.attempt, ballot.reduced_in, ballot.contributors, ballot.samples
         )
         self.voted_for = self._proposals.choose(
-            self.quorum, self.partial, ends_iteration=ballot.ends_iteration
+            self.quorum, self.learners, ends_iteration=ballot.ends_iteration
         )
         self._change_phase(Transition.VOTE_CAST)
         # The ballot says whether a group that has not joined yet wants to read this group's state.
         self.is_state_requested = ballot.is_asked
-        weights = None if self.is_partial else ballot.weights
-        standing = None
-        if self._quorum_has_partial_members:
-            standing = standing_to_send(ballot, is_partial=self.is_partial)
-        return VoteCast(self.quorum.id, self.vote, self.voted_for, weights, standing)
+        weights = None if self.is_learner else ballot.weights
+        stage = None
+        if self._quorum_has_learners:
+            stage = stage_to_send(ballot, is_learner=self.is_learner)
+        return VoteCast(self.quorum.id, self.vote, self.voted_for, weights, stage)
 
     @property
-    def _quorum_has_partial_members(self) -> bool:
-        return bool(self.partial)
+    def _quorum_has_learners(self) -> bool:
+        return bool(self.learners)
 
     def _may_vote(self) -> bool:
         is_interrupted = self.is_frozen or self.is_in_doubt
@@ -674,13 +675,13 @@ class Replica(ReplicaState):
             self.deferred_vote = event
             return []
         objection = self.objection
-        is_overruled = self.is_partial and event.is_ok and bool(objection)
+        is_overruled = self.is_learner and event.is_ok and bool(objection)
         if event.is_ok:
             self._commit()
         else:
             self._abort(self.attempt + 1)
-        if self._quorum_has_partial_members:
-            self._note_standings(event)
+        if self._quorum_has_learners:
+            self._note_stages(event)
         assert self.quorum is not None
         proposal = self._proposals.agreed_in(event, self.quorum)
         out = self._adopt(proposal) if proposal is not None else []
@@ -741,14 +742,14 @@ class Replica(ReplicaState):
             steps = self._proposals.joiners_waited_steps
             fields = {"quorum": name, "steps": steps}
             out.append(JoinedWithinIteration("joined within an iteration", fields, steps=steps))
-        # Guess which members of the new quorum will be partial. The guess depends on the old
+        # Guess which members of the new quorum will be learners. The guess depends on the old
         # quorum, so it is made before `_enter`. It is stored afterwards, since `_enter` resets
-        # `self.partial` and `self.lets_in`.
-        partial: dict[int, Standing] = {}
+        # `self.learners` and `self.lets_in`.
+        learners: dict[int, CatchUpStage] = {}
         if self.runs_along:
-            partial = expected_standings(proposal, set(self.whole_members), self.min_replicas)
+            learners = expected_stages(proposal, set(self.full_members), self.min_replicas)
         self._enter(proposal)
-        self.partial = partial
+        self.learners = learners
         self.lets_in = lets_in
         return [*out, Log("adopted", {"quorum": name, "members": size})]
 
@@ -781,8 +782,8 @@ class Replica(ReplicaState):
         match event:
             case LookForDonor():
                 config = self.config
-                # `_lends_at` has one address for each rank of this group.
-                ranks = len(self._lends_at)
+                # `_serves_at` has one address for each rank of this group.
+                ranks = len(self._serves_at)
                 request = AskDonor(
                     config.releases, config.min_replicas, config.replica_id, ranks, self.donor.name
                 )
@@ -824,20 +825,20 @@ class Replica(ReplicaState):
         A member that stayed in the quorum could receive the state a moment later. The lighthouse
         would then wrongly believe that the member has none.
 
-        A partial member also drops what it has copied so far (P4).
+        A learner also drops what it has copied so far (P4).
         """
         out = self._leave_quorum()
-        if self.is_partial:
+        if self.is_learner:
             self._drop_state()
             self.is_away = True
         return out
 
     @property
     def _may_be_late(self) -> bool:
-        """Whether this partial member is in its first steps, and may step aside if late (P6)."""
-        if not self.is_partial or self.is_away or self.has_left or not self._link.is_up:
+        """Whether this learner is in its first steps, and may step aside if late (P6)."""
+        if not self.is_learner or self.is_away or self.has_left or not self._link.is_up:
             return False
-        # `pace_s` is how long the whole members compute between two collectives, or 0 if unknown.
+        # `pace_s` is how long the full members compute between two collectives, or 0 if unknown.
         knows_pace = self.plan is not None and self.plan.pace_s > 0
         return knows_pace and self.stopwatch.steps < COLD_STEPS
 
@@ -854,15 +855,15 @@ class Replica(ReplicaState):
         activity, seconds = self.stopwatch.activity_at(now)
         return seconds if activity is Activity.COMPUTING else 0.0
 
-    def _note_standings(self, ended: VoteEnded) -> None:
-        """Record how far the partial members have got. This one may be whole now (P3)."""
-        self.partial = standings_after(ended, self.partial)
-        if self.is_partial and self.rank not in self.partial:
-            self.is_partial = False
-            self._become_whole()
+    def _note_stages(self, ended: VoteEnded) -> None:
+        """Record how far the learners have got. This one may be a full member now (P3)."""
+        self.learners = stages_after(ended, self.learners)
+        if self.is_learner and self.rank not in self.learners:
+            self.is_learner = False
+            self._become_full_member()
 
-    def _become_whole(self) -> None:
-        """Forget the earlier failures to join, now that this member is whole."""
+    def _become_full_member(self) -> None:
+        """Forget the earlier failures to join, now that this member is a full member."""
         self.may_have_voted_without_state = False
         self._setbacks.clear()
         self.needs_all_at_once = False

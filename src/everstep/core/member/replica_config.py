@@ -26,7 +26,7 @@ class ReplicaConfig:
     script: str = ""
     releases: tuple[str, ...] = ()
     # The Manager's `drain_grace_s`. When the job's last group is asked to leave, the lighthouse
-    # derives from this how long the group waits for a joiner to take over the state.
+    # derives from this how long the group waits for a joiner to fetch the state.
     drain_grace_s: float = 0.0
     # A collective that takes longer than this counts as failed, even if no failure was reported.
     collective_timeout_s: float = 300.0

@@ -11,7 +11,7 @@ import enum
 
 import msgspec
 
-from everstep.core.member.partial import Setback, Standing
+from everstep.core.member.learners import CatchUpStage, Setback
 from everstep.core.recovery import Claim
 from everstep.core.types import QuorumId
 
@@ -111,9 +111,9 @@ class VoteEnded(msgspec.Struct, frozen=True):
     lowest: QuorumId
     highest: QuorumId
     are_equal: bool = True
-    # How far each member is in taking over the state, by quorum rank. This is empty unless the
-    # quorum has partial members.
-    standings: tuple[Standing, ...] = ()
+    # How far each member is in fetching the state, by quorum rank. This is empty unless the
+    # quorum has learners.
+    stages: tuple[CatchUpStage, ...] = ()
 
 
 class CollectiveFailed(msgspec.Struct, frozen=True, array_like=True, tag="failed"):

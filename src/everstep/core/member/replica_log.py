@@ -4,8 +4,8 @@ replica.py and link_state.py return these records as effects. Each goes to the d
 whose class is in news.py, the user is also shown a sentence.
 """
 
+from everstep.core.member.learners import Setback
 from everstep.core.member.news import NothingLeftToDo, RoundDecided, RoundOpened, SteppedAside
-from everstep.core.member.partial import Setback
 from everstep.core.member.replica_events import CollectiveFailed
 from everstep.core.messages import Grant, Notice, Refused
 from everstep.core.recovery import RecoveryPlan

@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from everstep.core.ledger import Account
 from everstep.core.member.attempts import AttemptId, Beginning
+from everstep.core.member.learners import CatchUpStage, Setbacks
 from everstep.core.member.link_state import LinkState
 from everstep.core.member.moves import Build, Compare, Move, Recover, Reduce, Return, Vote, Wait
-from everstep.core.member.partial import Setbacks, Standing
 from everstep.core.member.proposals import Proposals
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import VoteEnded
@@ -94,7 +94,7 @@ class ReplicaState:
         # This member may take part in steps: it has passed the quorum's barrier, and either holds
         # the training state or runs along.
         self.is_settled = False
-        # Who takes over the state from whom. It is computed from the *claims*, in which the members
+        # Who fetches the state from whom. It is computed from the *claims*, in which the members
         # tell each other in the barrier what state they hold.
         self.plan: RecoveryPlan | None = None
         self.min_replicas = config.min_replicas
@@ -142,7 +142,7 @@ class ReplicaState:
         # When a member reports that it has no state, the lighthouse normally assumes that it has
         # never voted in its quorum. Since a commit needs all votes, the quorum then cannot have
         # committed a step. This flag tells the lighthouse that one of two exceptions applies:
-        # - The member has run along. A partial member votes without having the state (P1).
+        # - The member has run along. A learner votes without having the state (P1).
         # - The member has voted, and then dropped its state because its weights differed.
         self.may_have_voted_without_state = False
 
@@ -167,20 +167,20 @@ class ReplicaState:
         self.refusal: Refused | None = None
 
     def _init_running_along(self) -> None:
-        """Set up what concerns joiners that follow the steps while they copy (partial.py)."""
-        # Whether this process supports running along, both as a joiner and as a whole member.
-        # `is_partial` says whether it is running along at the moment.
+        """Set up what concerns joiners that follow the steps while they copy (learners.py)."""
+        # Whether this process supports running along, both as a joiner and as a full member.
+        # `is_learner` says whether it is running along at the moment.
         self.runs_along = False
-        # `runs_along` was set after the first Hello. So the heartbeats carry `_lends_at`.
+        # `runs_along` was set after the first Hello. So the heartbeats carry `_serves_at`.
         self._has_allowed_late = False
         # The addresses at which this group's ranks serve their state while they train.
-        self._lends_at: tuple[str, ...] = (self.config.recovery,)
-        # The quorum's partial members, by rank. Replace this dict, and never change it in place:
+        self._serves_at: tuple[str, ...] = (self.config.recovery,)
+        # The quorum's learners, by rank. Replace this dict, and never change it in place:
         # other objects, such as the result of `beginning()`, keep a reference to it.
-        self.partial: dict[int, Standing] = {}
-        # This member is partial. Its `lineage` then only says which step it follows, and is
+        self.learners: dict[int, CatchUpStage] = {}
+        # This member is a learner. Its `lineage` then only says which step it follows, and is
         # reported neither to the lighthouse nor to other members.
-        self.is_partial = False
+        self.is_learner = False
         # This member has entered the current quorum by adopting a proposal that added joiners.
         self.lets_in = False
         # This member has dropped its training state, but the tensors still hold the old values.
@@ -261,7 +261,7 @@ class ReplicaState:
     @property
     def holds_state(self) -> bool:
         """Whether this member has the complete training state, so that the job can rely on it."""
-        return self.lineage is not None and not self.is_partial
+        return self.lineage is not None and not self.is_learner
 
     @property
     def stays_out(self) -> bool:
@@ -269,11 +269,11 @@ class ReplicaState:
         return bool(self._setbacks.stays_out_for)
 
     @property
-    def whole_members(self) -> tuple[MemberId, ...]:
+    def full_members(self) -> tuple[MemberId, ...]:
         """The members of the quorum that do not run along, in rank order."""
         if self.quorum is None:
             return ()
-        return (self.quorum.without(self.partial) if self.partial else self.quorum).member_ids
+        return (self.quorum.without(self.learners) if self.learners else self.quorum).member_ids
 
     @property
     def rank(self) -> int | None:
@@ -323,7 +323,7 @@ class ReplicaState:
         return plan is not None and len(plan.source_of) > 0 and plan.lineage.step == self.step
 
     def _is_below_minimum(self, quorum: Quorum) -> bool:
-        return len(quorum.members) - len(self.partial) < self.min_replicas
+        return len(quorum.members) - len(self.learners) < self.min_replicas
 
     @property
     def attempt_id(self) -> AttemptId:
@@ -388,7 +388,7 @@ class ReplicaState:
             plan.source_of[rank],
             plan.lineage,
             plan.donors_of(rank),
-            runs_along=rank in plan.partial,
+            runs_along=rank in plan.learners,
         )
 
     def _move_to_vote(self, quorum: Quorum) -> Move:
@@ -408,7 +408,7 @@ class ReplicaState:
             # thread comes to cast this vote, the member leaves the job instead (T6).
             return Vote(quorum, must_be_no=True)
         return Wait(
-            f"{len(self.whole_members)} replica groups are fewer than "
+            f"{len(self.full_members)} replica groups are fewer than "
             f"min_replicas={self.min_replicas}"
         )
 
@@ -416,17 +416,17 @@ class ReplicaState:
         """Describe an attempt that this group would begin now."""
         quorum = self.quorum
         rank = self.rank
-        if not self.partial or self.plan is None or quorum is None or rank is None:
-            return Beginning(self.attempt_id, self.whole_members, self.member)
+        if not self.learners or self.plan is None or quorum is None or rank is None:
+            return Beginning(self.attempt_id, self.full_members, self.member)
         return Beginning(
             self.attempt_id,
-            self.whole_members,
+            self.full_members,
             self.member,
-            partial=self.partial,
-            donors=self.plan.partial,  # maps each partial member's rank to its donor's
+            learners=self.learners,
+            donors=self.plan.learners,  # maps each learner's rank to its donor's
             quorum_id=quorum.id,
             rank=rank,
-            partial_members=tuple(quorum.member_ids[each] for each in self.partial),
+            learner_ids=tuple(quorum.member_ids[each] for each in self.learners),
         )
 
     # ---- what the member tells the other members and the lighthouse
@@ -440,7 +440,7 @@ class ReplicaState:
             # A member that wants to leave needs the joiners to get the state soon. So it lets no
             # joiner run along, and all members pause for the transfer, which is faster.
             runs_along=self.runs_along and not self.wants_to_leave,
-            is_partial=self.is_partial,
+            is_learner=self.is_learner,
             has_older_state=self._has_older_state,
             min_replicas=self.min_replicas,
             pace_s=self.stopwatch.pace_s,
@@ -490,7 +490,7 @@ class ReplicaState:
             gaps=self._link.gaps,
             peers=tuple(member.replica_id for member in peers),
             round=self.round,
-            lends_at=self._lends_at if self.runs_along else (),
+            lends_at=self._serves_at if self.runs_along else (),
         )
 
     def heartbeat(self, now: float) -> Heartbeat:
@@ -530,10 +530,10 @@ class ReplicaState:
             # A restarted script that counts its own steps begins to count again, and so may run
             # past the job's end.
             may_overrun=self.counts_by_itself and self.has_returned,
-            is_partial=self.is_partial,
+            is_partial=self.is_learner,
             is_away=self.is_away,
             stays_out_for=self._setbacks.stays_out_for,
-            lends_at=self._lends_at if self._has_allowed_late else (),
+            lends_at=self._serves_at if self._has_allowed_late else (),
         )
 
     def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:
@@ -573,7 +573,7 @@ class ReplicaState:
     def _account_of(self, move: Move) -> Account:
         if self.lineage is None:
             return Account.WAITING if self.quorum is None else Account.RECOVERING
-        if self.is_partial:
+        if self.is_learner:
             return Account.RECOVERING
         if self.is_in_doubt and not self.is_frozen:
             return Account.DETECTING
@@ -600,7 +600,7 @@ class ReplicaState:
             out.append(Sever(self.quorum.id))
         self.quorum = None
         self.plan = None
-        self.partial = {}
+        self.learners = {}
         self._resend_failure_at = None
         self.is_settled = False
         self._proposals.clear()
@@ -619,7 +619,7 @@ class ReplicaState:
         """Make this the member's quorum, in which it has yet to settle."""
         self.quorum = quorum
         self.plan = None
-        self.partial = {}
+        self.learners = {}
         self.lets_in = False
         self._resend_failure_at = None
         self.deferred_vote = None

@@ -2,8 +2,8 @@
 
 The training thread tells the Stopwatch of each change. Heartbeats, `Manager.metrics` and the job's
 goodput are all computed from it. From the heartbeats the lighthouse learns who is stuck or slow.
-The member itself reads it to see whether its first steps as a joiner are too slow (partial.py), and
-how long it has waited in a collective.
+The member itself reads it to see whether its first steps as a joiner are too slow (learners.py),
+and how long it has waited in a collective.
 
 The thread is always in one *activity*. `mark` begins the next, and `evaluate` and `train` switch to
 and from EVALUATING. A *stretch* is one span of COMPUTING, in which the script runs no collective.
@@ -196,7 +196,7 @@ class Stopwatch:
     def pace_s(self) -> float:
         """The script's longest recent stretch of computing, or 0 before its first step.
 
-        Joiners compare their own first steps with this, to see if they are too slow (partial.py).
+        Joiners compare their own first steps with this, to see if they are too slow (learners.py).
 
         `longest_s` remembers a slow step for long, but is 0 during the warm-up steps.
         `_recent_longest_s` fills that gap. It gets `_longest_in_step_s` at the end of each step.

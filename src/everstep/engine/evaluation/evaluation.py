@@ -10,11 +10,11 @@ are at the same place of the script. Each gets a *share* of the batches. There a
    need not agree on who has failed. All get the same bits, since neither the shares nor the order
    in which they are added change.
 
-A group that was still catching up in the latest step is a *listener*, and has no share. It receives
+A group that was still catching up in the latest step is a *learner*, and has no share. It receives
 the sums of the others, so that its script acts on the same result as theirs.
 
-The evaluation's *members* are the groups with a share, and the listeners. evaluation_peers.py makes
-their exchanges, and gives each member a *number*. Share n belongs to member n, and the listeners
+The evaluation's *members* are the groups with a share, and the learners. evaluation_peers.py makes
+their exchanges, and gives each member a *number*. Share n belongs to member n, and the learners
 are numbered last.
 
 If the ranks of a group hold copies of the model, they divide the group's share among them. Rank r
@@ -36,14 +36,14 @@ import torch
 import xxhash
 from torch.utils.data import RandomSampler
 
-from everstep.core.member.partial import Setback
+from everstep.core.member.learners import Setback
 from everstep.core.member.replica_events import StepAside
 from everstep.core.types import MemberId
 from everstep.engine.evaluation.evaluation_buffers import EvaluationBuffers
 from everstep.engine.evaluation.evaluation_handover import BufferHandover
 from everstep.engine.evaluation.evaluation_peers import EvaluationPeers
 from everstep.engine.evaluation.loader_batches import indices_of, loader_like
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.member.siblings import Siblings
 from everstep.errors import ConfigError
 
@@ -51,10 +51,10 @@ from everstep.errors import ConfigError
 SHARE_TIMEOUT_FACTOR = 5.0
 # However quick its own share was, a group is ready to wait this long for buffers and sums together.
 SHARE_TIMEOUT_S = 60.0
-# If the others have not begun the evaluation after this time, a listener *steps aside*: it leaves
+# If the others have not begun the evaluation after this time, a learner *steps aside*: it leaves
 # the quorum, to join again later. The timeout doubles each time that happens, in case the others
 # always need longer to reach the evaluation.
-LISTENER_TIMEOUT_S = 2.0
+LEARNER_TIMEOUT_S = 2.0
 _EVALUATES_ALONE = (
     "its script calls manager.evaluate(), and the others have not done so within {:g} s. If the "
     "script's own counter decides when to evaluate, use manager.current_step() instead"
@@ -89,26 +89,26 @@ class Evaluation:
 
     def __init__(
         self,
-        presence: Presence,
+        runtime: MemberRuntime,
         with_share: tuple[MemberId, ...],
         name: str,
         settle: Callable[[], None],
         siblings_with_copies: Siblings | None = None,
-        listeners: tuple[MemberId, ...] = (),
+        learners: tuple[MemberId, ...] = (),
         times_stepped_aside: int = 0,
     ) -> None:
-        """The evaluation's members are the groups `with_share`, followed by the `listeners`.
+        """The evaluation's members are the groups `with_share`, followed by the `learners`.
 
         - `name` is unique to this evaluation, and the same on all members.
         - `settle` makes this member enter the new quorum after a failure.
         - `siblings_with_copies` connects the ranks of this group, if each holds the whole model.
         - `times_stepped_aside` counts the earlier evaluations that this process gave up as a
-          listener, because the others did not begin in time.
+          learner, because the others did not begin in time.
         """
         self.times_stepped_aside = times_stepped_aside
         self._siblings_with_copies = siblings_with_copies
-        self._presence = presence
-        self._peers = EvaluationPeers(presence, with_share, listeners, name, settle)
+        self._runtime = runtime
+        self._peers = EvaluationPeers(runtime, with_share, learners, name, settle)
         # The numbers of the members whose shares did not arrive.
         self._missing: list[int] = []
 
@@ -174,11 +174,11 @@ class Evaluation:
         *lost* if its share is missing and it is no longer alive. One that has sent its share and
         then left does not count as lost, since it may simply have finished its script.
 
-        Return None if this member is a listener, or is the only member with a share. Return False
+        Return None if this member is a learner, or is the only member with a share. Return False
         if this member has left the quorum itself.
         """
         peers = self._peers
-        if peers.share_count == 1 or peers.is_listener:
+        if peers.share_count == 1 or peers.is_learner:
             return None
         if peers.is_gone(peers.own_number):
             return False
@@ -190,17 +190,17 @@ class Evaluation:
     ) -> dict[int, Share]:
         """Evaluate this member's share. Return it, and the others' shares that arrive in time.
 
-        The keys are the members' numbers. A listener sends `empty` in place of a share.
+        The keys are the members' numbers. A learner sends `empty` in place of a share.
         """
         peers = self._peers
         if len(peers.members) == 1:
             return {peers.own_number: evaluate(peers.own_number)}
-        if not peers.is_listener:
-            # Tell the listeners that the evaluation has begun, without waiting for them.
-            listeners = range(peers.share_count, len(peers.members))
-            peers.exchange("begun", b"", listeners, timeout_s=0.0)
+        if not peers.is_learner:
+            # Tell the learners that the evaluation has begun, without waiting for them.
+            learners = range(peers.share_count, len(peers.members))
+            peers.exchange("begun", b"", learners, timeout_s=0.0)
         elif not self._await_beginning():
-            # This member is a listener, and the others have not begun. So all shares are missing,
+            # This member is a learner, and the others have not begun. So all shares are missing,
             # and `run` evaluates them itself.
             return self._shares_on_all_ranks({})
         shares = self._evaluate_with_same_buffers(evaluate, empty, buffers)
@@ -212,21 +212,21 @@ class Evaluation:
         """Hand the buffers over, evaluate, and exchange shares. Repeat that if the source dies."""
         peers = self._peers
         handover = BufferHandover(peers, buffers, SHARE_TIMEOUT_S)
-        holds_whole_model = self._siblings_with_copies is not None or self._presence.group_size == 1
+        holds_whole_model = self._siblings_with_copies is not None or self._runtime.group_size == 1
         shares: dict[int, Share] = {}
         # Member 0 is the first source of the buffers. The loop repeats only if a source fails.
         for source in range(peers.share_count):
             began_at = time.monotonic()
             has_buffers = handover.run(source)
             buffers_s = time.monotonic() - began_at
-            own = empty if peers.is_listener else evaluate(peers.own_number)
+            own = empty if peers.is_learner else evaluate(peers.own_number)
             own = msgspec.structs.replace(own, has_buffers=has_buffers)
             own_share_s = time.monotonic() - began_at - buffers_s
             timeout_s = self._timeout_for_shares(buffers_s, own_share_s)
             shares = {peers.own_number: own} | self._exchange_shares(own, timeout_s)
             # The shares at hand can be added up if all were evaluated with the same buffers. That
             # is so if all had the source's buffers, or if there is at most one share. The empty
-            # shares of listeners do not count.
+            # shares of learners do not count.
             have_buffers = [
                 share.has_buffers for number, share in shares.items() if number < peers.share_count
             ]
@@ -249,10 +249,10 @@ class Evaluation:
 
     def _timeout_for_shares(self, buffers_s: float, own_share_s: float) -> float:
         """Return how long to wait for the others' shares, given this member's own durations."""
-        if self._peers.is_listener:
-            # A listener has no share to time, so it uses the timeout of a collective. The wait for
+        if self._peers.is_learner:
+            # A learner has no share to time, so it uses the timeout of a collective. The wait for
             # a member ends earlier if its sums arrive, or if it leaves the quorum.
-            return self._presence.replica.config.collective_timeout_s
+            return self._runtime.replica.config.collective_timeout_s
         # The handover of the buffers took `buffers_s`. That time counts towards SHARE_TIMEOUT_S.
         return max(SHARE_TIMEOUT_S - buffers_s, SHARE_TIMEOUT_FACTOR * own_share_s)
 
@@ -263,7 +263,7 @@ class Evaluation:
         total: torch.Tensor | None = None
         with torch.no_grad():
             for batch in batches:
-                self._presence.timekeeper.note_evaluation()
+                self._runtime.timekeeper.note_evaluation()
                 found = measure(batch)
                 if not isinstance(found, torch.Tensor):
                     found = torch.as_tensor(found, dtype=torch.float64, device="cpu")
@@ -276,30 +276,30 @@ class Evaluation:
     # ---- with the other groups
 
     def _await_beginning(self) -> bool:
-        """Wait as a listener until the others begin. If they do not, step aside and return False.
+        """Wait as a learner until the others begin. If they do not, step aside and return False.
 
         Suppose that the script counts its own steps, and evaluates at every hundredth. A restarted
         group counts from 0 again, so it calls for an evaluation that the others do not make. It
         would wait for their sums, while they wait for it in their next step. To detect that, the
-        others tell each listener when they begin an evaluation.
+        others tell each learner when they begin an evaluation.
 
         Rank 0 steps aside for its whole group, which ends the wait of the other ranks too.
 
-        Exception: only a *partial* member, one that is still catching up, can step aside. A
-        listener may have finished catching up at the end of the latest step. Such a listener waits
+        Exception: only a *learner*, one that is still catching up, can step aside. A
+        learner may have finished catching up at the end of the latest step. Such a learner waits
         for up to SHARE_TIMEOUT_S, and then just returns False.
         """
-        presence = self._presence
-        with presence.changed:
-            may_step_aside = presence.replica.is_partial and presence.group_rank == 0
+        runtime = self._runtime
+        with runtime.changed:
+            may_step_aside = runtime.replica.is_learner and runtime.group_rank == 0
         timeout_s = SHARE_TIMEOUT_S
         if may_step_aside:
-            timeout_s = min(timeout_s, LISTENER_TIMEOUT_S * 2**self.times_stepped_aside)
+            timeout_s = min(timeout_s, LEARNER_TIMEOUT_S * 2**self.times_stepped_aside)
         deadline = time.monotonic() + timeout_s
         # `exchange` returns an entry for each member whose message "begun" has arrived.
         have_begun = self._peers.exchange("begun", b"", range(self._peers.share_count), timeout_s)
-        # A listener that comes late misses the message: the others send "begun", and disconnect
-        # without waiting for the listeners. The late listener's `exchange` then returns at once,
+        # A learner that comes late misses the message: the others send "begun", and disconnect
+        # without waiting for the learners. The late learner's `exchange` then returns at once,
         # with no entry. So a return before the deadline also suggests that the others have begun.
         may_have_begun_earlier = time.monotonic() < deadline
         if have_begun or may_have_begun_earlier:
@@ -307,7 +307,7 @@ class Evaluation:
         if may_step_aside and self._peers.quorum is not None:
             self.times_stepped_aside += 1
             why = _EVALUATES_ALONE.format(timeout_s)
-            presence.feed(StepAside(self._peers.quorum.id, Setback.LATE, why))
+            runtime.feed(StepAside(self._peers.quorum.id, Setback.LATE, why))
         return False
 
     def _exchange_shares(self, own: Share, timeout_s: float) -> dict[int, Share]:
@@ -349,7 +349,7 @@ class Evaluation:
 
     def _missing_on_any_rank(self, missing: list[int]) -> list[int]:
         """Return the numbers of the shares that any rank lacks. `missing` has this rank's."""
-        if self._presence.group_size == 1:
+        if self._runtime.group_size == 1:
             return missing
         values = self._peers.gather_within_group(msgspec.msgpack.encode(missing))
         lacking: set[int] = set()

@@ -1,6 +1,6 @@
 """Sends one group's module buffers to the other groups of an evaluation, before they evaluate.
 
-A member either evaluates a *share* of the batches, or is a *listener*, which only gets the result.
+A member either evaluates a *share* of the batches, or is a *learner*, which only gets the result.
 
 The sender is called the *source*. It exchanges digests of its buffers with each other member that
 has a share, and then sends that member only the buffers that differ. evaluation.py calls this, and
@@ -33,7 +33,7 @@ class BufferHandover:
 
         Return False if this member needs the buffers, and they have not arrived.
         """
-        if not len(self._buffers) or self._peers.is_listener:
+        if not len(self._buffers) or self._peers.is_learner:
             return True
         if self._peers.own_number == source:
             self._send()

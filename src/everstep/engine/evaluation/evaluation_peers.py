@@ -5,7 +5,7 @@ members' *stores*, small servers that all-gather bytes (collectives/store.py). I
 or late, its value is simply missing from the result.
 
 A member is named by its *number*. The members that evaluate a *share* of the batches have the first
-numbers, and the *listeners*, which only receive the result, have the rest.
+numbers, and the *learners*, which only receive the result, have the rest.
 """
 
 import contextlib
@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable
 from everstep.collectives.store import StoreClient, connect_store
 from everstep.core.messages import Activity
 from everstep.core.types import MemberId, host_and_port
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.errors import StepInterrupted
 
 # The interval at which a wait checks whether a member has gone.
@@ -35,35 +35,35 @@ class EvaluationPeers:
 
     def __init__(
         self,
-        presence: Presence,
+        runtime: MemberRuntime,
         with_share: tuple[MemberId, ...],
-        listeners: tuple[MemberId, ...],
+        learners: tuple[MemberId, ...],
         name: str,
         settle: Callable[[], None],
     ) -> None:
-        """The members of the evaluation are those `with_share`, followed by the `listeners`.
+        """The members of the evaluation are those `with_share`, followed by the `learners`.
 
         `name` must be unique to this evaluation, and the same on all who take part in it.
         `settle` makes this member enter the new quorum after a failure.
         """
-        self._presence = presence
+        self._runtime = runtime
         self._settle = settle
         self._name = name
-        with presence.changed:
-            me = presence.replica.member
+        with runtime.changed:
+            me = runtime.replica.member
             # The quorum at the beginning of the evaluation. It has the addresses of the stores.
-            self.quorum = presence.replica.quorum
-        if me not in (*with_share, *listeners):
+            self.quorum = runtime.replica.quorum
+        if me not in (*with_share, *learners):
             # The others do not expect this group, as it has missed the last step. It works alone.
             with_share = (me,)
-            listeners = ()
+            learners = ()
         # A member's number is its index in this tuple.
-        self.members = (*with_share, *listeners)
+        self.members = (*with_share, *learners)
         self.share_count = len(with_share)
         self.own_number = self.members.index(me)
 
     @property
-    def is_listener(self) -> bool:
+    def is_learner(self) -> bool:
         return not self._has_share(self.own_number)
 
     def _has_share(self, number: int) -> bool:
@@ -88,21 +88,21 @@ class EvaluationPeers:
         with contextlib.ExitStack() as stack:
             finish_by_peer: dict[int, Callable[[int, float], list[bytes]]] = {}
             for number in peers:
-                are_both_listeners = self.is_listener and not self._has_share(number)
-                if number == self.own_number or are_both_listeners or self.is_gone(number):
+                are_both_learners = self.is_learner and not self._has_share(number)
+                if number == self.own_number or are_both_learners or self.is_gone(number):
                     continue
                 first, second = sorted((number, self.own_number))
                 # The key includes the rank, since each rank of a group has its own exchange.
-                name = f"{subject} {self._presence.rank_prefix} {first} {second}"
+                name = f"{subject} {self._runtime.rank_prefix} {first} {second}"
                 own_place = 0 if self.own_number == first else 1
                 finish_by_peer[number] = self._start_all_gather(
                     stack, host=first, name=name, place=own_place, size=2, value=value
                 )
-            self._presence.timekeeper.mark(Activity.WAITING)
-            stack.callback(self._presence.timekeeper.mark, Activity.COMPUTING)
+            self._runtime.timekeeper.mark(Activity.WAITING)
+            stack.callback(self._runtime.timekeeper.mark, Activity.COMPUTING)
             deadline = time.monotonic() + timeout_s
             for number, finish in finish_by_peer.items():
-                # Do not wait for a listener: it had time to arrive while this member evaluated.
+                # Do not wait for a learner: it had time to arrive while this member evaluated.
                 their_deadline = deadline if self._has_share(number) else _PAST_DEADLINE
                 if values := finish(number, their_deadline):
                     their_place = 0 if number < self.own_number else 1
@@ -116,12 +116,12 @@ class EvaluationPeers:
                 stack,
                 host=self.own_number,
                 name="ranks",
-                place=self._presence.group_rank,
-                size=self._presence.group_size,
+                place=self._runtime.group_rank,
+                size=self._runtime.group_size,
                 value=value,
             )
             # The wait needs no deadline, since a rank that dies ends its whole group.
-            with self._presence.timekeeper.waiting():
+            with self._runtime.timekeeper.waiting():
                 return finish(self.own_number, math.inf)
 
     def _start_all_gather(
@@ -157,7 +157,7 @@ class EvaluationPeers:
             raise StepInterrupted("the member is not in the quorum")
         address = host_and_port(self.quorum.members[rank].store)
         return connect_store(
-            address, lambda: self.is_gone(host), token=self._presence.token, key_prefix=_KEY_PREFIX
+            address, lambda: self.is_gone(host), token=self._runtime.token, key_prefix=_KEY_PREFIX
         )
 
     def _wait_for_value(self, number: int, client: StoreClient, deadline: float) -> bool:
@@ -165,7 +165,7 @@ class EvaluationPeers:
         poll = select.poll()
         poll.register(client.fileno(), select.POLLIN)
         while not poll.poll(POLL_INTERVAL_S * 1000):
-            self._presence.check()
+            self._runtime.check()
             if self.is_gone(number) or time.monotonic() >= deadline:
                 return False
             self.settle_after_failure()
@@ -179,14 +179,14 @@ class EvaluationPeers:
         this member only waited for the blocked one, that would be a deadlock. So every wait for
         another member calls this method.
         """
-        if len(self.members) > 1 and not self._presence.replica.is_settled:
+        if len(self.members) > 1 and not self._runtime.replica.is_settled:
             self._settle()
-            self._presence.timekeeper.mark(Activity.WAITING)
+            self._runtime.timekeeper.mark(Activity.WAITING)
 
     def is_gone(self, number: int) -> bool:
         """Return whether that member, or this one, has left the quorum."""
-        with self._presence.changed:
-            replica = self._presence.replica
+        with self._runtime.changed:
+            replica = self._runtime.replica
             # If this group has left the job on request, `quorum` is outdated: it still lists the
             # others, who have gone on in a new quorum.
             is_drained = replica.has_left and replica.others_stay

@@ -4,7 +4,7 @@ The groups exchange no message to agree on these. Each derives them from the las
 which the Engine reports here. evaluation.py then shares the batches out and adds the results up.
 
 The groups that made that step each evaluate a share of the batches. A group that only ran along in
-the step is a *listener*: it gets no share, and only receives the result.
+the step is a *learner*: it gets no share, and only receives the result.
 """
 
 from collections.abc import Callable, Iterable
@@ -17,7 +17,7 @@ from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.evaluation.evaluation import Evaluation
 from everstep.engine.evaluation.evaluation_buffers import EvaluationBuffers
 from everstep.engine.member.main_rank import MainRank
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.reductions.step_result import StepResult
 
@@ -39,16 +39,16 @@ class Evaluator:
         self.has_replaced_buffers = False
         # Together with the step, this gives each evaluation its name.
         self._calls_since_step = 0
-        self._listeners: tuple[MemberId, ...] = ()
+        self._learners: tuple[MemberId, ...] = ()
         # The last committed step that this group took part in.
         self._last_step_taken_part_in: int | None = None
-        # A listener steps aside if the other groups do not begin the evaluation in time. This
+        # A learner steps aside if the other groups do not begin the evaluation in time. This
         # counts how often this group has done so. Its timeout doubles each time, up to a limit.
         self._times_stepped_aside = 0
 
     def step_committed(self, decision: StepResult) -> None:
         self._calls_since_step = 0
-        self._listeners = decision.listeners
+        self._learners = decision.listeners
         self._last_step_taken_part_in = decision.step
 
     def next_name(self, current_step: Callable[[], int]) -> str:
@@ -64,14 +64,14 @@ class Evaluator:
         *,
         copies: Copies | None,
         known_step: int,
-        presence: Presence,
+        runtime: MemberRuntime,
         runs_modules: bool,
     ) -> tuple[torch.Tensor, bool | None]:
         """Return the sum of `measure(batch)` over all batches, and `is_first_survivor`.
 
         `is_first_survivor` says whether this group is the lowest-ranked one that has survived the
         evaluation, which makes it the main group (main_rank.py). The value is None if this group is
-        a listener, or has shared the batches with no other group.
+        a learner, or has shared the batches with no other group.
 
         `copies` connects the ranks of this group, if each holds the whole model. `known_step` is
         the job's last committed step, as far as this group knows. `runs_modules` says that
@@ -80,12 +80,12 @@ class Evaluator:
         """
         siblings = None if copies is None else copies.siblings
         # If this group has missed the last committed step, the other groups do not expect it in the
-        # evaluation. With empty `members` and `listeners`, it then evaluates all batches alone.
+        # evaluation. With empty `members` and `learners`, it then evaluates all batches alone.
         is_expected = self._last_step_taken_part_in == known_step
         members = self._main_rank.last_members if is_expected else ()
-        listeners = self._listeners if is_expected else ()
+        learners = self._learners if is_expected else ()
         evaluation = Evaluation(
-            presence, members, name, self._settle, siblings, listeners, self._times_stepped_aside
+            runtime, members, name, self._settle, siblings, learners, self._times_stepped_aside
         )
         buffers = EvaluationBuffers(self._comparison.modules() if runs_modules else {})
         with buffers.restored_afterwards():

@@ -10,23 +10,23 @@ import time
 import msgspec
 
 from everstep.core.recovery import RecoveryOutcome, RecoveryReport
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.recovery import FetchReport
 
 
 class CatchUpReport:
     """The report of one catch-up. Each method publishes the new figures."""
 
-    def __init__(self, presence: Presence, first: RecoveryReport, began_at: float) -> None:
+    def __init__(self, runtime: MemberRuntime, first: RecoveryReport, began_at: float) -> None:
         """`began_at` is the `time.monotonic()` at which the entry began."""
-        self._presence = presence
+        self._runtime = runtime
         self._began_at = began_at
         self.latest = first
         # The bytes that the donors have sent in all fetches so far.
         self.sent_bytes = 0
 
     def show_entry(self, report: RecoveryReport) -> None:
-        """Report the entry's progress. DONE is reported only later, when this group is whole."""
+        """Report the entry's progress. DONE is reported only later, when this group is a full member."""
         if report.outcome is RecoveryOutcome.DONE:
             report = msgspec.structs.replace(report, outcome=RecoveryOutcome.FETCHING)
         self.latest = report
@@ -58,4 +58,4 @@ class CatchUpReport:
 
     def _publish(self) -> None:
         report = self.latest
-        self._presence.run(lambda now: self._presence.replica.show_recovery(report, now))
+        self._runtime.run(lambda now: self._runtime.replica.show_recovery(report, now))

@@ -1,10 +1,10 @@
 """Copies the job's state to a joiner bit by bit, while the other members keep training.
 
-Such a joiner is a partial member: it follows the steps without contributing, and copies from one
-donor (core/member/partial.py). The state is compared and sent in *chunks*, which are ranges of its
+Such a joiner is a learner: it follows the steps without contributing, and copies from one
+donor (core/member/learners.py). The state is compared and sent in *chunks*, which are ranges of its
 tensors' bytes. The joiner catches up in three stages:
 
-    entry    When it enters the quorum, it takes over all that its script needs to begin. It skips
+    entry    When it enters the quorum, it fetches all that its script needs to begin. It skips
              the large tensors if it has older values of them. It may have read those before it
              joined (first_weights.py), or kept them from an earlier time in the quorum.
     sweeps   A sweep goes through the large tensors once, in the background of one or more steps,
@@ -13,12 +13,12 @@ tensors' bytes. The joiner catches up in three stages:
              donor's. Some chunks do differ again, so a further sweep may follow.
     check    At a vote, while the members wait, the joiner compares its state with the donor's, and
              replaces what still differs. Once its own optimizer has stepped and a check finds all
-             weights equal, the joiner is *whole*, and contributes.
+             weights equal, the joiner is a *full member*, and contributes.
 
 If a check has replaced weights and they differ again one step later, the group steps aside: it
 leaves the quorum, and fetches the whole state at its next entry.
 
-taking_over.py calls `enter`, and running_along.py calls the methods of each step. The details of a
+fetching.py calls `enter`, and running_along.py calls the methods of each step. The details of a
 sweep are in sweep.py, and those of a check in state_check.py.
 """
 
@@ -27,8 +27,8 @@ import time
 from collections.abc import Sequence
 
 from everstep.core.member.attempts import Beginning, Outcome
+from everstep.core.member.learners import CatchUpStage, Setback
 from everstep.core.member.moves import Recover
-from everstep.core.member.partial import Setback, Standing
 from everstep.core.member.replica_events import StepAside
 from everstep.core.recovery import RecoveryOutcome, RecoveryReport
 from everstep.core.types import QuorumId
@@ -37,10 +37,10 @@ from everstep.engine.joining.background_fetch import BackgroundFetch
 from everstep.engine.joining.catch_up_report import CatchUpReport
 from everstep.engine.joining.fetch_watch import reporting_progress
 from everstep.engine.joining.first_weights import FirstWeights
-from everstep.engine.joining.lending import Moment, loan_key, roles_of
+from everstep.engine.joining.serving import Moment, offer_key, roles_of
 from everstep.engine.joining.state_check import choose_unproven, differing_parts
 from everstep.engine.joining.sweep import Sweep
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import LiveState
 from everstep.errors import PeerLost, RecoveryFailed, RemoteProtocolError, first_line
 from everstep.recovery import Fetching, HttpTransport, Peer
@@ -69,7 +69,7 @@ _LACKING = (
 
 @dataclasses.dataclass
 class _Progress:
-    """The progress of one catch-up, from the entry until the rank is whole or has left."""
+    """The progress of one catch-up, from the entry until the rank is a full member or has left."""
 
     report: CatchUpReport
     # True if the state was *exact*, that is fully equal to the donor's, right after the most recent
@@ -103,9 +103,9 @@ class Check:
 
 
 class CatchUp:
-    """Takes the state over for one rank. Only the training thread calls it.
+    """Fetches the state for one rank. Only the training thread calls it.
 
-    `presence` connects this process to the job, `state` is what the script has registered, and
+    `runtime` connects this process to the job, `state` is what the script has registered, and
     `comparison` knows which tensors are weights.
 
     Each fetch from the donor uses one `Pieces` object, which is given a function that chooses
@@ -113,11 +113,11 @@ class CatchUp:
     `Pieces` records which chunks were equal, and which were fetched.
     """
 
-    def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
-        self._presence = presence
+    def __init__(self, runtime: MemberRuntime, state: LiveState, comparison: Comparison) -> None:
+        self._runtime = runtime
         self._state = state
         self._comparison = comparison
-        self.first_weights = FirstWeights(presence, state, comparison)
+        self.first_weights = FirstWeights(runtime, state, comparison)
         self._progress: _Progress | None = None
         # The sweep's fetch that runs during the forward and backward passes of the current step.
         self._background_fetch: tuple[Pieces, BackgroundFetch] | None = None
@@ -127,8 +127,8 @@ class CatchUp:
         # The most recent entry has overwritten some of this rank's tensors.
         self.has_written = False
         # How far this rank has caught up, which it sends with its next vote: FETCHING during the
-        # sweeps, CHECKING after them, and WHOLE once it may contribute.
-        self.standing = Standing.WHOLE
+        # sweeps, CHECKING after them, and FULL once it may contribute.
+        self.stage = CatchUpStage.FULL
 
     @property
     def is_inexact(self) -> bool:
@@ -142,12 +142,12 @@ class CatchUp:
 
         If the fetch fails or is interrupted, the error of `Fetching.run` is raised.
         """
-        presence = self._presence
+        runtime = self._runtime
         began_at = time.monotonic()
         first_weights = self.first_weights
         has_weights = self.has_weights or first_weights.is_fetched
         # `needs_all_at_once` is set if an earlier catch-up could not keep the weights equal.
-        takes_all = not has_weights or presence.replica.needs_all_at_once
+        takes_all = not has_weights or runtime.replica.needs_all_at_once
 
         # `Pieces` calls this once the donor has said which chunks its state has.
         def choose(pieces: Pieces) -> Sequence[int]:
@@ -164,16 +164,16 @@ class CatchUp:
         pieces = Pieces(
             self._state.save(), roles, choose, reusable_regions=first_weights.unplaced_tensors
         )
-        presence.log.info("recovering step=%d from=%s", move.lineage.step, donor.name)
+        runtime.log.info("recovering step=%d from=%s", move.lineage.step, donor.name)
         template = RecoveryReport(
             quorum_id=move.quorum.id, step=move.lineage.step, transport="http"
         )
-        report = CatchUpReport(presence, template, began_at)
+        report = CatchUpReport(runtime, template, began_at)
         progress = self._progress = _Progress(report, was_exact=False, sweep=None)
         fetch = self._read(donor.address, key, pieces)
         try:
             with (
-                presence.fetching(fetch, move.quorum.id),
+                runtime.fetching(fetch, move.quorum.id),
                 reporting_progress(
                     template, {donor.address: donor.name}, fetch.report, report.show_entry
                 ),
@@ -202,13 +202,13 @@ class CatchUp:
         assert self._progress is not None
         assert begun.quorum_id is not None
         sweep = self._progress.sweep
-        self.standing = Standing.FETCHING if sweep is not None else Standing.CHECKING
+        self.stage = CatchUpStage.FETCHING if sweep is not None else CatchUpStage.CHECKING
         # The donor offers its state during the passes only if this group has asked for that, by
         # sending FETCHING with the previous vote. A group sends FETCHING if any of its ranks has a
-        # sweep to do. `begun.partial` holds the standing that each partial member has sent.
+        # sweep to do. `begun.learners` holds the stage that each learner has sent.
         place_in_quorum = begun.rank
-        group_standing = begun.partial[place_in_quorum]
-        if group_standing is not Standing.FETCHING:
+        group_stage = begun.learners[place_in_quorum]
+        if group_stage is not CatchUpStage.FETCHING:
             return
         # `save` calls the script's `state_dict()`, which may be a collective of the group. So every
         # rank calls `save`, even a rank whose own sweeps are over.
@@ -218,7 +218,7 @@ class CatchUp:
         roles = roles_of(self._comparison)
         pieces = Pieces(own_state, roles, sweep.remaining_chunks, must_fit=False)
         # The donor offers its state under one key during the passes, and under another at the vote.
-        key = loan_key(begun.quorum_id, begun.attempt_id, Moment.PASS)
+        key = offer_key(begun.quorum_id, begun.attempt_id, Moment.PASS)
         fetch = BackgroundFetch(self._read(donor_address, key, pieces)).start()
         self._background_fetch = pieces, fetch
 
@@ -244,7 +244,7 @@ class CatchUp:
             # The sweep has made no progress for several steps. The check fetches the rest.
             progress.proven = sweep.equal
             progress.sweep = None
-        self.standing = Standing.FETCHING if progress.sweep is not None else Standing.CHECKING
+        self.stage = CatchUpStage.FETCHING if progress.sweep is not None else CatchUpStage.CHECKING
 
     def prepare_check(self) -> Check:
         """Collect the script's state for a check. `fetch_differences` and `conclude` follow."""
@@ -262,14 +262,14 @@ class CatchUp:
         if a failure round aborts the fetch.
         """
         assert begun.quorum_id is not None
-        key = loan_key(begun.quorum_id, begun.attempt_id, Moment.VOTE)
+        key = offer_key(begun.quorum_id, begun.attempt_id, Moment.VOTE)
         fetch = self._read(donor_address, key, check.pieces)
         try:
-            with self._presence.fetching(fetch, begun.quorum_id):
+            with self._runtime.fetching(fetch, begun.quorum_id):
                 check.donors_state = fetch.run()
         except NotLent as error:
             # The donor could not prepare its state for sending.
-            self._step_aside(begun.quorum_id, Setback.NOT_LENT, str(error))
+            self._step_aside(begun.quorum_id, Setback.NOT_SERVED, str(error))
         except (RecoveryFailed, RemoteProtocolError) as error:
             donors_place_in_quorum = begun.donors[begun.rank]
             raise PeerLost(f"recovery: {first_line(error)}", donors_place_in_quorum) from None
@@ -304,9 +304,9 @@ class CatchUp:
         elif check.are_weights_guessed and progress.entry_took_all:
             # The entry has copied every tensor. A tensor that differs now is therefore probably no
             # weight, but something that each group keeps for itself. So report no repairs.
-            self._update_standing(progress, begun.quorum_id, repairs=())
+            self._update_stage(progress, begun.quorum_id, repairs=())
         else:
-            self._update_standing(progress, begun.quorum_id, pieces.replaced_weights)
+            self._update_stage(progress, begun.quorum_id, pieces.replaced_weights)
 
     def _wait_for_script(
         self, progress: _Progress, quorum_id: QuorumId, lacking: list[str]
@@ -318,7 +318,7 @@ class CatchUp:
             detail = _LACKING.format(names=", ".join(lacking[:NAMED_MAX]))
             self._step_aside(quorum_id, Setback.ELSEWHERE, detail)
 
-    def _update_standing(
+    def _update_stage(
         self, progress: _Progress, quorum_id: QuorumId, repairs: Sequence[Repair]
     ) -> None:
         """Decide whether this rank may contribute. `repairs` are the weights that a check replaced.
@@ -336,7 +336,7 @@ class CatchUp:
         are_weights_accepted = not faults or not self._comparison.expects_equal_weights
         if are_weights_accepted:
             if progress.has_stepped:
-                self.standing = Standing.WHOLE
+                self.stage = CatchUpStage.FULL
         elif progress.was_repaired and progress.has_stepped:
             # The weights were repaired once, and this rank's own step has made them differ again.
             self._step_aside(quorum_id, Setback.UNSETTLED, _UNSETTLED.format(path=faults[0].path))
@@ -347,7 +347,7 @@ class CatchUp:
         # Even after faults the state is exact now, since the check has replaced what differed.
         progress.was_exact = True
 
-    def step_ended(self, outcome: Outcome, *, is_whole: bool) -> None:
+    def step_ended(self, outcome: Outcome, *, is_full_member: bool) -> None:
         self.stop_background_fetch()
         progress = self._progress
         assert progress is not None
@@ -356,9 +356,9 @@ class CatchUp:
             # The others go on without this group.
             progress.was_exact = False
             progress.report.end(RecoveryOutcome.CUT_SHORT)
-        elif is_whole:
+        elif is_full_member:
             progress.report.end(RecoveryOutcome.DONE)
-            self._presence.log.info(
+            self._runtime.log.info(
                 "caught up: this group contributes from step %d on, sent=%d seconds=%.2f",
                 outcome.step + 1,
                 progress.report.sent_bytes,
@@ -376,14 +376,14 @@ class CatchUp:
         self.has_weights = True
         self.first_weights.unplaced_tensors = {}
         self.first_weights.has_written = False
-        self.standing = Standing.WHOLE
+        self.stage = CatchUpStage.FULL
 
     # ---- what entry, sweeps and check have in common
 
     def _read(self, address: str, key: str, pieces: Pieces) -> Fetching:
-        transport = self._presence.transport
+        transport = self._runtime.transport
         assert isinstance(transport, HttpTransport)
         return transport.read(address, key, pieces)
 
     def _step_aside(self, quorum_id: QuorumId, setback: Setback, detail: str) -> None:
-        self._presence.feed(StepAside(quorum_id, setback, detail))
+        self._runtime.feed(StepAside(quorum_id, setback, detail))

@@ -24,8 +24,8 @@ from everstep.core.member.replica_events import LookForDonor
 from everstep.core.messages import Activity, Donor
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.joining.background_fetch import BackgroundFetch
-from everstep.engine.joining.lending import pre_join_key, roles_of
-from everstep.engine.member.presence import Presence
+from everstep.engine.joining.serving import pre_join_key, roles_of
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import LiveState
 from everstep.errors import GroupDrained, StateMismatch
 from everstep.recovery import HttpTransport
@@ -48,8 +48,8 @@ class FirstWeights:
     Each time a Manager starts, it gets a new FirstWeights object.
     """
 
-    def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
-        self._presence = presence
+    def __init__(self, runtime: MemberRuntime, state: LiveState, comparison: Comparison) -> None:
+        self._runtime = runtime
         self._state = state
         # Nothing is compared here. The Comparison only lists the registered modules and optimizers.
         self._comparison = comparison
@@ -95,17 +95,17 @@ class FirstWeights:
         return True
 
     def _is_true_on_any_rank(self, condition: bool) -> bool:
-        siblings = self._presence.siblings
+        siblings = self._runtime.siblings
         if siblings is None:
             return condition
 
         def end_if_drained() -> None:
-            if self._presence.replica.has_left:
+            if self._runtime.replica.has_left:
                 raise GroupDrained
 
         answers = siblings.gather(bytes([condition]), end_if_drained, name="first weights")
         # `gather` leaves this rank marked as COMPUTING, but it has not joined yet.
-        self._presence.timekeeper.mark(Activity.STARTING)
+        self._runtime.timekeeper.mark(Activity.STARTING)
         return bytes([True]) in answers
 
     @untraced
@@ -128,7 +128,7 @@ class FirstWeights:
     def _fetch(self, own_state: dict[str, object]) -> None:
         """Fetch from the donor that the lighthouse names, if any. Try up to TRIES_MAX times."""
         self._has_tried = True
-        timekeeper = self._presence.timekeeper
+        timekeeper = self._runtime.timekeeper
         timekeeper.mark(Activity.RECOVERING)
         with timekeeper.section("state"):
             for _ in range(TRIES_MAX):
@@ -142,8 +142,8 @@ class FirstWeights:
 
     def _fetch_from(self, donor: Donor, own_state: dict[str, object]) -> bool:
         """Fetch the state from this donor. Return whether to try again."""
-        presence = self._presence
-        assert isinstance(presence.transport, HttpTransport)
+        runtime = self._runtime
+        assert isinstance(runtime.transport, HttpTransport)
         started_at = time.monotonic()
 
         def all_chunks(pieces: Pieces) -> range:
@@ -157,9 +157,9 @@ class FirstWeights:
             choose=all_chunks,
             reusable_regions=self.unplaced_tensors,
         )
-        address = donor.addresses[presence.group_rank]
-        presence.log.info("fetching the weights from=%s, which trains on", donor.name)
-        fetch = BackgroundFetch(presence.transport.read(address, pre_join_key(presence), pieces))
+        address = donor.addresses[runtime.group_rank]
+        runtime.log.info("fetching the weights from=%s, which trains on", donor.name)
+        fetch = BackgroundFetch(runtime.transport.read(address, pre_join_key(runtime), pieces))
         fetch.start()
         try:
             while not fetch.has_ended(DONOR_CHECK_INTERVAL_S):
@@ -171,7 +171,7 @@ class FirstWeights:
             fetch.stop()
             self.has_written |= bool(pieces.fetched)
         if fetch.state is None:
-            presence.log.info("fetching the weights of %s failed: %s", donor.name, fetch.error)
+            runtime.log.info("fetching the weights of %s failed: %s", donor.name, fetch.error)
             # A StateMismatch is not an error yet, and no reason to retry. The state is checked
             # again when the group joins, after its script has registered everything.
             return not isinstance(fetch.error, StateMismatch)
@@ -181,7 +181,7 @@ class FirstWeights:
         self.is_fetched = True
         sent = sum(pieces.report.bytes_from.values())
         took_ms = (time.monotonic() - started_at) * 1e3
-        presence.log.info("fetched the weights sent=%d fetch_ms=%.1f", sent, took_ms)
+        runtime.log.info("fetched the weights sent=%d fetch_ms=%.1f", sent, took_ms)
         return False
 
     def _ask_for_donor(self, default: Donor | None = None) -> Donor:
@@ -189,15 +189,15 @@ class FirstWeights:
 
         A Donor without addresses means that there is nobody to fetch from.
         """
-        presence = self._presence
-        replica = presence.replica
-        with presence.changed:
+        runtime = self._runtime
+        replica = runtime.replica
+        with runtime.changed:
             answers_before = replica.donors_named
-            presence.feed(LookForDonor())
-            has_answer = presence.changed.wait_for(
+            runtime.feed(LookForDonor())
+            has_answer = runtime.changed.wait_for(
                 lambda: replica.donors_named > answers_before, ANSWER_TIMEOUT_S
             )
-            presence.check()
+            runtime.check()
             if replica.has_left:
                 raise GroupDrained
             if has_answer:

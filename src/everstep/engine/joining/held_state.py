@@ -3,14 +3,14 @@
 The member's state *machine* (core/member/replica.py) tells the other groups which state this group
 has. That is its *claim*. The machine sees no tensors, so HeldState checks the claim.
 
-A rank gets the job's state in one of two ways. It takes the state over from another group
-(taking_over.py), or it begins a *history*: the job's steps since it last started, from step 0 or
+A rank gets the job's state in one of two ways. It fetches the state from another group
+(fetching.py), or it begins a *history*: the job's steps since it last started, from step 0 or
 from a checkpoint. In the second case the checkpoint is read here, when the rank enters its quorum
 (recovering.py). A *lineage* names a history and a step in it.
 
 A *torn* state is neither this rank's old state nor surely the job's, so no history may begin with
 it. The state is torn once a transfer from another group has begun to overwrite this rank's tensors.
-A partial member's state is torn too, since it is not yet proven to equal the job's. A state stays
+A learner's state is torn too, since it is not yet proven to equal the job's. A state stays
 torn until it is known to be the job's, or a checkpoint replaces it.
 """
 
@@ -18,7 +18,7 @@ from everstep.core.member.replica_events import ReadyToJoin
 from everstep.core.messages import Activity
 from everstep.core.types import Lineage
 from everstep.engine.joining.catching_up import CatchUp
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import LiveState
 from everstep.errors import RecoveryFailed
 
@@ -26,8 +26,8 @@ from everstep.errors import RecoveryFailed
 class HeldState:
     """What is known about the state in this rank's tensors. Only the training thread changes it."""
 
-    def __init__(self, presence: Presence, state: LiveState, catch_up: CatchUp) -> None:
-        self._presence = presence
+    def __init__(self, runtime: MemberRuntime, state: LiveState, catch_up: CatchUp) -> None:
+        self._runtime = runtime
         self._state = state
         self._catch_up = catch_up
         # Whoever writes unproven values into the tensors sets this. Only this class clears it.
@@ -36,14 +36,14 @@ class HeldState:
         # when this rank last got a state, or None if this rank has never got one.
         self._evictions_at_load: int | None = None
         # The step of the state that the script has made, or loaded by itself.
-        self._scripts_step = presence.replica.config.start_step
+        self._scripts_step = runtime.replica.config.start_step
         # The step of the checkpoint that was read, until `confirm_start_step` has confirmed it.
         self._checkpoint_step: int | None = None
 
     def note_whole(self) -> None:
         """Note that this rank holds the job's state now, which has come from another group."""
         self.is_torn = False
-        self._evictions_at_load = self._presence.replica.evictions
+        self._evictions_at_load = self._runtime.replica.evictions
         self._checkpoint_step = None
         self._catch_up.note_state_held()
 
@@ -53,7 +53,7 @@ class HeldState:
         A group that begins a history reads the checkpoint here. Raises RecoveryFailed if the state
         cannot be had, and ConfigError if the checkpoint does not fit this script.
         """
-        evictions = self._presence.replica.evictions
+        evictions = self._runtime.replica.evictions
         # Before this group joined, it may have fetched weights from the running job straight into
         # its tensors (first_weights.py).
         self.is_torn |= self._catch_up.first_weights.has_written
@@ -61,11 +61,11 @@ class HeldState:
         if not holds_state:
             # The machine claims a state that this rank has not loaded, so a history begins here.
             self._checkpoint_step = None
-            with self._presence.timekeeper.section("checkpoint"):
+            with self._runtime.timekeeper.section("checkpoint"):
                 self._read_checkpoint(lineage)
             # To read a checkpoint the ranks exchange values, which leaves this thread marked as
             # COMPUTING. Undo that, since the thread goes on to wait for the other members.
-            self._presence.timekeeper.mark(Activity.WAITING)
+            self._runtime.timekeeper.mark(Activity.WAITING)
         self._evictions_at_load = evictions
         if self.is_torn:
             raise RecoveryFailed(
@@ -97,15 +97,15 @@ class HeldState:
 
         Only the leader tells the machine, so a follower always gets True.
         """
-        presence = self._presence
+        runtime = self._runtime
         step = self._checkpoint_step
-        if step is None or step == lineage.step or presence.group_rank > 0:
+        if step is None or step == lineage.step or runtime.group_rank > 0:
             self._checkpoint_step = None
             return True
-        with presence.changed:
+        with runtime.changed:
             # In a failure round the machine is *frozen*: it has reported its step to the
             # lighthouse, and must not change it. So `_checkpoint_step` is kept for a later call.
-            if not presence.replica.is_frozen and presence.replica.lineage == lineage:
+            if not runtime.replica.is_frozen and runtime.replica.lineage == lineage:
                 # The group has already joined, so this event only corrects its start step.
-                presence.feed(ReadyToJoin(step))
+                runtime.feed(ReadyToJoin(step))
         return False

@@ -1,7 +1,7 @@
 """What the two sides of a transfer of the state must agree on, in the current quorum.
 
 *Donors* are the members that send the state (recovering.py), and a *joiner* fetches it
-(taking_over.py). Both sides describe the transfer alike to the transport, and afterwards wait in
+(fetching.py). Both sides describe the transfer alike to the transport, and afterwards wait in
 the same barrier. A `rank` here is a group's position in the quorum.
 """
 
@@ -10,15 +10,15 @@ from collections.abc import Sequence
 
 from everstep.core.types import Lineage, Quorum
 from everstep.engine.joining.rank_claim import RankClaim
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.recovery import Meeting, Peer, Transfer
 
 
 class QuorumTransfers:
     """Knows the members of the quorum, and where each serves its state."""
 
-    def __init__(self, presence: Presence) -> None:
-        self._presence = presence
+    def __init__(self, runtime: MemberRuntime) -> None:
+        self._runtime = runtime
         # The quorum whose process group was built last, and this member's rank in it.
         self.quorum: Quorum | None = None
         self.rank = 0
@@ -40,7 +40,7 @@ class QuorumTransfers:
         ]
 
     def address_of(self, rank: int) -> str:
-        """Return where the member with this rank in the current quorum lends its state."""
+        """Return where the member with this rank in the current quorum serves its state."""
         return self._addresses[rank]
 
     def describe(self, lineage: Lineage, joiner: int, donors: Sequence[int]) -> Transfer:
@@ -51,7 +51,7 @@ class QuorumTransfers:
         def peer(rank: int) -> Peer:
             return Peer(rank=rank, name=str(quorum.members[rank].id), address=self._addresses[rank])
 
-        prefix = f"{self._presence.rank_prefix}recovery{joiner}"
+        prefix = f"{self._runtime.rank_prefix}recovery{joiner}"
         return Transfer(
             key=f"{quorum.id}/{lineage.step}/{lineage.digest.hex()}",
             rank=self.rank,
@@ -69,9 +69,7 @@ class QuorumTransfers:
           *patient*: it has no timeout, since a transfer may take any time.
         - If False, a Notice does not abort the barrier, so the barrier has a timeout.
         """
-        self._presence.process_group.meet(
-            is_patient=self._presence.replica.config.proactive_recovery
-        )
+        self._runtime.process_group.meet(is_patient=self._runtime.replica.config.proactive_recovery)
 
 
 def ms_since(started_at: float) -> float:

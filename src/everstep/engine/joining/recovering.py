@@ -1,12 +1,12 @@
-"""Brings a rank into a new quorum, and lends the training state to that quorum's joiners.
+"""Brings a rank into a new quorum, and serves the training state to that quorum's joiners.
 
 To *settle* is to build the quorum's process group and exchange claims, in which each member says
-which state it has (rank_claim.py). Some members, the *donors*, then *lend* their state: they let
-the joiners read the live tensors, without a copy. The joiners' side is in taking_over.py. If nobody
+which state it has (rank_claim.py). Some members, the *donors*, then *serve* their state: they let
+the joiners read the live tensors, without a copy. The joiners' side is in fetching.py. If nobody
 has the state, it may come from a checkpoint (held_state.py). This file also triggers the writing of
 checkpoints.
 
-The member's state machine (`presence.replica`) decides what is due, and the Stepper then calls
+The member's state machine (`runtime.replica`) decides what is due, and the Stepper then calls
 `Recovery`. The state itself is in live_state.py, and recovery/transport.py moves its bytes.
 
 "This rank" is this process. A *quorum rank* is a group's position in the quorum.
@@ -22,14 +22,14 @@ from everstep.core.recovery import Claim, RecoveryPlan
 from everstep.core.types import NO_ROUND, Quorum, genesis
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.joining.catching_up import CatchUp
+from everstep.engine.joining.fetching import Fetcher
 from everstep.engine.joining.held_state import HeldState
-from everstep.engine.joining.lending import Lender
 from everstep.engine.joining.quorum_transfers import QuorumTransfers, ms_since
 from everstep.engine.joining.rank_claim import RankClaim, check_same_setup, pack_claim, unpack_claim
-from everstep.engine.joining.taking_over import TakeOver
-from everstep.engine.member.presence import Presence
+from everstep.engine.joining.serving import StateServer
 from everstep.engine.member.rank_exchange import RankExchange
-from everstep.engine.reductions.journal import StepJournal
+from everstep.engine.member.runtime import MemberRuntime
+from everstep.engine.reductions.reduction_log import ReductionLog
 from everstep.engine.state.live_state import Checkpoints, LiveState
 from everstep.errors import BuildFailed, PeerLost
 from everstep.recovery import Snapshot
@@ -42,29 +42,29 @@ CHECK_AFTER_STEPS = 2
 
 
 class Recovery:
-    """Settles this rank in each quorum, and owns the parts that lend or take over its state.
+    """Settles this rank in each quorum, and owns the parts that serve or fetch its state.
 
     Only the training thread calls it. The bytes travel on the transport's own threads.
     """
 
-    def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
-        self._presence = presence
+    def __init__(self, runtime: MemberRuntime, state: LiveState, comparison: Comparison) -> None:
+        self._runtime = runtime
         self._state = state
         # The donor's side and the joiner's side of a join in which the members keep training.
-        self.lender = Lender(presence, state, comparison)
-        self.catch_up = CatchUp(presence, state, comparison)
+        self.server = StateServer(runtime, state, comparison)
+        self.catch_up = CatchUp(runtime, state, comparison)
         # Tracks whether this rank's tensors really hold the job's state.
-        self.held = HeldState(presence, state, self.catch_up)
-        # Knows the current quorum, and the address at which each member lends its state.
-        self.transfers = QuorumTransfers(presence)
+        self.held = HeldState(runtime, state, self.catch_up)
+        # Knows the current quorum, and the address at which each member serves its state.
+        self.transfers = QuorumTransfers(runtime)
         # The Stepper calls this directly when this group is a joiner.
-        self.take_over = TakeOver(presence, state, self.held, self.catch_up, self.transfers)
+        self.fetcher = Fetcher(runtime, state, self.held, self.catch_up, self.transfers)
         # The failure round that was the newest when `settle` last began to build a process group.
         self._round = NO_ROUND
         self._is_state_checked = False
         # The steps that this rank has seen commit. All ranks of a group count alike.
         self.steps_committed = 0
-        state.rank_exchange = RankExchange(presence)
+        state.rank_exchange = RankExchange(runtime)
 
     @property
     def is_torn(self) -> bool:
@@ -86,17 +86,17 @@ class Recovery:
         if not self._is_state_checked and self.steps_committed >= CHECK_AFTER_STEPS:
             self._is_state_checked = True
             # Without a lighthouse no group can join, so the state is never sent.
-            has_lighthouse = bool(self._presence.replica.lighthouse)
+            has_lighthouse = bool(self._runtime.replica.lighthouse)
             if has_lighthouse or self._state.has_checkpointer:
                 self._state.check()
         if self.checkpoints.is_asked_for:
-            with self._presence.timekeeper.section("checkpoint"):
+            with self._runtime.timekeeper.section("checkpoint"):
                 self.checkpoints.save(self._state.save_checked())
 
     # ---- a new quorum
 
-    def settle(self, quorum: Quorum, claim: Claim, journal: StepJournal) -> None:
-        """Build the quorum's process group, exchange claims, and lend the state to any joiners.
+    def settle(self, quorum: Quorum, claim: Claim, reduction_log: ReductionLog) -> None:
+        """Build the quorum's process group, exchange claims, and serve the state to any joiners.
 
         A failure may have interrupted a step when only some members had a reduction's result. The
         other members receive that result here.
@@ -104,7 +104,7 @@ class Recovery:
         A member that has the state waits here while the joiners fetch it. Raises StepInterrupted if
         a collective fails.
         """
-        presence = self._presence
+        runtime = self._runtime
         # A claim has a lineage only if this group has the state, or is to begin the job's history.
         if claim.lineage is not None:
             # If the job resumes from a checkpoint, `ensure` reads that checkpoint now.
@@ -113,13 +113,13 @@ class Recovery:
                 # The claim names one step, but `ensure` has read the checkpoint of another, as
                 # happens when the newest checkpoint is damaged. The machine will make a new claim.
                 return
-        with presence.changed:
-            quorum_rank = presence.replica.rank
-            round_ = presence.replica.round
+        with runtime.changed:
+            quorum_rank = runtime.replica.rank
+            round_ = runtime.replica.round
         if quorum_rank is None:
             # This member is no longer in the quorum.
             return
-        group = presence.process_group
+        group = runtime.process_group
         old_quorum = self.transfers.quorum
         if old_quorum is not None and round_ != self._round:
             # There has been a failure round. Usually its Notice has aborted the old quorum's
@@ -132,21 +132,21 @@ class Recovery:
             rank=quorum_rank,
             size=len(quorum.members),
             store=quorum.store,
-            timeout_s=presence.replica.config.collective_timeout_s,
-            prefix=presence.rank_prefix,
-            token=presence.token,
+            timeout_s=runtime.replica.config.collective_timeout_s,
+            prefix=runtime.rank_prefix,
+            token=runtime.token,
         )
         own = RankClaim(
             claim,
-            presence.group_size,
-            presence.recovery_address,
-            transport=presence.transport.name,
+            runtime.group_size,
+            runtime.recovery_address,
+            transport=runtime.transport.name,
             saves_to=self.checkpoints.saves_to,
             saved_job=self.checkpoints.saved_job,
             warms_up=True,
             confirms_results=True,
         )
-        with presence.parking, _building():
+        with runtime.parking, _building():
             claims = tuple(map(unpack_claim, group.configure(membership, pack_claim(own))))
         check_same_setup(claims, quorum_rank)
         self._tell_checkpoints(quorum, claims)
@@ -161,9 +161,9 @@ class Recovery:
         # `units` counts the reduction results that a member's script has received in this step.
         units = [each.claim.units for each in claims]
         if min(units) < max(units):
-            journal.share_missing_results(group, claim.units, min(units), max(units))
+            reduction_log.share_missing_results(group, claim.units, min(units), max(units))
         # Give the claims to the machine. "Barrier" is the machine's word for their exchange.
-        presence.feed(BarrierEnded(quorum.id, tuple(each.claim for each in claims)))
+        runtime.feed(BarrierEnded(quorum.id, tuple(each.claim for each in claims)))
         plan = self._await_plan(quorum)
         if plan is not None:
             # Every member has used the new process group, so the old ones can be closed.
@@ -171,7 +171,7 @@ class Recovery:
             # The keys of `source_of` are the quorum ranks of the members that must fetch the state.
             has_joiners = bool(plan.source_of)
             if has_joiners and quorum_rank not in plan.source_of:
-                self._lend(plan)
+                self._serve(plan)
 
     def _tell_checkpoints(self, quorum: Quorum, claims: Sequence[RankClaim]) -> None:
         """Tell `checkpoints` the job's history, and the checkpoint folder of each group.
@@ -191,39 +191,39 @@ class Recovery:
         The machine computes the plan from the claims. It says who fetches the state from whom.
         Return None if a failure or another quorum has come in between.
         """
-        presence = self._presence
-        with presence.parking, presence.changed:
-            replica = presence.replica
+        runtime = self._runtime
+        with runtime.parking, runtime.changed:
+            replica = runtime.replica
             while replica.awaits_plan and replica.quorum == quorum:
-                presence.check()
-                presence.check_not_abandoned()
-                presence.changed.wait(WAIT_SLICE_S)
+                runtime.check()
+                runtime.check_not_abandoned()
+                runtime.changed.wait(WAIT_SLICE_S)
             is_current = replica.quorum is not None and replica.quorum.id == quorum.id
             return replica.plan if is_current and not replica.is_frozen else None
 
     # ---- a donor
 
-    def _lend(self, plan: RecoveryPlan) -> None:
+    def _serve(self, plan: RecoveryPlan) -> None:
         """Offer the state to the joiners that the plan names, and wait until all joiners have it.
 
-        This rank must not train meanwhile, because it lends its live tensors. It would have to wait
-        anyway, since the step cannot commit before the joiners take part. If the plan gives this
-        rank no joiner to serve, the rank only waits.
+        This rank must not train meanwhile, because it serves its live tensors. It would have to
+        wait anyway, since the step cannot commit before the joiners take part. If the plan gives
+        this rank no joiner to serve, the rank only waits.
 
         The wait is a barrier, which each joiner enters after its fetch. A joiner that will run
-        along (a partial member) fetches only a part of the state now, and the rest in later steps.
+        along (a learner) fetches only a part of the state now, and the rest in later steps.
 
         Raises StepInterrupted if the barrier fails. Even then, no joiner reads the tensors after
         this call has ended.
         """
-        presence = self._presence
+        runtime = self._runtime
         started_at = time.monotonic()
         summary = ""
         quorum_rank = self.transfers.rank
         joiners = plan.receivers_of(quorum_rank)
-        with contextlib.ExitStack() as loans:
+        with contextlib.ExitStack() as offers:
             if joiners:
-                with presence.timekeeper.section("snapshot"):
+                with runtime.timekeeper.section("snapshot"):
                     transfers = [
                         self.transfers.describe(plan.lineage, each, plan.donors_of(each))
                         for each in joiners
@@ -233,40 +233,40 @@ class Recovery:
                     snapshot = self._snapshot(plan, joiners[0])
                     shared_key = transfers[0].key
                     # When the wait ends, the snapshot must first be revoked, and then withdrawn.
-                    # `loans` runs its callbacks in reverse order.
-                    loans.callback(presence.transport.withdraw, shared_key)
-                    loans.callback(snapshot.revoke)
-                    presence.transport.offer(snapshot, transfers)
+                    # `offers` runs its callbacks in reverse order.
+                    offers.callback(runtime.transport.withdraw, shared_key)
+                    offers.callback(snapshot.revoke)
+                    runtime.transport.offer(snapshot, transfers)
                 names = ",".join(transfer.joiner.name for transfer in transfers)
                 summary = f"step={plan.lineage.step} to={names} bytes={snapshot.total_bytes}"
-                presence.log.debug("offering %s snapshot_ms=%.1f", summary, ms_since(started_at))
+                runtime.log.debug("offering %s snapshot_ms=%.1f", summary, ms_since(started_at))
                 started_at = time.monotonic()
             self._book_wait_for_joiners()
-            with presence.parking:
+            with runtime.parking:
                 self.transfers.wait_in_barrier()
         if summary:
-            presence.log.debug("sent %s send_ms=%.1f", summary, ms_since(started_at))
+            runtime.log.debug("sent %s send_ms=%.1f", summary, ms_since(started_at))
 
     def _book_wait_for_joiners(self) -> None:
         """Count the time from now on as waiting for joiners."""
-        presence = self._presence
-        with presence.changed:
+        runtime = self._runtime
+        with runtime.changed:
             # `book` lets the machine choose the account to which the time is added. The machine
             # sees the joiners in its plan, and chooses "waiting".
-            presence.timekeeper.book(presence.replica.next_move())
+            runtime.timekeeper.book(runtime.replica.next_move())
 
     def _snapshot(self, plan: RecoveryPlan, joiner: int) -> Snapshot:
-        """Return the snapshot to lend, or a refusal that tells the joiner why there is none."""
+        """Return the snapshot to serve, or a refusal that tells the joiner why there is none."""
         lineage = plan.lineage
-        if joiner in plan.partial:
-            # A partial member needs a snapshot that it can read in chunks.
-            return self.lender.snapshot()
+        if joiner in plan.learners:
+            # A learner needs a snapshot that it can read in chunks.
+            return self.server.snapshot()
         is_before_first_step = lineage == genesis(lineage.history, lineage.step)
         if is_before_first_step:
             # There is no training to lose yet, so an error here is simply raised.
             return Snapshot.lend(self._state.save())
-        # `LiveState.lend` turns an error into a refusal, so that this rank trains on.
-        return self._state.lend()
+        # `LiveState.serve` turns an error into a refusal, so that this rank trains on.
+        return self._state.serve()
 
 
 @contextlib.contextmanager

@@ -3,5 +3,5 @@
 Begin with step_gate.py, which decides where a step may begin.
 
 An *iteration* is one pass through the script's loop. It may step several optimizers, each in its
-*turn*. Its *entrance* is the call at which it begins.
+*turn*. Its *iteration start* is the call at which it begins.
 """

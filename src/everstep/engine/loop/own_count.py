@@ -17,7 +17,7 @@ import sysconfig
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 
 _RANGE_FUNCTIONS = ("range", "trange")
 # A loop follows the job's count if its iterable or an exit condition uses one of these attributes.
@@ -57,22 +57,22 @@ class OwnCount:
         """Never warn, since the script takes its steps from the Manager."""
         self._is_done = True
 
-    def check_loop(self, step: int, presence: Presence) -> None:
+    def check_loop(self, step: int, runtime: MemberRuntime) -> None:
         """Warn if this process's first step is not 0, but its `range` loop has a fixed start."""
         if self._is_done:
             return
         self._is_done = True
-        if step == 0 or presence.group_rank > 0:
+        if step == 0 or runtime.group_rank > 0:
             return
         for file, loop in _loops_around(_script_places()):
             if any(_is_within(place, file, loop) for place in self._manager_start_places):
                 continue
             if end := _end_of_bare_range(loop):
-                presence.log.warning(_WARNING, file, loop.lineno, step, end, end)
+                runtime.log.warning(_WARNING, file, loop.lineno, step, end, end)
                 # At the job's end this group will begin one more step, and wait in it for the
                 # others, which may be busy with their final save. With this flag, the lighthouse
                 # gives them more time before it calls them stuck.
-                presence.replica.counts_by_itself = True
+                runtime.replica.counts_by_itself = True
             # Only the outermost loop that begins after the Manager's start is inspected.
             return
 

@@ -1,6 +1,6 @@
 """Finds gradients that belong to weights which this group has replaced since their forward pass.
 
-A group normally takes over the job's state at the top of its loop. But the step may begin later:
+A group normally fetches the job's state at the top of its loop. But the step may begin later:
 the script makes an unexpected extra step, or calls only submodules, which the Engine does not see.
 The state then arrives between the forward pass and the reduction, and the Engine votes no.
 

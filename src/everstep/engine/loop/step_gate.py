@@ -1,14 +1,15 @@
 """Decides whether a step may begin at this place of the script's loop, or has to wait.
 
-A joiner's script starts at the top of its loop, so it must take over the state that the members
+A joiner's script starts at the top of its loop, so it must fetch the state that the members
 have at the top of theirs. A group that is *left out* has lost its place in the quorum. It must join
-again, and it too may take over the state only at the top of its loop. A group finds out that it is
+again, and it too may fetch the state only at the top of its loop. A group finds out that it is
 left out either from the result of a vote, or between two votes.
 
 A transfer of state starts when a step begins. So the gate holds a step back in two cases:
 
-- The group *awaits an entrance*, a call at which an iteration begins (entrances.py). The group has
-  to send or receive the state, and its script is about to reach that call. The step begins there.
+- The group *awaits an iteration start*, a call at which an iteration begins (iteration_starts.py).
+  The group has to send or receive the state, and its script is about to reach that call. The step
+  begins there.
 - The group *sits out*. It was left out in the middle of an iteration. Until the iteration ends its
   script goes on, but nothing is reduced or voted on.
 
@@ -18,12 +19,12 @@ votes. The gate itself talks to no other group.
 
 from types import CodeType
 
-from everstep.engine.loop.entrances import Entrances
-from everstep.engine.loop.turns import STEPS_KEPT, Turns
+from everstep.engine.loop.iteration_starts import IterationStarts
+from everstep.engine.loop.optimizer_order import STEPS_KEPT, OptimizerOrder
 from everstep.engine.reductions.step_result import StepResult
 
 # A group sits out at most this many steps, in case the end of its iteration is never detected. The
-# number exceeds the longest iteration that turns.py can detect.
+# number exceeds the longest iteration that optimizer_order.py can detect.
 SIT_OUT_STEPS_MAX = STEPS_KEPT
 _SITS_OUT = "this group joins the others when its next iteration begins"
 
@@ -33,8 +34,8 @@ class StepGate:
 
     def __init__(self) -> None:
         # These two find out where an iteration of the loop ends.
-        self.turns = Turns()
-        self.entrances = Entrances()
+        self.optimizer_order = OptimizerOrder()
+        self.iteration_starts = IterationStarts()
         self._has_made_step = False
         # The line of the script's first `zero_grad()`, if that call came before the first step.
         self._top_of_loop: tuple[CodeType, int] | None = None
@@ -44,8 +45,8 @@ class StepGate:
         # between two votes, this flag does not show that until the next step has a result.
         self._was_left_out = False
         # A forward pass or `zero_grad()` would have begun the step, but that was put off until the
-        # script's next entrance.
-        self.awaits_entrance = False
+        # script's next iteration start.
+        self.awaits_iteration_start = False
         # How many more steps this group sits out at most. The end of the iteration resets it to 0.
         self._steps_to_sit_out = 0
 
@@ -53,7 +54,7 @@ class StepGate:
         """Forget any transfer that is still due from an earlier start of the Manager."""
         self._are_joiners_waiting = False
         self._was_left_out = False
-        self.awaits_entrance = False
+        self.awaits_iteration_start = False
 
     @property
     def sits_out(self) -> bool:
@@ -61,8 +62,8 @@ class StepGate:
 
     @property
     def holds_step_back(self) -> bool:
-        """Whether this group sits out, or awaits an entrance."""
-        return self.sits_out or self.awaits_entrance
+        """Whether this group sits out, or awaits an iteration start."""
+        return self.sits_out or self.awaits_iteration_start
 
     @property
     def does_transfer_follow_vote(self) -> bool:
@@ -73,11 +74,11 @@ class StepGate:
         """Return whether an iteration of the script's loop ends with the most recent step.
 
         The most recent step is the one that `step_made` has counted, even if its vote is still to
-        come. The entrances give the answer if they can. Otherwise it comes from the order in which
-        the optimizers step.
+        come. The iteration starts give the answer if they can. Otherwise it comes from the order in
+        which the optimizers step.
         """
-        by_entrances = self.entrances.ends_iteration()
-        return self.turns.ends_iteration() if by_entrances is None else by_entrances
+        by_starts = self.iteration_starts.ends_iteration()
+        return self.optimizer_order.ends_iteration() if by_starts is None else by_starts
 
     # ---- before a step begins
 
@@ -96,34 +97,34 @@ class StepGate:
             self._top_of_loop = place
         return self._top_of_loop == place
 
-    def await_entrance(self) -> None:
-        """Put the step off until the script's next entrance."""
-        self.awaits_entrance = True
+    def await_iteration_start(self) -> None:
+        """Put the step off until the script's next iteration start."""
+        self.awaits_iteration_start = True
 
-    def stop_awaiting_entrance(self) -> None:
-        self.awaits_entrance = False
+    def stop_awaiting_iteration_start(self) -> None:
+        self.awaits_iteration_start = False
 
-    def give_up_entrance(self) -> bool:
-        """Stop awaiting an entrance, and return whether the caller must now begin the step.
+    def give_up_iteration_start(self) -> bool:
+        """Stop awaiting an iteration start, and return whether the caller must now begin the step.
 
         The Engine calls this when the script is about to reduce or vote. If this group still awaits
-        an entrance by then, the entrance has failed to come. What happens next depends on why the
-        group has waited:
+        an iteration start by then, the iteration start has failed to come. What happens next
+        depends on why the group has waited:
 
         - It has to send its state to joiners. The step begins now.
         - It is left out, and has to receive the state. The group sits the step out.
         """
-        if not self.awaits_entrance:
+        if not self.awaits_iteration_start:
             return False
-        self.awaits_entrance = False
+        self.awaits_iteration_start = False
         has_waited_to_send = self._are_joiners_waiting and not self._was_left_out
         if has_waited_to_send:
             # The other members need this group in the step, so the step cannot wait any longer.
             # If the group has been evicted since the vote, stale_gradients.py guards the step.
             return True
-        # The only other reason to await an entrance is to receive the state, whether a vote has
-        # shown that or not. That must not happen in the middle of a pass, so the group sits out at
-        # least this step.
+        # The only other reason to await an iteration start is to receive the state, whether a vote
+        # has shown that or not. That must not happen in the middle of a pass, so the group sits out
+        # at least this step.
         if not self.sits_out:
             self._steps_to_sit_out = 1
         return False
@@ -140,15 +141,15 @@ class StepGate:
         """Note that the step begins, and with it any transfer that is due."""
         self._are_joiners_waiting = False
         self._was_left_out = False
-        self.entrances.step_begins()
+        self.iteration_starts.step_begins()
 
     # ---- at the end of a step
 
     def step_made(self, turn: str) -> None:
-        """Count the step that is about to be decided. `turn` says whose step it is (turns.py)."""
-        self.entrances.step_made()
+        """Count the step that is about to be decided. `turn` says whose step it is (optimizer_order.py)."""
+        self.iteration_starts.step_made()
         self._has_made_step = True
-        self.turns.take(turn)
+        self.optimizer_order.take(turn)
 
     def sit_step_out(self, known_step: int) -> StepResult:
         """Count a step that this group sits out, and return a result for it without a vote.

@@ -2,7 +2,7 @@
 
 The *leader* is the group's rank 0, and the *followers* are its other ranks. At the start, the
 leader publishes an entry in a torch Store that all ranks can reach, such as the launcher's. The
-followers read it there (group_presence.py). The entry has three words:
+followers read it there (group_runtime.py). The entry has three words:
 
 - The address of the leader's *channel*, over which it talks with the followers.
 - A secret, from which the ranks derive the key that authenticates their connections.

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from everstep.core.member.attempts import Beginning
 from everstep.core.types import MemberId
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.settings.config import ManagerSettings
 
 
@@ -36,13 +36,13 @@ class MainRank:
         # again. The others may train on in that time, so `last_members` may be out of date.
         self._is_left_out = False
 
-    def step_begun(self, presence: Presence, begun: Beginning) -> None:
+    def step_begun(self, runtime: MemberRuntime, begun: Beginning) -> None:
         """Update `is_main` for the members with which the step begins."""
         this_group = begun.member
-        main_group = self.first_among(presence, begun.members)
-        self.is_main = main_group == this_group and _may_be_main(presence)
+        main_group = self.first_among(runtime, begun.members)
+        self.is_main = main_group == this_group and _may_be_main(runtime)
 
-    def evaluation_ended(self, presence: Presence, is_first_survivor: bool | None) -> None:
+    def evaluation_ended(self, runtime: MemberRuntime, is_first_survivor: bool | None) -> None:
         """Update `is_main` after `manager.evaluate`, in case the main group has died during it.
 
         The update cannot wait for the next step: the script may save its final model right away.
@@ -51,9 +51,9 @@ class MainRank:
         evaluation. It is None if this group cannot know, for example because it evaluated alone.
         """
         if is_first_survivor is not None:
-            self.is_main = is_first_survivor and _may_be_main(presence)
+            self.is_main = is_first_survivor and _may_be_main(runtime)
 
-    def first_among(self, presence: Presence, members: Sequence[MemberId]) -> MemberId | None:
+    def first_among(self, runtime: MemberRuntime, members: Sequence[MemberId]) -> MemberId | None:
         """Return the first contributor that is among `members`, or None if none is known.
 
         A new joiner knows no contributors, and gets None. So does a group with `_is_left_out` set.
@@ -64,32 +64,32 @@ class MainRank:
         contributors = () if self._is_left_out else self.last_members
         first = next((member for member in contributors if member in members), None)
         if first is None:
-            with presence.changed:
-                lineage = presence.replica.lineage
+            with runtime.changed:
+                lineage = runtime.replica.lineage
             if lineage is not None and lineage.is_before_first_step:
                 return next(iter(members), None)
         return first
 
-    def step_committed(self, presence: Presence, members: tuple[MemberId, ...]) -> bool:
+    def step_committed(self, runtime: MemberRuntime, members: tuple[MemberId, ...]) -> bool:
         """Record that `members` made the step. Return whether this group is the first of them."""
         self.last_members = members
         self._is_left_out = False
-        is_first = bool(members) and members[0] == presence.replica.member
-        self.is_main = is_first and presence.group_rank == 0
+        is_first = bool(members) and members[0] == runtime.replica.member
+        self.is_main = is_first and runtime.group_rank == 0
         return is_first
 
     def left_out(self) -> None:
         self.is_main = False
         self._is_left_out = True
 
-    def participating_rank(self, presence: Presence) -> int | None:
+    def participating_rank(self, runtime: MemberRuntime) -> int | None:
         """Return this group's index among the contributors that are still in the quorum.
 
         Return None if this group is not one of them. The exception is a job that has made no step
         since it began or resumed: there, a settled group gets its rank in the quorum.
         """
-        with presence.changed:
-            replica = presence.replica
+        with runtime.changed:
+            replica = runtime.replica
             if replica.quorum is None or replica.lineage is None:
                 return None
             if replica.lineage.is_before_first_step:
@@ -101,8 +101,8 @@ class MainRank:
             return contributors.index(replica.member) if replica.member in contributors else None
 
 
-def _may_be_main(presence: Presence) -> bool:
+def _may_be_main(runtime: MemberRuntime) -> bool:
     # Suppose that this group has failed and joined again, and that all older members then finish
     # the job. This group is now *relieved* (core/lighthouse/state/ending.py). It must not become
     # the main group, because saving the final model is the task of one of the older members.
-    return presence.group_rank == 0 and not presence.replica.is_relieved
+    return runtime.group_rank == 0 and not runtime.replica.is_relieved

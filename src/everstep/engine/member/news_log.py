@@ -1,8 +1,8 @@
 """Writes the log lines for what the member's state machine reports.
 
-The machine returns each record as a Log effect, and the Presence passes it here under the machine's
-lock. Every record goes to the debug log. The *news* (core/member/news.py) are the records that
-matter to the user, and each also gets a sentence.
+The machine returns each record as a Log effect, and the MemberRuntime passes it here under the
+machine's lock. Every record goes to the debug log. The *news* (core/member/news.py) are the records
+that matter to the user, and each also gets a sentence.
 """
 
 import dataclasses
@@ -10,6 +10,7 @@ import logging
 import time
 
 from everstep.core.member.follower import Follower
+from everstep.core.member.learners import Setback
 from everstep.core.member.news import (
     JoinedWithinIteration,
     Left,
@@ -19,7 +20,6 @@ from everstep.core.member.news import (
     RoundOpened,
     SteppedAside,
 )
-from everstep.core.member.partial import Setback
 from everstep.core.member.replica import Replica
 from everstep.core.types import Cause, Log, Quorum
 from everstep.logs import JobLog

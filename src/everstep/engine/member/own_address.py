@@ -1,6 +1,6 @@
 """Finds the address at which other processes can reach this host.
 
-A Presence opens its servers there (presence.py, group_presence.py).
+A MemberRuntime opens its servers there (runtime.py, group_runtime.py).
 """
 
 from urllib.parse import urlsplit

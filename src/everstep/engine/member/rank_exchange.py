@@ -2,7 +2,7 @@
 
 import time
 
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.errors import GroupDrained, GroupFailed, StepInterrupted
 
 # The wait has no limit: one rank may read its part of a checkpoint for much longer than another.
@@ -18,8 +18,8 @@ class RankExchange:
     checkpoint. If the group is evicted meanwhile, a rank that waits here gives up.
     """
 
-    def __init__(self, presence: Presence) -> None:
-        self._presence = presence
+    def __init__(self, runtime: MemberRuntime) -> None:
+        self._runtime = runtime
 
     def exchange(self, name: str, value: bytes) -> list[bytes]:
         """Return the `value` of every rank. All pass the same `name`, and a new one in each call.
@@ -27,41 +27,41 @@ class RankExchange:
         Raises GroupFailed if a rank is lost. Raises StepInterrupted if the group is evicted
         meanwhile, and GroupDrained if it has left the job.
         """
-        presence = self._presence
+        runtime = self._runtime
         # The siblings are the group's other ranks. A group of one rank has none.
-        if presence.siblings is None:
+        if runtime.siblings is None:
             return [value]
         began_at = time.monotonic()
-        with presence.changed:
-            evictions_before = presence.replica.evictions
+        with runtime.changed:
+            evictions_before = runtime.replica.evictions
         has_warned = False
 
         def check_wait() -> None:
             """Give up or warn if it is time to. `gather` calls this periodically while it waits."""
             nonlocal has_warned
-            with presence.changed:
-                if presence.replica.has_left:
+            with runtime.changed:
+                if runtime.replica.has_left:
                     raise GroupDrained
-                if presence.replica.evictions != evictions_before:
+                if runtime.replica.evictions != evictions_before:
                     raise _Interrupted
             if time.monotonic() - began_at > WARN_AFTER_S and not has_warned:
                 has_warned = True
-                presence.log.warning(
+                runtime.log.warning(
                     "waiting: the other ranks of this group have yet to make their Checkpointer, "
                     "or to read their part of a checkpoint"
                 )
 
         try:
-            return presence.siblings.gather(value, check_wait, name=name)
+            return runtime.siblings.gather(value, check_wait, name=name)
         except _Interrupted:
             raise StepInterrupted("this group has lost its place in the job") from None
         except GroupFailed:
             # If another error has ended this group's part in the job, `check` raises that error.
-            presence.check()
+            runtime.check()
             # Suppose that the group has left the job, so a sibling has raised GroupDrained and has
             # exited. This rank then calls `gather`, which reports the sibling as lost. But nothing
             # has failed, so this rank raises GroupDrained too.
-            if presence.replica.has_left:
+            if runtime.replica.has_left:
                 raise GroupDrained from None
             raise
 

@@ -50,7 +50,7 @@ _SCRIPTS_DIFFER = (
 
 
 class OwnRank(Protocol):
-    """What this process knows of its group's part in the job (group_presence.py)."""
+    """What this process knows of its group's part in the job (group_runtime.py)."""
 
     group_rank: int
     group_size: int

@@ -1,7 +1,7 @@
 """Ends this process when the lighthouse has found its training thread stuck.
 
-The Presence calls this when the member's state machine returns the effect Exit (presence.py). The
-training thread cannot be asked to end, so the process exits from another thread.
+The MemberRuntime calls this when the member's state machine returns the effect Exit (runtime.py).
+The training thread cannot be asked to end, so the process exits from another thread.
 """
 
 import faulthandler

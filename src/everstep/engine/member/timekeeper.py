@@ -53,8 +53,8 @@ class Timekeeper:
         """Choose the account to which the time from now on is added.
 
         The account follows from `move`: what the member's state machine tells the thread to do
-        next, such as a reduction or a recovery. Call this under `Presence.changed`, that machine's
-        lock.
+        next, such as a reduction or a recovery. Call this under `MemberRuntime.changed`, that
+        machine's lock.
         """
         self._replica.book(move, time.monotonic())
 

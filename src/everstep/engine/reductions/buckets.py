@@ -114,7 +114,7 @@ class _Buffer:
 
 
 class GradientReduction:
-    """The reduction of one bucket in one backward pass. It is a Reduction of journal.py.
+    """The reduction of one bucket in one backward pass. It is a Reduction of reduction_log.py.
 
     The input stays in the parameters' `.grad`, so it can be reduced again after a failure. The
     average is copied to `.grad` when it is final. A parameter that no member has used keeps

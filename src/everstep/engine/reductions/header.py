@@ -214,7 +214,7 @@ def _from_limbs(limbs: list[int]) -> int:
 class StepHeader:
     """Sends this member's contribution, and receives everybody's.
 
-    The methods from `issue` to `release` implement the Reduction protocol, which journal.py
+    The methods from `issue` to `release` implement the Reduction protocol, which reduction_log.py
     describes.
     """
 
@@ -270,7 +270,7 @@ class StepHeader:
     def digest(self, made_by: bytes) -> bytes:
         """Return a digest of all rows and of `made_by`, which the caller supplies.
 
-        `made_by` says which quorums have reduced the step's results (see journal.py).
+        `made_by` says which quorums have reduced the step's results (see reduction_log.py).
         """
         return xxhash.xxh3_128_digest(self._digest + made_by)
 

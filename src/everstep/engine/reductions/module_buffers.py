@@ -148,7 +148,7 @@ class ModuleBuffers:
             copy_each([self._staging.views[index] for index in tensors], list(tensors.values()))
         return self._staging
 
-    # ---- what a joiner takes over: no values, only shapes and dtypes, to check its own against
+    # ---- what a joiner fetches: no values, only shapes and dtypes, to check its own against
 
     def state_dict(self) -> dict[str, object]:
         """Return the dtype and shape that each buffer had when the module was wrapped."""
@@ -231,7 +231,7 @@ class _Staging:
 
 
 class Broadcast:
-    """Broadcasts one member's snapshot to all members. It is a Reduction of journal.py.
+    """Broadcasts one member's snapshot to all members. It is a Reduction of reduction_log.py.
 
     The broadcast is implemented as an allreduce with SUM, to which all but the source contribute
     zeros. Suppose that no member considers itself the source, or that two do. Then the sum is

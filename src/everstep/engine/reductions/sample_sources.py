@@ -6,8 +6,8 @@ for one source. With several sources, each source also gets a header of its own,
 One extra reduction carries all the source headers.
 
 The extra reduction is in the same unit as the step header and the gradients. After a failure, a
-unit is either kept or reduced again as a whole (journal.py). So a source counts a batch as used
-exactly if the batch's gradients count.
+unit is either kept or reduced again as a whole (reduction_log.py). So a source counts a batch as
+used exactly if the batch's gradients count.
 """
 
 import collections
@@ -53,7 +53,7 @@ class Samples(Protocol):
 class SourceHeaders:
     """A header for each source, by its name, and the one reduction that carries them all.
 
-    The protocol `Reduction` in journal.py describes the methods.
+    The protocol `Reduction` in reduction_log.py describes the methods.
     """
 
     def __init__(self, by_source: dict[str, Contribution], *, is_of_backward: bool) -> None:

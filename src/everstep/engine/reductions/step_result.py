@@ -17,7 +17,7 @@ class StepResult:
 
     `step` counts the committed steps. `participants` is the number of groups that contributed
     gradients. `why` says why the step did not commit. `loss` is what a closure has returned.
-    `ran_along` says that this group was still taking the state over, so its batch did not count.
+    `ran_along` says that this group was still fetching the state, so its batch did not count.
     """
 
     committed: bool
@@ -41,7 +41,7 @@ class StepResult:
     # number of groups in the first such reduction, or 0 if the gradients came first. advice.py
     # compares it with `participants`, to warn of a group that was lost in between.
     first_reduction_groups: int = dataclasses.field(default=0, repr=False, compare=False)
-    # The step's partial members: the groups that have run along in it.
+    # The step's learners: the groups that have run along in it.
     listeners: tuple[MemberId, ...] = dataclasses.field(default=(), repr=False, compare=False)
 
     def __bool__(self) -> bool:

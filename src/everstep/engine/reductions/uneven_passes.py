@@ -24,7 +24,7 @@ import torch
 from everstep.collectives.process_group import ReconfigurableProcessGroup, ReduceOp, Work
 from everstep.core.types import MemberId, Quorum
 from everstep.engine.reductions.header import Contribution
-from everstep.engine.reductions.journal import TensorReduction
+from everstep.engine.reductions.reduction_log import TensorReduction
 
 # An announcement is a tensor of integers that is reduced with MAX. These constants index into it.
 # The number of the module whose pass comes next, counted from 1, or 0 after the last pass.
@@ -63,14 +63,14 @@ class Announcement(TensorReduction):
     """
 
     def __init__(
-        self, numbers: torch.Tensor, full_group: Callable[[], ReconfigurableProcessGroup]
+        self, numbers: torch.Tensor, quorum_group: Callable[[], ReconfigurableProcessGroup]
     ) -> None:
         super().__init__(numbers, ReduceOp.MAX, is_average=False)
-        self._full_group = full_group
+        self._quorum_group = quorum_group
 
     def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:  # noqa: ARG002
         # Use the process group of all members, whichever one the caller has passed.
-        return super().issue(self._full_group(), quorum)
+        return super().issue(self._quorum_group(), quorum)
 
 
 @dataclasses.dataclass
@@ -101,10 +101,10 @@ class UnevenPasses:
         self._modules = modules
         self._announce = announce
         # Whether passes are announced. All members agree on this, since it changes only when a step
-        # commits, and joiners take it over with the state.
+        # commits, and joiners fetch it with the state.
         self.are_announced = False
         # A fingerprint of the members that made the history's first step (see `may_be_uneven`). It
-        # is empty until that method sets it. Joiners take it over with the state.
+        # is empty until that method sets it. Joiners fetch it with the state.
         self.first_members: list[int] = []
         self._step = _Step()
 

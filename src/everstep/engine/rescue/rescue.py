@@ -25,7 +25,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.rescue.committed_state import CommittedState
 from everstep.engine.rescue.rescue_need import STANDSTILL_S, RescueNeed
 from everstep.engine.rescue.rescue_ranks import RescueRanks
@@ -73,21 +73,21 @@ class Rescue:
 
     def __init__(
         self,
-        presence: Presence,
+        runtime: MemberRuntime,
         need: RescueNeed,
         state: CommittedState,
         modules: WrappedModules,
         rescuer: Rescuer,
         poll_signals: Callable[[], None],
     ) -> None:
-        self._presence = presence
+        self._runtime = runtime
         self._need = need
         self._state = state
         self._modules = modules
         self._rescuer = rescuer
         self._poll_signals = poll_signals
-        self._is_leader = presence.group_rank == 0
-        self._ranks = RescueRanks(presence)
+        self._is_leader = runtime.group_rank == 0
+        self._ranks = RescueRanks(runtime)
         self._thread = threading.Thread(target=self._run, name="everstep-rescue", daemon=True)
         # The thread holds this lock while it looks for a cause, and during a rescue.
         self._at_work = threading.Lock()
@@ -119,11 +119,11 @@ class Rescue:
         """
         self._is_failing = is_failing
         self._has_script_ended = True
-        with self._presence.timekeeper.waiting(), self._presence.parking:
+        with self._runtime.timekeeper.waiting(), self._runtime.parking:
             while self._thread.is_alive() and (self._is_failing or self._at_work.locked()):
                 time.sleep(_FINISH_POLL_S)
         step = self._state.step
-        if step is not None and step == self._saved_step and self._presence.replica.is_departing:
+        if step is not None and step == self._saved_step and self._runtime.replica.is_departing:
             agent_notes.note_saved(step)
 
     def close(self) -> None:
@@ -210,7 +210,7 @@ class Rescue:
 
     def _rescue(self, cause: _Cause) -> None:
         """Save the last committed step, together with the group's other ranks, if that can be."""
-        with self._presence.parking.holding():
+        with self._runtime.parking.holding():
             step = self._agree_on_step(cause)
             if step is None:
                 return
@@ -232,7 +232,7 @@ class Rescue:
         if is_saved:
             self._saved_step = step
             # Usually the next commit tells the status of a checkpoint, but none may come for hours.
-            self._presence.replica.saved_at = time.monotonic()
+            self._runtime.replica.saved_at = time.monotonic()
         if is_saved and election is Election.WON:
             self._say(f"saved step {step}")
 
@@ -253,7 +253,7 @@ class Rescue:
 
     def _readiness(self, cause: _Cause) -> _Readiness:
         """Wait for the training thread, which is held, to stand still. Then look at its state."""
-        is_parked = self._presence.parking.wait_until_parked(PARKING_S)
+        is_parked = self._runtime.parking.wait_until_parked(PARKING_S)
         is_at_rest = is_parked and not self._modules.is_within_sharded_pass
         # A thread that hangs never comes to rest. It cannot commit a step while it is held.
         if not is_at_rest and cause is not _Cause.FAILING:
@@ -263,4 +263,4 @@ class Rescue:
     def _say(self, text: str) -> None:
         """Log as a warning, so that the line shows even if the script sets up no logging."""
         if self._is_leader:
-            self._presence.log.warning("%s", text)
+            self._runtime.log.warning("%s", text)

@@ -10,7 +10,7 @@ from everstep.core.member.replica import Replica
 from everstep.core.messages import Activity
 from everstep.core.types import Quorum
 from everstep.engine.member.main_rank import MainRank
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 
 # A holder that cannot train saves after this time. An ordinary failure is over within seconds,
 # whatever the length of a step, so it causes no save.
@@ -24,8 +24,8 @@ FAILING_S = 2.0
 class RescueNeed:
     """Answers the rescue thread of a group's leader."""
 
-    def __init__(self, presence: Presence, main_rank: MainRank) -> None:
-        self._presence = presence
+    def __init__(self, runtime: MemberRuntime, main_rank: MainRank) -> None:
+        self._runtime = runtime
         self._main_rank = main_rank
         # When this object first saw that the group is asked to leave.
         self._leaving_since: float | None = None
@@ -42,16 +42,16 @@ class RescueNeed:
 
         To wait for a group that computes or validates is no such standstill.
         """
-        with self._presence.changed:
+        with self._runtime.changed:
             activity, seconds = self._replica.stopwatch.activity_at(time.monotonic())
             has_waited = activity is Activity.WAITING and seconds >= STANDSTILL_S
             return has_waited and self._has_trained_state and self._replica.cannot_train
 
     def may_leave_last(self) -> bool:
         """Return whether this holder is asked to leave, and knows of no holder that stays."""
-        with self._presence.changed:
+        with self._runtime.changed:
             replica = self._replica
-            if not replica.is_departing and not self._presence.is_leave_requested:
+            if not replica.is_departing and not self._runtime.is_leave_requested:
                 return False
             now = time.monotonic()
             if self._leaving_since is None:
@@ -66,23 +66,23 @@ class RescueNeed:
         One cause may end all groups at once, such as an outage of the storage that has their data.
         So the first holder waits a little to see whether the others go, and they need not wait.
         """
-        with self._presence.changed:
+        with self._runtime.changed:
             replica = self._replica
             if not self._has_trained_state:
                 return False
             if replica.is_departing:
                 return not self._does_a_holder_stay_in(replica.newest_proposal)
-            is_first = self._main_rank.participating_rank(self._presence) == 0
+            is_first = self._main_rank.participating_rank(self._runtime) == 0
             if not is_first and self._does_a_holder_stay_in(replica.quorum):
                 return False
-            self._presence.changed.wait_for(
+            self._runtime.changed.wait_for(
                 lambda: not self._has_other_holder(replica.quorum), FAILING_S
             )
             return not self._does_a_holder_stay_in(replica.quorum)
 
     @property
     def _replica(self) -> Replica:
-        replica = self._presence.replica
+        replica = self._runtime.replica
         assert isinstance(replica, Replica), "only a leader asks"
         return replica
 

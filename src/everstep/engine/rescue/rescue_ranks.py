@@ -11,7 +11,7 @@ from typing import TypeVar
 import msgspec
 
 from everstep.collectives.store import StoreClient
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.monitor import saves
 
 _KEY_PREFIX = "rescue "
@@ -26,14 +26,14 @@ _Value = TypeVar("_Value")
 class RescueRanks:
     """One rank's end. Its methods raise an EverstepError once the group has failed or ended."""
 
-    def __init__(self, presence: Presence) -> None:
-        self._presence = presence
+    def __init__(self, runtime: MemberRuntime) -> None:
+        self._runtime = runtime
         self._client: StoreClient | None = None
         self._gatherings = 0
 
     def connect(self) -> None:
-        if self._presence.siblings is not None:
-            self._client = self._presence.siblings.connect(_KEY_PREFIX)
+        if self._runtime.siblings is not None:
+            self._client = self._runtime.siblings.connect(_KEY_PREFIX)
 
     def sever(self) -> None:
         """End a call that waits. Any thread may call this."""
@@ -56,20 +56,20 @@ class RescueRanks:
         """Wait for all ranks, and return their values."""
         if self._client is None:
             return [value]
-        presence = self._presence
+        runtime = self._runtime
         key = self._key
         self._gatherings += 1
         encoded = msgspec.msgpack.encode(value)
-        self._client.bring(key, presence.group_rank, presence.group_size, encoded, _STORE_TIMEOUT_S)
+        self._client.bring(key, runtime.group_rank, runtime.group_size, encoded, _STORE_TIMEOUT_S)
         poll = select.poll()
         poll.register(self._client.fileno(), select.POLLIN)
         while not poll.poll(_POLL_MS):
-            presence.check()
+            runtime.check()
             # The leader's save would fail if an agent killed this follower meanwhile. The leader
             # asks for no time while it waits, since a follower may never answer.
-            if presence.group_rank > 0:
+            if runtime.group_rank > 0:
                 saves.ask_for_time()
-        values = self._client.take(key, presence.group_size, _STORE_TIMEOUT_S)
+        values = self._client.take(key, runtime.group_size, _STORE_TIMEOUT_S)
         return [msgspec.msgpack.decode(each, type=kind) for each in values]
 
     @property

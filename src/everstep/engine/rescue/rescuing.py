@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.member.main_rank import MainRank
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.rescue.committed_state import WEIGHTS_CHANGED, CommittedState
 from everstep.engine.rescue.loader_errors import QuietWorkerDeaths, is_from_data_loader
 from everstep.engine.rescue.rescue import Rescue
@@ -29,17 +29,17 @@ class Rescuing:
         self.state = CommittedState(live_state, comparison)
         self._worker_deaths = QuietWorkerDeaths()
         # Both are None unless rescues are possible.
-        self._presence: Presence | None = None
+        self._runtime: MemberRuntime | None = None
         self._rescue: Rescue | None = None
         # The latest exception that a sampler or loader of ours has met while it drew a batch.
         self.error_of_draw: BaseException | None = None
 
-    def start(self, presence: Presence, main_rank: MainRank, modules: WrappedModules) -> None:
+    def start(self, runtime: MemberRuntime, main_rank: MainRank, modules: WrappedModules) -> None:
         rescuer = self._live_state.checkpoints.rescuer
         if rescuer is not None:
-            need = RescueNeed(presence, main_rank)
-            self._presence = presence
-            self._rescue = Rescue(presence, need, self.state, modules, rescuer, self._poll_signals)
+            need = RescueNeed(runtime, main_rank)
+            self._runtime = runtime
+            self._rescue = Rescue(runtime, need, self.state, modules, rescuer, self._poll_signals)
             self._rescue.start()
 
     def between_steps(self) -> None:
@@ -47,11 +47,11 @@ class Rescuing:
 
         Call this wherever a periodic checkpoint could be taken.
         """
-        if self._presence is None or self.state.step is not None:
+        if self._runtime is None or self.state.step is not None:
             return
         self._worker_deaths.install()
-        with self._presence.changed:
-            step = self._presence.replica.step
+        with self._runtime.changed:
+            step = self._runtime.replica.step
         # A joiner's script may have yet to register some parts of the state that it has received.
         if step >= 0 and not self._live_state.expects_more_parts:
             self.state.note(step)
@@ -59,17 +59,17 @@ class Rescuing:
     @property
     def waits(self) -> bool:
         """Whether the rescue thread waits for `give_way`."""
-        return self._presence is not None and self._presence.parking.is_held
+        return self._runtime is not None and self._runtime.parking.is_held
 
     def give_way(self) -> None:
         """Stand still while the rescue thread copies the state, if it wants to."""
-        if self._presence is not None:
-            self._presence.parking.stop_if_held()
+        if self._runtime is not None:
+            self._runtime.parking.stop_if_held()
 
     @property
     def has_left_with_changed_weights(self) -> bool:
         """Whether the group has left the job, and its weights are not those of the last step."""
-        if self._presence is None or not self._presence.replica.has_left:
+        if self._runtime is None or not self._runtime.replica.has_left:
             return False
         return self.state.obstacle() == WEIGHTS_CHANGED
 
@@ -84,8 +84,8 @@ class Rescuing:
         The script's own exceptions do not count. It may have found that the training has diverged,
         and a resume must then be able to go back to an earlier checkpoint.
         """
-        assert self._presence is not None
-        replica = self._presence.replica
+        assert self._runtime is not None
+        replica = self._runtime.replica
         if error is None or isinstance(error, SystemExit):
             # A group that has left without a vote does not know whether the writer of the last
             # checkpoint still lives (last_checkpoint.py).
@@ -99,6 +99,6 @@ class Rescuing:
         if self._rescue is not None:
             self._rescue.close()
         self._worker_deaths.remove()
-        self._presence = None
+        self._runtime = None
         self._rescue = None
         self.error_of_draw = None

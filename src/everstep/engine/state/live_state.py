@@ -1,7 +1,7 @@
-"""The state of this rank that joiners take over and checkpoints store.
+"""The state of this rank that joiners fetch and checkpoints store.
 
 `LiveState` holds the parts that the script has registered. `Checkpoints` is how the engine sees the
-job's state on disk. recovering.py lends the live state to joiners, and taking_over.py loads the
+job's state on disk. recovering.py serves the live state to joiners, and fetching.py loads the
 state of other groups into it.
 """
 
@@ -174,7 +174,7 @@ class Checkpoints:
 
 
 class LiveState:
-    """Everything that a joiner takes over, in named parts. Only the training thread uses it.
+    """Everything that a joiner fetches, in named parts. Only the training thread uses it.
 
     A *part* is one registered object, such as a module or an optimizer.
 
@@ -200,7 +200,7 @@ class LiveState:
         self.rank_exchange: RankExchange | None = None
         # Whether the state that was just loaded came from a checkpoint, not from another group.
         self.is_from_checkpoint = False
-        # Why the state could not be lent last time. The same reason is not logged again.
+        # Why the state could not be served last time. The same reason is not logged again.
         self._last_refusal = ""
         # A wrapped module may receive a value for a `state_dict()` entry that it does not have yet,
         # such as a buffer that its first forward pass registers. Such values wait here, under the
@@ -220,7 +220,7 @@ class LiveState:
 
     @property
     def expects_more_parts(self) -> bool:
-        """Whether the state that was taken over has parts that the script has not made yet."""
+        """Whether the state that was fetched has parts that the script has not made yet."""
         return any(name not in self._parts for name in self._recovered)
 
     def check_still_registered(self, name: str, load: Load) -> None:
@@ -262,7 +262,7 @@ class LiveState:
                 raise
             log.error("after a failure no group could come back: %s", _why_unsendable(error))
 
-    def lend(self, make: Callable[[dict[str, object]], Snapshot] = Snapshot.lend) -> Snapshot:
+    def serve(self, make: Callable[[dict[str, object]], Snapshot] = Snapshot.lend) -> Snapshot:
         """Return a snapshot of the state for joiners, or else a refusal that says why not.
 
         `make` turns the state into the snapshot. A refusal is a snapshot too, and holds only the
@@ -345,7 +345,7 @@ class LiveState:
         The engine calls this before every vote, but only the first call after `load` has work to
         do.
 
-        Exception: a partial member passes `may_lack_parts=True`, which allows missing parts. Its
+        Exception: a learner passes `may_lack_parts=True`, which allows missing parts. Its
         script may still make such a part in a later step. The part then gets its state from another
         group, at a later vote (`CatchUp.check`).
         """

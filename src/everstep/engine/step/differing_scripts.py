@@ -7,15 +7,15 @@ Stepper then calls the functions here, on every member. There are two ways out:
   members may stop making them, and train on. The Stepper tries this only in groups of one rank.
 - Otherwise the members find the group whose script is the odd one, and that group ends.
 
-A *partial* member follows the steps while it copies the state, and the others are *whole*
-(running_along.py). A partial member whose script differs only steps aside.
+A *learner* follows the steps while it copies the state, and the others are *full members*
+(running_along.py). A learner whose script differs only steps aside.
 """
 
 from typing import NoReturn
 
 from everstep.core.types import Quorum
 from everstep.engine.divergence.comparison import Comparison, are_equal, extremes
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.step.running_along import RunningAlong
 from everstep.errors import ConfigError, PeerLost
 
@@ -27,7 +27,7 @@ _HOW_TO_KEEP_SCRIPTS_ALIKE = (
 
 
 def agree_to_give_up_optional(
-    presence: Presence,
+    runtime: MemberRuntime,
     along: RunningAlong,
     quorum: Quorum,
     *,
@@ -40,45 +40,49 @@ def agree_to_give_up_optional(
     step requires. `own_reductions` counts the reductions that this member's script has started
     itself in the step, such as by `manager.allreduce`.
 
-    In a quorum without partial members, the first condition below decides. With partial members,
+    In a quorum without learners, the first condition below decides. With learners,
     all three must hold, so that the reductions are turned off only if that helps them to join.
 
     - Some member's operation is optional. For example, a group that makes an extra forward pass
       issues the optional broadcast of the buffers, while the others issue their gradients.
-    - Each partial member has been in a mismatch before. A first mismatch does not count, since
+    - Each learner has been in a mismatch before. A first mismatch does not count, since
       it may come from a warm-up pass.
     - All scripts have made the same number of reductions of their own. Otherwise they differ in
       more than their forward passes.
     """
-    # A whole member says True, so that the answer depends on the partial members alone.
-    has_differed_before = along.has_differed if along.is_partial else True
+    # A full member says True, so that the answer depends on the learners alone.
+    has_differed_before = along.has_differed if along.is_learner else True
     flags = [int(is_own_operation_required), int(has_differed_before)]
     # `extremes(n)` is (n, -n), so that a minimum finds both the lowest and the highest n.
     numbers = [*flags, *extremes(own_reductions)]
     # `least` returns each number's minimum over all members. A flag stays 1 only if all set it.
-    minima = presence.process_group.least("which operations are needed", numbers)
+    minima = runtime.process_group.least("which operations are needed", numbers)
     are_all_needed, have_all_differed_before, *own_reduction_extremes = minima
     if are_all_needed:
         return False
-    helps_partial_members = have_all_differed_before and are_equal(*own_reduction_extremes)
-    return not along.has_partial_members(quorum) or bool(helps_partial_members)
+    helps_learners = have_all_differed_before and are_equal(*own_reduction_extremes)
+    return not along.has_learners(quorum) or bool(helps_learners)
 
 
 def blame_odd_script(
-    presence: Presence, along: RunningAlong, comparison: Comparison, quorum: Quorum, operation: str
+    runtime: MemberRuntime,
+    along: RunningAlong,
+    comparison: Comparison,
+    quorum: Quorum,
+    operation: str,
 ) -> NoReturn:
     """Find out whose script is the odd one. `operation` names what this member has issued.
 
-    In a quorum with partial members, this raises StepInterrupted, and a partial member that differs
+    In a quorum with learners, this raises StepInterrupted, and a learner that differs
     steps aside. In any other quorum, it raises ConfigError in the group with the odd script, and
     PeerLost in the others.
     """
-    if along.has_partial_members(quorum):
+    if along.has_learners(quorum):
         # This always raises.
         along.blame(operation)
-    group = presence.process_group
+    group = runtime.process_group
     odd_ranks, what = comparison.find_odd_scripts(group, quorum.member_ids, operation)
-    text = f"the scripts of the replica groups differ after step {presence.replica.step}: {what}. "
+    text = f"the scripts of the replica groups differ after step {runtime.replica.step}: {what}. "
     if group.rank in odd_ranks:
         raise ConfigError(text + _HOW_TO_KEEP_SCRIPTS_ALIKE) from None
     raise PeerLost(text, odd_ranks[0]) from None

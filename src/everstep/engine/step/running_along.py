@@ -1,13 +1,13 @@
 """The extra work in each step while a joiner copies the state and the others keep training.
 
-Such a joiner *runs along*, and is a *partial* member: it follows the steps without contributing.
-The members that have the state are *whole* (core/member/partial.py).
+Such a joiner *runs along*, and is a *learner*: it follows the steps without contributing.
+The members that have the state are *full members* (core/member/learners.py).
 
 The Stepper calls this at the beginning of a step, before its vote, and at its end. At these points
-a whole member offers its state for reading (lending.py), and a partial member copies or checks the
+a full member offers its state for reading (serving.py), and a learner copies or checks the
 state of one of them, its donor (catching_up.py). docs/protocol.md has the rules, P1 to P7.
 
-A partial member's *standing* is its progress: ENTERED, FETCHING, CHECKING, and at last WHOLE.
+A learner's *stage* is its progress: ENTERED, FETCHING, CHECKING, and at last FULL.
 """
 
 from typing import NoReturn
@@ -16,15 +16,15 @@ import torch
 
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.member.attempts import Beginning, Outcome
-from everstep.core.member.partial import Setback, Standing
+from everstep.core.member.learners import CatchUpStage, Setback
 from everstep.core.member.replica_events import ReadyToJoin, StepAside
 from everstep.core.types import Quorum
 from everstep.engine.divergence.first_difference import TEXT_BYTES
 from everstep.engine.joining.recovering import Recovery
 from everstep.engine.loop.own_count import script_line
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
+from everstep.engine.step.full_members import FullMembers
 from everstep.engine.step.vote import END_OF_STEP
-from everstep.engine.step.whole_members import WholeMembers
 from everstep.errors import StepInterrupted
 from everstep.settings.config import JoinMode
 
@@ -39,22 +39,22 @@ _ELSEWHERE = (
 class RunningAlong:
     """Follows the steps of one rank. Only the training thread calls it."""
 
-    def __init__(self, presence: Presence, recovery: Recovery) -> None:
-        self._presence = presence
+    def __init__(self, runtime: MemberRuntime, recovery: Recovery) -> None:
+        self._runtime = runtime
         self._recovery = recovery
-        self._lender = recovery.lender
+        self._server = recovery.server
         self._catch_up = recovery.catch_up
         # Whether this process runs along when it joins, and lets others do so. The Engine sets this
-        # before the first step. To learn whether this group runs along right now, use `is_partial`.
+        # before the first step. To learn whether this group runs along right now, use `is_learner`.
         self.mode = JoinMode.WAIT
-        # The current step if its quorum has partial members, and else None. `_begun.partial` maps
-        # the ranks of all partial members to their standings. `_begun.is_partial` says whether this
+        # The current step if its quorum has learners, and else None. `_begun.learners` maps
+        # the ranks of all learners to their stages. `_begun.is_learner` says whether this
         # group is one of them.
         self._begun: Beginning | None = None
         # `before_vote` may be called several times in a step, but `_end_copying` must run once.
         self._has_ended_copying = False
-        # This group has been partial in a step in which the members issued different collectives.
-        # It is reset when the group becomes whole. differing_scripts.py reads it.
+        # This group has been a learner in a step in which the members issued different collectives.
+        # It is reset when the group becomes a full member. differing_scripts.py reads it.
         self.has_differed = False
 
     def prepare_to_join(self) -> bool:
@@ -81,63 +81,63 @@ class RunningAlong:
         """
         if self.mode is JoinMode.UNCHOSEN:
             self.mode = JoinMode.RUN_ALONG
-            address = self._presence.recovery_address
-            self._presence.feed(ReadyToJoin(runs_along=True, recovery=address))
+            address = self._runtime.recovery_address
+            self._runtime.feed(ReadyToJoin(runs_along=True, recovery=address))
 
     @property
-    def is_partial(self) -> bool:
+    def is_learner(self) -> bool:
         """Whether this group runs along in the step at hand."""
-        return self._begun is not None and self._begun.is_partial
+        return self._begun is not None and self._begun.is_learner
 
-    def has_partial_members(self, quorum: Quorum) -> bool:
-        """Return whether the step was begun with partial members, and in this quorum.
+    def has_learners(self, quorum: Quorum) -> bool:
+        """Return whether the step was begun with learners, and in this quorum.
 
         The quorum that follows a failure in the middle of a step has none.
         """
         return self._begun is not None and self._begun.quorum_id == quorum.id
 
-    def without_partial_members(self, quorum: Quorum) -> tuple[ProcessGroupWithVotes, Quorum]:
-        """Return views of the process group and the quorum that hide the partial members."""
-        if self._begun is None or not self.has_partial_members(quorum):
-            return self._presence.process_group, quorum
-        partial = self._begun.partial
-        return WholeMembers(self._presence.process_group, partial), quorum.without(partial)
+    def without_learners(self, quorum: Quorum) -> tuple[ProcessGroupWithVotes, Quorum]:
+        """Return views of the process group and the quorum that hide the learners."""
+        if self._begun is None or not self.has_learners(quorum):
+            return self._runtime.process_group, quorum
+        learners = self._begun.learners
+        return FullMembers(self._runtime.process_group, learners), quorum.without(learners)
 
     def step_begun(self, begun: Beginning) -> None:
-        self._begun = begun if begun.partial else None
+        self._begun = begun if begun.learners else None
         self._has_ended_copying = False
-        if begun.is_partial:
+        if begun.is_learner:
             self._catch_up.step_begun(begun, self._donor_address(begun))
         else:
-            self._lender.step_begun(begun)
+            self._server.step_begun(begun)
 
-    def before_vote(self, quorum: Quorum) -> Standing:
-        """Have the partial members check their states, and return this rank's standing.
+    def before_vote(self, quorum: Quorum) -> CatchUpStage:
+        """Have the learners check their states, and return this rank's stage.
 
         Raises StepInterrupted if a collective fails.
         """
         begun = self._begun
-        if begun is None or not self.has_partial_members(quorum):
-            return Standing.WHOLE
+        if begun is None or not self.has_learners(quorum):
+            return CatchUpStage.FULL
         if not self._has_ended_copying:
             self._has_ended_copying = True
             self._end_copying(begun)
-        return self._catch_up.standing if begun.is_partial else Standing.WHOLE
+        return self._catch_up.stage if begun.is_learner else CatchUpStage.FULL
 
     def _end_copying(self, begun: Beginning) -> None:
-        """Stop this step's copying. Partial members that are CHECKING then check their state."""
-        if begun.is_partial:
+        """Stop this step's copying. Learners that are CHECKING then check their state."""
+        if begun.is_learner:
             self._catch_up.stop_background_fetch()
         else:
-            self._lender.at_vote(begun)
-        if Standing.CHECKING not in begun.partial.values():
+            self._server.at_vote(begun)
+        if CatchUpStage.CHECKING not in begun.learners.values():
             return
-        is_checking = begun.partial.get(begun.rank) is Standing.CHECKING
+        is_checking = begun.learners.get(begun.rank) is CatchUpStage.CHECKING
         check = self._catch_up.prepare_check() if is_checking else None
         # A check waits until the donor reaches its vote and offers its state. If the donor's script
         # issued another reduction instead, each would wait for the other. So all members first
         # issue this empty collective, which raises at once if a member issues something else.
-        self._presence.process_group.least(END_OF_STEP, ())
+        self._runtime.process_group.least(END_OF_STEP, ())
         if check is not None:
             self._catch_up.fetch_differences(check, begun, self._donor_address(begun))
         # The fetch may take longer than `collective_timeout_s`, so the members must not wait for
@@ -147,39 +147,39 @@ class RunningAlong:
             self._catch_up.conclude(check, begun)
 
     def step_ended(self, outcome: Outcome) -> None:
-        """End the step's lending or catching up. Call this before the optimizer steps."""
-        self._lender.step_ended(is_state_requested=outcome.is_asked)
-        if self.is_partial:
-            with self._presence.changed:
-                is_whole = outcome.committed and self._presence.replica.holds_state
-            self._catch_up.step_ended(outcome, is_whole=is_whole)
-            if is_whole:
+        """End the step's serving or catching up. Call this before the optimizer steps."""
+        self._server.step_ended(is_state_requested=outcome.is_asked)
+        if self.is_learner:
+            with self._runtime.changed:
+                is_full_member = outcome.committed and self._runtime.replica.holds_state
+            self._catch_up.step_ended(outcome, is_full_member=is_full_member)
+            if is_full_member:
                 self._recovery.held.note_whole()
                 self.has_differed = False
         self._begun = None
 
     def step_aside(self, detail: str, setback: Setback = Setback.ELSEWHERE) -> None:
-        """Take this partial member out of the quorum, usually because its script differs."""
+        """Take this learner out of the quorum, usually because its script differs."""
         assert self._begun is not None
         assert self._begun.quorum_id is not None
-        self._presence.feed(StepAside(self._begun.quorum_id, setback, detail))
+        self._runtime.feed(StepAside(self._begun.quorum_id, setback, detail))
 
     def blame(self, operation: str) -> NoReturn:
-        """Make a partial member step aside if its next operation differs from its donor's.
+        """Make a learner step aside if its next operation differs from its donor's.
 
         All members call this after they have issued different collectives. `operation` names the
         one that this member has issued.
 
-        This always raises StepInterrupted, and a failure round follows. If it is whole members that
-        differ, they find that out again in the next quorum, which has no partial members.
+        This always raises StepInterrupted, and a failure round follows. If it is full members that
+        differ, they find that out again in the next quorum, which has no learners.
         """
         begun = self._begun
         assert begun is not None
-        group = self._presence.process_group
+        group = self._runtime.process_group
         text = bytearray(operation.encode()[:TEXT_BYTES].ljust(TEXT_BYTES))
         rows = group.allgather(torch.frombuffer(text, dtype=torch.uint8)).tolist()
         operations = [bytes(row).decode(errors="ignore").strip() for row in rows]
-        if begun.is_partial:
+        if begun.is_learner:
             self.has_differed = True
             donors_operation = operations[begun.donors[begun.rank]]
             if donors_operation != operations[begun.rank]:
@@ -191,7 +191,7 @@ class RunningAlong:
                 )
                 self.step_aside(detail)
                 raise StepInterrupted("this group steps aside")
-        # Wait in a barrier, so that a partial member that steps aside opens the failure round
+        # Wait in a barrier, so that a learner that steps aside opens the failure round
         # first. A round that another member opened would name the wrong cause, and would not count
         # the setback. The round aborts the barrier. `is_patient=False` gives the barrier a timeout.
         group.meet(is_patient=False)

@@ -7,7 +7,7 @@ reduction to the current step, as it does with gradients.
 import torch
 
 from everstep.collectives.process_group import ReduceOp
-from everstep.engine.reductions.journal import Reduction
+from everstep.engine.reductions.reduction_log import Reduction
 from everstep.engine.step.stepper import Stepper
 from everstep.errors import ConfigError
 

@@ -1,23 +1,24 @@
 """Carries a step through the protocol, by making the moves that the member's machine asks for.
 
 The moves are: settle in a quorum (build its process group), recover, reduce, vote and compare. The
-state machine is in core/member/replica.py, and is called `replica` here. The Presence (presence.py)
-owns it, and `presence.changed` is its lock. `Stepper._drive` is the one loop that makes the moves,
-and everything here runs on the training thread.
+state machine is in core/member/replica.py, and is called `replica` here. The MemberRuntime
+(runtime.py) owns it, and `runtime.changed` is its lock. `Stepper._drive` is the one loop that makes
+the moves, and everything here runs on the training thread.
 
-The longer moves have files of their own: recovering.py settles, taking_over.py recovers, voter.py
+The longer moves have files of their own: recovering.py settles, fetching.py recovers, voter.py
 votes, and unequal_digests.py compares. This file keeps the order of the moves, and the reductions.
 
 An *attempt* is one try at a step. A *unit* is the reductions whose results the script gets at once,
-such as those of one backward pass. The *journal* holds the attempt's units (journal.py). A *header*
-is a small reduction that tells every member which samples each has put into the step (header.py).
+such as those of one backward pass. The *reduction log* holds the attempt's units
+(reduction_log.py). A *header* is a small reduction that tells every member which samples each has
+put into the step (header.py).
 
 An *optional* reduction is one that the step can do without. There is one kind: the broadcast of a
 module's buffers before a forward pass (shared_buffers.py). That broadcast works only while all
 members make the same number of forward passes.
 
-`presence.process_group` is the process group that connects this rank with the same rank of the
-other replica groups. But `presence.group_rank` and `presence.group_size` are about this replica
+`runtime.process_group` is the process group that connects this rank with the same rank of the
+other replica groups. But `runtime.group_rank` and `runtime.group_size` are about this replica
 group.
 
 When a member fails, the thread of the link to the lighthouse aborts the collectives, and the
@@ -47,10 +48,10 @@ from everstep.core.messages import Activity
 from everstep.core.types import Quorum
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.joining.recovering import WAIT_SLICE_S, Recovery
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.reductions.buckets import GradientReduction
 from everstep.engine.reductions.header import Contribution, Contributions, StepHeader, merge_headers
-from everstep.engine.reductions.journal import Reduction, StepJournal
+from everstep.engine.reductions.reduction_log import Reduction, ReductionLog
 from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.step.differing_scripts import agree_to_give_up_optional, blame_odd_script
 from everstep.engine.step.running_along import RunningAlong
@@ -84,7 +85,7 @@ class Stepper:
 
     def __init__(
         self,
-        presence: Presence,
+        runtime: MemberRuntime,
         recovery: Recovery,
         comparison: Comparison,
         contribution: Callable[[bool], tuple[Contribution, Reduction | None]],
@@ -97,19 +98,19 @@ class Stepper:
 
         `ends_iteration()` returns whether the step ends an iteration of the script's loop.
         """
-        self._presence = presence
-        self._replica = presence.replica  # read under `presence.changed`
-        self._timekeeper = presence.timekeeper
+        self._runtime = runtime
+        self._replica = runtime.replica  # read under `runtime.changed`
+        self._timekeeper = runtime.timekeeper
         self.recovery = recovery
         self._comparison = comparison
         self._contribution = contribution
-        self.along = RunningAlong(presence, recovery)
-        self._voter = Voter(presence, self.along, comparison, recovery.lender, ends_iteration)
-        self._unequal_digests = UnequalDigests(presence, self.along, comparison)
+        self.along = RunningAlong(runtime, recovery)
+        self._voter = Voter(runtime, self.along, comparison, recovery.server, ends_iteration)
+        self._unequal_digests = UnequalDigests(runtime, self.along, comparison)
 
         # These belong to the current attempt. `_begun` is None between two attempts.
         self._begun: Beginning | None = None
-        self._journal = StepJournal(self._note_reduction)
+        self._reduction_log = ReductionLog(self._note_reduction)
         self._attempt = AttemptRecord()
 
         self.has_ever_begun = False
@@ -144,7 +145,7 @@ class Stepper:
     @property
     def is_left_out(self) -> bool:
         """Whether this group has lost its state since its last step, and has not begun another."""
-        with self._presence.changed:
+        with self._runtime.changed:
             return self.has_ever_begun and self._begun is None and self._replica.lineage is None
 
     @property
@@ -154,7 +155,7 @@ class Stepper:
 
     def current_beginning(self) -> Beginning:
         """Return the current attempt and its members, or else the one that would begin now."""
-        with self._presence.changed:
+        with self._runtime.changed:
             return self._begun or self._replica.beginning()
 
     def begin(self) -> bool:
@@ -172,19 +173,19 @@ class Stepper:
         if self._begun is not None:
             return False
         replica = self._replica
-        if self._presence.group_size > 1 and not replica.lighthouse:
+        if self._runtime.group_size > 1 and not replica.lighthouse:
             # A save may need all ranks of the group, since `state_dict()` may be a collective. But
             # without a lighthouse, the ranks may learn at different times that the group has left.
             # One rank could raise GroupDrained below, while another waits for it in a save. To
             # avoid that hang, all ranks save here, before any of them can raise.
             self._save_if_due()
-        with self._presence.changed:
+        with self._runtime.changed:
             # Begin no attempt in these two cases:
             # - `is_leave_requested`: a group of one rank without a lighthouse was asked to leave.
             #   Any other group passes such a request to its machine, which later sets `has_left`.
             # - `has_left`: the group has left the job. Exception: a follower still begins an
             #   attempt that its leader has begun.
-            if self._presence.is_leave_requested or (
+            if self._runtime.is_leave_requested or (
                 replica.has_left and not replica.has_leader_begun
             ):
                 raise GroupDrained
@@ -193,7 +194,7 @@ class Stepper:
         self._save_if_due()
         # Make moves until this rank is settled. The machine shows that by asking for Reduce.
         self._drive(lambda move: isinstance(move, Reduce) or replica.has_leader_begun)
-        self._begun = self._presence.begin_attempt()
+        self._begun = self._runtime.begin_attempt()
         self.along.step_begun(self._begun)
         return True
 
@@ -206,7 +207,7 @@ class Stepper:
         runs_along = self.along.prepare_to_join()
         self.has_ever_begun = True
         newest = self.recovery.checkpoints.newest()
-        self._presence.feed(ReadyToJoin(newest, runs_along, self._presence.recovery_address))
+        self._runtime.feed(ReadyToJoin(newest, runs_along, self._runtime.recovery_address))
 
     def settle(self) -> None:
         """Settle again if a failure has come since the current attempt was begun.
@@ -216,7 +217,7 @@ class Stepper:
 
         Between two attempts nobody is blocked, and this does nothing. In particular it begins no
         attempt. The script may have swapped in other weights to evaluate, and `begin` could save
-        those weights or lend them to a joiner.
+        those weights or serve them to a joiner.
         """
         if self._begun is not None:
             self._drive(lambda move: isinstance(move, Reduce))
@@ -230,28 +231,28 @@ class Stepper:
         if is_scripts_own:
             self._attempt.own_reductions += 1
         self._provide_header(reduction)
-        self._journal.append(reduction)
+        self._reduction_log.append(reduction)
         self._issue_if_possible()
 
     def _provide_header(self, reduction: Reduction) -> None:
         """Add a header if this reduction is the first of the step, or of a backward pass."""
         headers = self._attempt.headers
         bucket = reduction if isinstance(reduction, GradientReduction) else None
-        begins_backward = bucket is not None and self._journal.is_between_units
+        begins_backward = bucket is not None and self._reduction_log.is_between_units
         if not headers or begins_backward:
             header = self._add_header(is_of_backward=begins_backward)
             # A bucket of gradients carries the header along if its dtype allows, which saves a
             # collective. Otherwise the header becomes a reduction of its own.
             is_carried = bucket is not None and bucket.carry(header)
             if not is_carried:
-                self._journal.append(header)
+                self._reduction_log.append(header)
         elif bucket is not None:
             # A later bucket of the pass sends no header. It needs the pass's header to scale its
             # result, and to know whether this member's gradients count.
             bucket.header = headers[-1]
 
     def _issue_if_possible(self) -> None:
-        with self._presence.changed:
+        with self._runtime.changed:
             move = self._replica.next_move()
             if self._is_decided():
                 return
@@ -259,14 +260,14 @@ class Stepper:
         if not isinstance(move, Reduce):
             return
         # If the earlier reductions were issued in an older quorum, leave the issuing to `_drive`.
-        if self._journal.issued_in not in (None, move.quorum.id):
+        if self._reduction_log.issued_in not in (None, move.quorum.id):
             return
         # Issuing may block until the other members have reached the same reduction. On a GPU it
         # may also block because the GPU's queue is full, which is no wait for others. There the
         # process group marks the waits itself.
-        if self._presence.gpu is None:
+        if self._runtime.gpu is None:
             self._timekeeper.mark(Activity.WAITING)
-        with self._presence.parking:
+        with self._runtime.parking:
             self._run_collectives(move.quorum, self._issue)
 
     def reduce_optional(self, reduction: Reduction) -> None:
@@ -277,27 +278,27 @@ class Stepper:
         """
         self.begin()
         # `close` ends the current unit, since an optional reduction is a unit of its own.
-        self._journal.close(is_awaited=False)
-        self._journal.append_optional(reduction)
+        self._reduction_log.close(is_awaited=False)
+        self._reduction_log.append_optional(reduction)
         # `is_given` is True once the script has been given every result.
-        self._drive(lambda _: self._journal.is_given)
+        self._drive(lambda _: self._reduction_log.is_given)
 
     def end_unit(self, *, is_awaited: bool) -> None:
         """End the current unit. The script gets the results of all its reductions together.
 
         `is_awaited` is True if the script waits for those results before it reduces anything else.
         """
-        self._journal.close(is_awaited=is_awaited)
+        self._reduction_log.close(is_awaited=is_awaited)
 
     def complete(self) -> None:
         """Block until the script has every result so far, or this attempt has been decided."""
-        self._journal.close(is_awaited=True)
-        if not self._journal.is_given:
-            self._drive(lambda _: self._journal.is_given)
+        self._reduction_log.close(is_awaited=True)
+        if not self._reduction_log.is_given:
+            self._drive(lambda _: self._reduction_log.is_given)
 
     def wait_for(self, reduction: Reduction) -> None:
         """Block until the script has this result and all earlier ones. The step stays open."""
-        self._drive(lambda _: self._journal.has_given(reduction))
+        self._drive(lambda _: self._reduction_log.has_given(reduction))
 
     def decide(self, find_objection: Callable[[], str]) -> StepResult:
         """Vote, and handle any failures, until the step commits or aborts on every member.
@@ -309,9 +310,9 @@ class Stepper:
         attempt = self._attempt
         if not attempt.headers:
             # A step in which nothing was reduced still needs a header, which says who took part.
-            self._journal.append(self._add_header(is_of_backward=False))
+            self._reduction_log.append(self._add_header(is_of_backward=False))
         self.complete()
-        with self._presence.changed:
+        with self._runtime.changed:
             is_decided = self._is_decided()
         if not is_decided:
             attempt.objection = find_objection()
@@ -320,18 +321,18 @@ class Stepper:
             self._drive(lambda _: False)
         decision = self._end_attempt()
         if decision.committed:
-            self._presence.steps_file.count(decision.step)
+            self._runtime.steps_file.count(decision.step)
         return decision
 
     def _add_header(self, *, is_of_backward: bool) -> StepHeader:
         """Add a new header to the attempt, and return it. The caller must have it reduced."""
-        # A partial member contributes no samples. It still calls `_contribution`, since that call
+        # A learner contributes no samples. It still calls `_contribution`, since that call
         # also tells the sampler that the batches drawn so far are being reduced.
         contribution, extra_reduction = self._contribution(is_of_backward)
-        if self.along.is_partial:
+        if self.along.is_learner:
             contribution = Contribution(weight=0)
         if extra_reduction is not None:
-            self._journal.append(extra_reduction)
+            self._reduction_log.append(extra_reduction)
         header = StepHeader(contribution, is_of_backward=is_of_backward)
         self._attempt.headers.append(header)
         return header
@@ -340,14 +341,14 @@ class Stepper:
 
     def _drive(self, is_reached: Callable[[Move], bool]) -> None:
         """Make moves until `is_reached` accepts the next one, or the attempt is decided."""
-        presence = self._presence
+        runtime = self._runtime
         # The thread is marked as WAITING only once there is a move to make. That saves time, since
         # half of the calls in a step find nothing to do.
         has_marked_waiting = False
         waiting_since: float | None = None
         while True:
-            presence.check()
-            with presence.changed:
+            runtime.check()
+            with runtime.changed:
                 move = self._next_move(is_reached)
                 if move is None:
                     self._timekeeper.mark(Activity.COMPUTING)
@@ -356,13 +357,13 @@ class Stepper:
                     has_marked_waiting = True
                     self._timekeeper.mark(Activity.WAITING)
                 if isinstance(move, Wait):
-                    presence.parking.park()
+                    runtime.parking.park()
                     waiting_since = self._wait(move, waiting_since)
             if isinstance(move, Wait):
                 # The thread may be held here for a while, so this comes after the lock's release.
-                presence.parking.unpark()
+                runtime.parking.unpark()
             elif isinstance(move, _HandOver):
-                self._journal.hand_over(move.units)
+                self._reduction_log.hand_over(move.units)
             else:
                 waiting_since = None
                 self._make_move(move)
@@ -374,7 +375,7 @@ class Stepper:
         # _HandOver and Apply (which loads a fetched state) come first. Every rank of the group must
         # make these moves, even if the attempt is decided or the group has left.
         units_due = self._units_to_hand_over()
-        if units_due > self._journal.given:
+        if units_due > self._reduction_log.given:
             return _HandOver(units_due)
         if isinstance(move, Apply):
             return move
@@ -387,8 +388,8 @@ class Stepper:
     def _units_to_hand_over(self) -> int:
         """Return how many units of this attempt the script should have. Call this under the lock.
 
-        These are the units that the machine has counted as complete. `journal.given` says how many
-        of them the script has already.
+        These are the units that the machine has counted as complete. `reduction_log.given` says how
+        many of them the script has already.
 
         The script must get these units even if the group has been evicted since. The scripts on the
         group's other ranks may have them already, and may be waiting for this rank's script.
@@ -401,44 +402,44 @@ class Stepper:
             self._wait_for_own_gpu(move)
         match move:
             case Build(quorum, claim):
-                with self._presence.reporting_failure(quorum.id):
-                    self.recovery.settle(quorum, claim, self._journal)
+                with self._runtime.reporting_failure(quorum.id):
+                    self.recovery.settle(quorum, claim, self._reduction_log)
             case Recover():
                 self._timekeeper.mark(Activity.RECOVERING)
-                self.recovery.take_over.fetch(move)
+                self.recovery.fetcher.fetch(move)
                 self._timekeeper.mark(Activity.WAITING)
             case Apply():
                 self._timekeeper.mark(Activity.RECOVERING)
-                self.recovery.take_over.apply()
-                self._presence.feed(Applied())
+                self.recovery.fetcher.apply()
+                self._runtime.feed(Applied())
                 self._timekeeper.mark(Activity.WAITING)
             case Return():
                 # Earlier, this group stepped aside as a joiner, or left the quorum while it ran
                 # along. Now its script begins a step, so the group may join again.
-                self._presence.feed(Returned())
+                self._runtime.feed(Returned())
             case Reduce(quorum):
                 self._timekeeper.wait_for_reduction()
-                with self._presence.parking:
+                with self._runtime.parking:
                     self._run_collectives(quorum, self._reduce)
             case Compare(quorum):
                 self._run_collectives(quorum, self._compare)
             case Vote(quorum, must_be_no):
-                with self._presence.parking:
+                with self._runtime.parking:
                     self._run_collectives(quorum, lambda _: self._vote(quorum, must_be_no))
 
     def _note_reduction(self, work: Work) -> None:
-        if self._presence.gpu is not None:
-            self._presence.gpu.note_reduction(work)
+        if self._runtime.gpu is not None:
+            self._runtime.gpu.note_reduction(work)
 
     def _wait_for_own_gpu(self, next_move: Move) -> None:
-        presence = self._presence
-        if presence.gpu is None:
+        runtime = self._runtime
+        if runtime.gpu is None:
             return
-        with presence.parking:
-            has_waited = presence.gpu.wait(meanwhile=presence.check)
+        with runtime.parking:
+            has_waited = runtime.gpu.wait(meanwhile=runtime.check)
         if has_waited:
             self._timekeeper.mark(Activity.WAITING)
-            with presence.changed:
+            with runtime.changed:
                 self._timekeeper.book(next_move)
 
     def _run_collectives(self, quorum: Quorum, run: Callable[[Quorum], None]) -> None:
@@ -451,17 +452,17 @@ class Stepper:
         except StepInterrupted as error:
             # This block always ends in an exception. If that is a StepInterrupted,
             # `reporting_failure` catches it and passes it to the machine.
-            with self._presence.reporting_failure(quorum.id):
+            with self._runtime.reporting_failure(quorum.id):
                 if isinstance(error, OperationsDiffer):
                     # The members have issued different operations. Turning optional reductions off
                     # may solve that, and `_give_up_optional` raises StepInterrupted if it does so.
                     # Only groups of one rank try this, since several ranks could learn of the
                     # mismatch at different times.
-                    if self._presence.group_size == 1:
+                    if self._runtime.group_size == 1:
                         self._give_up_optional(quorum)
                     # The mismatch remains, so find the group whose script differs from the others.
                     blame_odd_script(
-                        self._presence, self.along, self._comparison, quorum, str(error)
+                        self._runtime, self.along, self._comparison, quorum, str(error)
                     )
                 raise
 
@@ -476,9 +477,9 @@ class Stepper:
         which is the only way out of an operation that some members have begun already.
         """
         # This member's operation in the mismatch is either optional, or required by the step.
-        is_own_operation_required = not self._journal.awaits_optional
+        is_own_operation_required = not self._reduction_log.awaits_optional
         if not agree_to_give_up_optional(
-            self._presence,
+            self._runtime,
             self.along,
             quorum,
             is_own_operation_required=is_own_operation_required,
@@ -486,9 +487,9 @@ class Stepper:
         ):
             return
         self.makes_optional = False
-        self._journal.withdraw_optional()
-        if self._presence.process_group.rank == 0:
-            self._presence.log.warning(_OTHER_FORWARD_PASSES)
+        self._reduction_log.withdraw_optional()
+        if self._runtime.process_group.rank == 0:
+            self._runtime.log.warning(_OTHER_FORWARD_PASSES)
         raise StepInterrupted("the groups' scripts make different numbers of forward passes")
 
     def _wait(self, move: Wait, since: float | None) -> float:
@@ -496,7 +497,7 @@ class Stepper:
 
         Call this under the lock, which it releases while it waits. `since` is None the first time.
         """
-        self._presence.check_not_abandoned()
+        self._runtime.check_not_abandoned()
         now = time.monotonic()
         if since is None:
             since = now
@@ -504,42 +505,44 @@ class Stepper:
         elif now - since >= LOG_WAIT_AFTER_S and move.why != self._logged_wait:
             self._logged_wait = move.why
             # The group's other ranks wait for the same thing, so only the leader logs it.
-            if self._presence.group_rank == 0:
-                self._presence.log.warning("waiting: %s", move.why)
-        self._presence.changed.wait(WAIT_SLICE_S)
+            if self._runtime.group_rank == 0:
+                self._runtime.log.warning("waiting: %s", move.why)
+        self._runtime.changed.wait(WAIT_SLICE_S)
         return since
 
     def _issue(self, quorum: Quorum) -> None:
-        self._issue_among_whole_members(quorum)
+        self._issue_among_full_members(quorum)
         # The thread is marked as COMPUTING only if issuing has succeeded. After a failure it must
         # stay WAITING: the time accounting uses that mark to compute how long the failure went
         # undetected.
         self._timekeeper.mark(Activity.COMPUTING)
 
-    def _issue_among_whole_members(self, quorum: Quorum) -> None:
-        """Issue the pending reductions among all members except the partial ones."""
-        group, whole_quorum = self.along.without_partial_members(quorum)
-        self._journal.issue_pending(group, whole_quorum)
+    def _issue_among_full_members(self, quorum: Quorum) -> None:
+        """Issue the pending reductions among all members except the learners."""
+        group, full_members = self.along.without_learners(quorum)
+        self._reduction_log.issue_pending(group, full_members)
 
     def _reduce(self, quorum: Quorum) -> None:
         """Wait for the step's next unit, and report it to the machine.
 
         The script gets the results once the machine has counted the unit as complete.
         """
-        self._issue_among_whole_members(quorum)
+        self._issue_among_full_members(quorum)
         if self._attempt.headers:
             # The attempt has a header, so it will end in a vote. The vote compares a digest of the
             # members' weights. Compute the digest now, while the others' data are on their way.
             self._attempt.weights = self._attempt.weights or self._voter.weights_digest(self._begun)
-        self._journal.wait_next()
+        self._reduction_log.wait_next()
         # The script has `given` units so far, so the unit just reduced has the index `given`.
-        self._presence.feed(UnitReduced(quorum.id, unit=self._journal.given))
-        with self._presence.changed:
+        self._runtime.feed(UnitReduced(quorum.id, unit=self._reduction_log.given))
+        with self._runtime.changed:
             units_due = self._units_to_hand_over()
-        self._journal.hand_over(units_due)
+        self._reduction_log.hand_over(units_due)
 
     def _vote(self, quorum: Quorum, must_be_no: bool) -> None:
-        self._voter.vote(quorum, self._begun, self._attempt, self._journal, must_be_no=must_be_no)
+        self._voter.vote(
+            quorum, self._begun, self._attempt, self._reduction_log, must_be_no=must_be_no
+        )
 
     def _compare(self, quorum: Quorum) -> None:
         self._unequal_digests.resolve(quorum, lambda: self._voter.weights_digest(self._begun))
@@ -555,7 +558,7 @@ class Stepper:
         assert self._begun is not None
         begun = self._begun
         attempt_id = begun.attempt_id
-        with self._presence.changed:
+        with self._runtime.changed:
             replica = self._replica
             step = replica.step
             is_evicted = replica.evictions != attempt_id.evictions
@@ -576,14 +579,14 @@ class Stepper:
             has_returned_members=any(member.has_returned for member in members),
         )
         # In a group of several ranks, every rank takes the leader's outcome.
-        outcome = self._presence.agree_on_outcome(own_outcome)
+        outcome = self._runtime.agree_on_outcome(own_outcome)
         self.has_returned_members = outcome.has_returned_members
         self.along.step_ended(outcome)
         if outcome.committed:
             self.recovery.steps_committed += 1
         contributions = self.contributions if outcome.committed else Contributions()
         first_reduction_groups = self._first_reduction_groups()
-        self._journal.clear()
+        self._reduction_log.clear()
         self._begun = None
         self._attempt = AttemptRecord()
         self._timekeeper.step_ended()
@@ -597,9 +600,9 @@ class Stepper:
             saves=outcome.saves,
             is_left_out=outcome.has_lost_state,
             first_reduction_groups=first_reduction_groups,
-            ran_along=begun.is_partial,
+            ran_along=begun.is_learner,
             lets_in=outcome.lets_in,
-            listeners=begun.partial_members,
+            listeners=begun.learner_ids,
         )
 
     def _first_reduction_groups(self) -> int:

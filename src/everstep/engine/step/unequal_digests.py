@@ -5,9 +5,9 @@ differ, the state machine asks for the move Compare, and the Stepper calls `reso
 member. The members first take over the settings of the oldest group. If the weights differ too,
 comparison.py finds out which members differ, and this file acts on its verdict.
 
-A *partial* member is a joiner that still copies the state. It runs this code too, and gets the
+A *learner* is a joiner that still copies the state. It runs this code too, and gets the
 result of every collective. But its own settings and weights are not compared: the process group
-that is used here ignores its inputs (whole_members.py).
+that is used here ignores its inputs (full_members.py).
 """
 
 from collections.abc import Callable
@@ -16,7 +16,7 @@ from everstep.core.member.replica_events import Compared, Difference
 from everstep.core.types import MemberId, Quorum
 from everstep.engine.divergence.comparison import Comparison, are_equal, extremes
 from everstep.engine.divergence.findings import Verdict
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.step.running_along import RunningAlong
 
 _OVERRULED = (
@@ -29,8 +29,8 @@ _OVERRULED = (
 class UnequalDigests:
     """Resolves differences for one rank. Only the training thread calls it."""
 
-    def __init__(self, presence: Presence, along: RunningAlong, comparison: Comparison) -> None:
-        self._presence = presence
+    def __init__(self, runtime: MemberRuntime, along: RunningAlong, comparison: Comparison) -> None:
+        self._runtime = runtime
         self._along = along
         self._comparison = comparison
         # The group whose settings have most recently replaced this group's own. It is remembered so
@@ -43,8 +43,8 @@ class UnequalDigests:
         `weights_digest` computes this rank's digest of the weights. Raises StepInterrupted if a
         collective fails.
         """
-        process_group, whole_quorum = self._along.without_partial_members(quorum)
-        members = whole_quorum.member_ids
+        process_group, full_members = self._along.without_learners(quorum)
+        members = full_members.member_ids
         self._take_over_settings(quorum)
         # Perhaps only the settings differed. So compare again, this time only the weights.
         # `extremes` returns the pair (digest, -digest), and `least` is an allreduce with MIN. The
@@ -52,12 +52,12 @@ class UnequalDigests:
         own_extremes = extremes(weights_digest())
         extremes_of_all = process_group.least("the weights", own_extremes)
         if are_equal(*extremes_of_all):
-            self._presence.feed(Compared(quorum.id, Difference.NONE, ""))
+            self._runtime.feed(Compared(quorum.id, Difference.NONE, ""))
             return
         names = [member.replica_id for member in members]
-        finding = self._comparison.investigate(process_group, self._presence.replica.step, names)
+        finding = self._comparison.investigate(process_group, self._runtime.replica.step, names)
         if finding.text:
-            self._presence.log.warning("%s", finding.text)
+            self._runtime.log.warning("%s", finding.text)
         has_no_majority = finding.verdict is Verdict.NO_MAJORITY
         # With `on_difference="level"`, weights without a majority are made equal (*levelled*).
         levels_without_majority = self._comparison.levels_without_majority
@@ -67,14 +67,14 @@ class UnequalDigests:
             self._comparison.level(process_group)
         elif has_no_majority:
             difference = Difference.NO_MAJORITY
-        elif process_group.rank in finding.differing and not self._along.is_partial:
-            # This member's weights differ from the majority's. A partial member is excluded above,
+        elif process_group.rank in finding.differing and not self._along.is_learner:
+            # This member's weights differ from the majority's. A learner is excluded above,
             # since it has no rank of its own: its `process_group.rank` is another member's rank.
             difference = Difference.HERE
         # If some groups differ from a majority, only the differing groups report to the lighthouse.
         # A group of the majority gives its machine an empty text, which means "report nothing".
         is_in_majority = finding.verdict is Verdict.SOME_DIFFER and difference is Difference.NONE
-        self._presence.feed(Compared(quorum.id, difference, "" if is_in_majority else finding.text))
+        self._runtime.feed(Compared(quorum.id, difference, "" if is_in_majority else finding.text))
         if difference is Difference.NO_MAJORITY:
             # All groups must end now. If one left before a slower member had the verdict, that
             # member would see an ordinary departure, and train on. So this collective is a barrier.
@@ -82,12 +82,12 @@ class UnequalDigests:
 
     def _take_over_settings(self, quorum: Quorum) -> None:
         """Take over the optimizers' settings of the group that has been in the job for longest."""
-        process_group, whole_quorum = self._along.without_partial_members(quorum)
-        members = whole_quorum.member_ids
+        process_group, full_members = self._along.without_learners(quorum)
+        members = full_members.member_ids
         oldest = min(range(len(members)), key=lambda rank: members[rank].incarnation)
         # This copies the oldest group's settings. It returns a text about the first setting that
         # has changed here, or "" if none has.
         changed_setting = self._comparison.level_settings(process_group, oldest)
         if changed_setting and self._overruled_by != members[oldest]:
             self._overruled_by = members[oldest]
-            self._presence.log.warning(_OVERRULED, changed_setting, members[oldest].replica_id)
+            self._runtime.log.warning(_OVERRULED, changed_setting, members[oldest].replica_id)

@@ -9,8 +9,8 @@ sent the same value.
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from everstep.core.member.learners import CatchUpStage
 from everstep.core.member.moves import VoteCast
-from everstep.core.member.partial import Standing
 from everstep.core.member.replica_events import VoteEnded
 from everstep.core.types import QuorumId
 from everstep.engine.divergence.comparison import are_equal, extremes
@@ -56,12 +56,12 @@ def encode_vote(vote: VoteCast, settings: int) -> VoteNumbers:
 
 
 def decode_vote(
-    quorum_id: QuorumId, minimum: Sequence[int], standings: Sequence[int] = ()
+    quorum_id: QuorumId, minimum: Sequence[int], stages: Sequence[int] = ()
 ) -> VoteEnded:
     """Return how the vote has ended, from the minimum of all members' numbers.
 
-    `standings` says for each member, by rank, how far it is in taking over the state. It is empty
-    unless the quorum has partial members.
+    `stages` says for each member, by rank, how far it is in fetching the state. It is empty
+    unless the quorum has learners.
     """
     least = VoteNumbers._make(minimum)
     are_settings_equal = are_equal(least.settings, least.negated_settings)
@@ -72,7 +72,7 @@ def decode_vote(
         lowest=_as_quorum_id(least.proposal),
         highest=_as_quorum_id(-least.negated_proposal),
         are_equal=are_settings_equal and are_weights_equal,
-        standings=tuple(map(Standing, standings)),
+        stages=tuple(map(CatchUpStage, stages)),
     )
 
 

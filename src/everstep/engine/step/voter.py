@@ -5,22 +5,22 @@ rank hands a *ballot* to the member's state machine: its yes or no, with a recor
 computed the step. The ballots of a group's ranks make up the group's *vote*, which travels as a
 few numbers (vote.py). The machine gets the result, and commits or aborts the step.
 
-A *partial* member follows the steps while it copies the state (running_along.py).
+A *learner* follows the steps while it copies the state (running_along.py).
 """
 
 import dataclasses
 from collections.abc import Callable
 
 from everstep.core.member.attempts import Beginning
+from everstep.core.member.learners import CatchUpStage
 from everstep.core.member.moves import Ballot, VoteCast
-from everstep.core.member.partial import Standing
 from everstep.core.messages import Effect
 from everstep.core.types import Quorum
 from everstep.engine.divergence.comparison import NOTHING, Comparison
-from everstep.engine.joining.lending import Lender
-from everstep.engine.member.presence import Presence
+from everstep.engine.joining.serving import StateServer
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.reductions.header import StepHeader, merge_headers
-from everstep.engine.reductions.journal import StepJournal
+from everstep.engine.reductions.reduction_log import ReductionLog
 from everstep.engine.step.running_along import RunningAlong
 from everstep.engine.step.vote import END_OF_STEP, decode_vote, encode_vote
 
@@ -48,17 +48,17 @@ class Voter:
 
     def __init__(
         self,
-        presence: Presence,
+        runtime: MemberRuntime,
         along: RunningAlong,
         comparison: Comparison,
-        lender: Lender,
+        server: StateServer,
         ends_iteration: Callable[[], bool],
     ) -> None:
         """`ends_iteration` returns whether the step ends an iteration of the script's loop."""
-        self._presence = presence
+        self._runtime = runtime
         self._along = along
         self._comparison = comparison
-        self._lender = lender
+        self._server = server
         self._ends_iteration = ends_iteration
 
     def vote(
@@ -66,7 +66,7 @@ class Voter:
         quorum: Quorum,
         begun: Beginning | None,
         attempt: AttemptRecord,
-        journal: StepJournal,
+        reduction_log: ReductionLog,
         *,
         must_be_no: bool,
     ) -> None:
@@ -74,30 +74,30 @@ class Voter:
 
         In a group of several ranks, only rank 0 exchanges the votes.
 
-        `begun` identifies the attempt, and `journal` holds its reductions. The machine sets
+        `begun` identifies the attempt, and `reduction_log` holds its reductions. The machine sets
         `must_be_no` if the quorum is too small. Raises StepInterrupted if a collective fails.
         """
         objection = attempt.objection
         if must_be_no and not objection:
-            # Partial members do not count towards min_replicas.
-            _, whole = self._along.without_partial_members(quorum)
-            objection = f"{len(whole.members)} replica groups are fewer than min_replicas"
-        # A *standing* says how far a partial member has got with copying the state.
-        standing = self._along.before_vote(quorum)
-        vote = self._cast_ballot(self._ballot(begun, attempt, journal, objection, standing))
+            # Learners do not count towards min_replicas.
+            _, full_members = self._along.without_learners(quorum)
+            objection = f"{len(full_members.members)} replica groups are fewer than min_replicas"
+        # A *stage* says how far a learner has got with copying the state.
+        stage = self._along.before_vote(quorum)
+        vote = self._cast_ballot(self._ballot(begun, attempt, reduction_log, objection, stage))
         if vote is None:
             return
-        self._presence.timekeeper.wait_for_vote()
+        self._runtime.timekeeper.wait_for_vote()
         numbers = encode_vote(vote, self._comparison.settings())
-        process_group = self._presence.process_group
-        # The exchange takes the minimum of each number over all members. `vote.standing` is set
-        # only in a quorum with partial members. There the exchange also collects all standings.
-        if vote.standing is None:
+        process_group = self._runtime.process_group
+        # The exchange takes the minimum of each number over all members. `vote.stage` is set
+        # only in a quorum with learners. There the exchange also collects all stages.
+        if vote.stage is None:
             ended = decode_vote(quorum.id, process_group.least(END_OF_STEP, numbers))
         else:
-            minimum, standings = process_group.least_and_each(END_OF_STEP, numbers, vote.standing)
-            ended = decode_vote(quorum.id, minimum, standings)
-        self._presence.feed(ended)
+            minimum, stages = process_group.least_and_each(END_OF_STEP, numbers, vote.stage)
+            ended = decode_vote(quorum.id, minimum, stages)
+        self._runtime.feed(ended)
 
     def _cast_ballot(self, ballot: Ballot) -> VoteCast | None:
         """Give the machine the ballot. Return the group's vote if this rank must send it now."""
@@ -105,29 +105,29 @@ class Voter:
 
         def cast_ballot(_now: float) -> list[Effect]:
             nonlocal vote
-            vote, effects = self._presence.replica.cast_ballot(ballot)
+            vote, effects = self._runtime.replica.cast_ballot(ballot)
             return effects
 
-        self._presence.run(cast_ballot)
+        self._runtime.run(cast_ballot)
         return vote
 
     def _ballot(
         self,
         begun: Beginning | None,
         attempt: AttemptRecord,
-        journal: StepJournal,
+        reduction_log: ReductionLog,
         objection: str,
-        standing: Standing,
+        stage: CatchUpStage,
     ) -> Ballot:
         """Return this rank's ballot, with a record of how the rank has computed the step."""
         # A *unit* is the reductions whose results the script gets at once. `needed_units` leaves
         # out the optional ones, which broadcast a module's buffers before a forward pass.
-        first_unit = journal.needed_units[0]
+        first_unit = reduction_log.needed_units[0]
         contributions = merge_headers(attempt.headers)
         assert first_unit.issued_in is not None
         # The digest covers two things: the quorum in which each unit was reduced (`made_by`), and
         # the samples that the members have contributed (the headers).
-        samples_digest = journal.made_by()
+        samples_digest = reduction_log.made_by()
         for header in attempt.headers:
             samples_digest = header.digest(samples_digest)
         return Ballot(
@@ -137,10 +137,10 @@ class Voter:
             samples=samples_digest,
             weights=attempt.weights or self.weights_digest(begun),
             # A digest of how much each member has drawn. The ranks of a group must agree on it.
-            shares=contributions.shares() if self._presence.group_size > 1 else b"",
+            shares=contributions.shares() if self._runtime.group_size > 1 else b"",
             ends_iteration=self._ends_iteration(),
-            standing=standing,
-            is_asked=self._lender.is_state_requested,
+            stage=stage,
+            is_asked=self._server.is_state_requested,
         )
 
     def weights_digest(self, begun: Beginning | None) -> int | None:
@@ -148,8 +148,8 @@ class Voter:
 
         `begun` is None between two attempts.
         """
-        is_alone_in_quorum = self._presence.process_group.size == 1
-        if is_alone_in_quorum or begun is None or self._along.is_partial:
+        is_alone_in_quorum = self._runtime.process_group.size == 1
+        if is_alone_in_quorum or begun is None or self._along.is_learner:
             return None
         digest = self._comparison.digest(begun.attempt_id.step)
         return None if digest == NOTHING else digest

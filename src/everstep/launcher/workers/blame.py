@@ -27,8 +27,8 @@ MISTAKE_TYPES = frozenset(
 )
 # `python -m` and lazy importers report a missing module with another type, but with these words.
 MISSING_MODULE = re.compile(r"\bNo module named\b")
-# MISSING_MODULE is searched only this close to the start and the end of the text, because the middle
-# of a long message may mention an optional module in passing.
+# MISSING_MODULE is searched only this close to the start and the end of the text, because the
+# middle of a long message may mention an optional module in passing.
 MISSING_MODULE_WITHIN_CHARS = 300
 
 # This matches the names of types that point to a peer, the lighthouse or the network. It is a

@@ -12,7 +12,7 @@ import torch
 from everstep.collectives.process_group import ReduceOp
 from everstep.engine.engine import Engine
 from everstep.engine.reductions.header import bytes_of
-from everstep.engine.reductions.journal import TensorReduction
+from everstep.engine.reductions.reduction_log import TensorReduction
 from everstep.train.data.open_shard import LoaderState, pack, unpack
 
 _LENGTH_BYTES = 8

@@ -164,7 +164,7 @@ class Reducer:
     # ---- before the forward pass
 
     def before_forward(self) -> None:
-        """Begin the step. A joiner must take over the state now, before anything is computed."""
+        """Begin the step. A joiner must fetch the state now, before anything is computed."""
         self._check_sharding_once()
         if self.differing:
             # The job's weights did not fit the module. The script may have changed the module since
@@ -245,7 +245,7 @@ class Reducer:
         values = ModuleBuffers([*parameters_of(self._module), *buffers])
 
         def is_source(quorum: Quorum) -> bool:
-            return quorum.member_ids[0] == self._engine.presence.replica.member
+            return quorum.member_ids[0] == self._engine.runtime.replica.member
 
         self._engine.reduce(Broadcast(values.snapshot(), is_source, values.write))
         self._engine.complete_reductions()
@@ -286,18 +286,18 @@ class Reducer:
         if self._has_looked_for_copies and not are_copies_closed:
             return
         self._has_looked_for_copies = True
-        self._copies = self._engine.holdings.begin_training(self._name)
+        self._copies = self._engine.rank_layout.begin_training(self._name)
         if self._copies is not None:
             self._copied_gradients = CopiedGradients(
                 self._copies.siblings, self._reduce_between_groups
             )
 
-    # ---- what a joiner takes over
+    # ---- what a joiner fetches
 
     def state_dict(self) -> dict[str, object]:
         """Return which parameters are trained.
 
-        A joiner takes this over, since its own script may have frozen other layers so far.
+        A joiner fetches this, since its own script may have frozen other layers so far.
         """
         return {"which": self._trained.flags(), "is_shared": self._are_weights_shared}
 

@@ -177,7 +177,7 @@ class SharedBuffers:
     def _can_send(self, copies: Copies | None) -> bool:
         if not self.are_shared:
             return False
-        holds_part_of_model = copies is None and self._engine.presence.group_size > 1
+        holds_part_of_model = copies is None and self._engine.runtime.group_size > 1
         # The broadcast is an *optional* reduction, which a step can do without. It works only while
         # all groups make the same number of forward passes. Once the numbers differ, or are likely
         # to, `makes_optional` is False.

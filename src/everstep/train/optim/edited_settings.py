@@ -2,7 +2,7 @@
 
 Suppose that a job begins with `lr=0.1`. The user changes that to 0.2, and resumes the job. The
 checkpoint has the job's learning rate, which replaces the script's, so the edit has no effect. The
-same happens to a group that takes the state over from another.
+same happens to a group that fetches the state from another.
 
 Comparing the script's value with the loaded one would give false warnings, since training may have
 lowered 0.1 to 0.01 without any edit. So the job also stores the settings that it began with. A

@@ -1,4 +1,4 @@
-"""Shells that lack one rule of the loan each: what engine/step/stepper.py and recovery/ do beside the machines."""
+"""Shells that lack one rule of the offer each: what engine/step/stepper.py and recovery/ do beside the machines."""
 
 from collections.abc import Sequence
 
@@ -8,7 +8,7 @@ from everstep.core.recovery import Claim
 from everstep.core.types import MemberId, Quorum, QuorumId
 from tests.simulator.checkers import Weights
 from tests.simulator.group_ends import FollowerParty, LeaderParty
-from tests.simulator.loans import Seen, Transfer
+from tests.simulator.offers import Seen, Transfer
 from tests.simulator.process import Process
 from tests.simulator.ranks import RankParty
 
@@ -31,8 +31,8 @@ class RevokesAfterwards(Process):
         move = self.replica.next_move()
         if (
             isinstance(move, Reduce)
-            and self.loan is not None
-            and move.quorum.id == self.loan.quorum_id
+            and self.offer is not None
+            and move.quorum.id == self.offer.quorum_id
         ):
             super()._revoke()
 

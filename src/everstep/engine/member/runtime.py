@@ -1,12 +1,12 @@
 """Keeps this process in the job: owns the member's state machine, its link, and its servers.
 
-The state machine (core/member/replica.py) decides, and the Presence performs the effects that it
-returns: it sends messages to the lighthouse, aborts collectives, and logs. Two threads share the
+The state machine (core/member/replica.py) decides, and the MemberRuntime performs the effects that
+it returns: it sends messages to the lighthouse, aborts collectives, and logs. Two threads share the
 machine under the lock `changed`. The thread of the link, the connection to the lighthouse, feeds it
 the lighthouse's messages. The training thread asks it for the next move, such as to reduce or to
 vote, and reports the result (stepper.py).
 
-A group of several ranks uses the subclasses in group_presence.py.
+A group of several ranks uses the subclasses in group_runtime.py.
 The sentences for the log are in news_log.py, and the end of a stuck process is in stuck_exit.py.
 """
 
@@ -106,7 +106,7 @@ log = logging.getLogger("everstep")
 CONNECT_MARGIN_S = 10.0
 
 
-class Presence:
+class MemberRuntime:
     """A context manager that keeps this process in the job.
 
     Without a lighthouse the process trains alone, and opens no socket.
@@ -197,7 +197,7 @@ class Presence:
 
     # ---- start and end
 
-    def __enter__(self) -> "Presence":
+    def __enter__(self) -> "MemberRuntime":
         # An earlier Manager of this process may have recorded an error.
         forget_error()
         try:
@@ -384,7 +384,7 @@ class Presence:
             max(step, 0),
         )
 
-    # ---- what the ranks of a group agree on; group_presence.py overrides these four
+    # ---- what the ranks of a group agree on; group_runtime.py overrides these four
 
     def begin_attempt(self) -> Beginning:
         """Return the attempt at a step that the script begins. All ranks of the group agree."""

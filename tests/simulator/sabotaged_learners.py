@@ -2,8 +2,8 @@
 
 import msgspec
 
+from everstep.core.member.learners import CatchUpStage
 from everstep.core.member.moves import Ballot, VoteCast
-from everstep.core.member.partial import Standing
 from everstep.core.member.proposals import Proposals
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig
@@ -13,18 +13,18 @@ from tests.simulator.catching_up import CatchUp
 
 
 class ReportsTheLineage(Replica):
-    """A partial member answers a Notice as one that holds the state."""
+    """A learner answers a Notice as one that holds the state."""
 
     @property
     def holds_state(self) -> bool:
-        return self.lineage is not None and (not self.is_partial or self.is_settled)
+        return self.lineage is not None and (not self.is_learner or self.is_settled)
 
 
 class ClaimsTheLineage(Replica):
-    """In the barrier of the next quorum, a partial member says that it holds the state."""
+    """In the barrier of the next quorum, a learner says that it holds the state."""
 
     def _claim(self) -> Claim:
-        return msgspec.structs.replace(super()._claim(), lineage=self.lineage, is_partial=False)
+        return msgspec.structs.replace(super()._claim(), lineage=self.lineage, is_learner=False)
 
 
 class VotesAgainstTheOthers(Replica):
@@ -34,7 +34,7 @@ class VotesAgainstTheOthers(Replica):
         return super().cast_vote(ballot)
 
 
-class CountsPartialMembers(Replica):
+class CountsLearners(Replica):
     def _is_below_minimum(self, quorum: Quorum) -> bool:
         return len(quorum.members) < self.min_replicas
 
@@ -42,17 +42,17 @@ class CountsPartialMembers(Replica):
         return msgspec.structs.replace(super()._claim(), min_replicas=1)
 
 
-class _TakesEveryMemberForWhole(Proposals):
+class _TakesEveryMemberForFull(Proposals):
     def choose(
-        self, quorum: Quorum, partial: dict[int, Standing], *, ends_iteration: bool
+        self, quorum: Quorum, learners: dict[int, CatchUpStage], *, ends_iteration: bool
     ) -> QuorumId:
         return super().choose(quorum, {}, ends_iteration=ends_iteration)
 
 
-class LeavesOnlyPartialMembers(Replica):
+class LeavesOnlyLearners(Replica):
     def __init__(self, config: ReplicaConfig) -> None:
         super().__init__(config)
-        self._proposals = _TakesEveryMemberForWhole()
+        self._proposals = _TakesEveryMemberForFull()
 
 
 class SaysThatNothingCommitted(Replica):

@@ -1,15 +1,15 @@
 """Lets joiners read this member's live state while this member keeps training.
 
-To *lend* is to let others read the live tensors over the network. The member that lends is the
-reader's *donor*. There are three kinds of loan. To open one, the donor neither copies its state nor
-waits for the reader.
+To *serve* is to let others read the live tensors over the network. The member that serves is the
+reader's *donor*. There are three kinds of offer. To open one, the donor neither copies its state
+nor waits for the reader.
 
-    pre-join loan   for groups that have not joined yet; open as long as one of them reads
-    loan of a pass  for partial members that fetch the state; open from a step's start to its vote
-    loan of a vote  for partial members that verify their copy; open during the wait for the vote
+    pre-join offer   for groups that have not joined yet; open as long as one of them reads
+    offer of a pass  for learners that fetch the state; open from a step's start to its vote
+    offer of a vote  for learners that verify their copy; open during the wait for the vote
 
-Only the loan of a vote is sure to show one consistent state. During the other two the script runs,
-and may change the tensors. The readers' side is in first_weights.py for the pre-join loan, and in
+Only the offer of a vote is sure to show one consistent state. During the other two the script runs,
+and may change the tensors. The readers' side is in first_weights.py for the pre-join offer, and in
 catching_up.py for the other two.
 """
 
@@ -19,30 +19,31 @@ from collections.abc import Mapping
 import torch
 
 from everstep.core.member.attempts import AttemptId, Beginning
-from everstep.core.member.partial import Standing
+from everstep.core.member.learners import CatchUpStage
 from everstep.core.types import QuorumId
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.divergence.parameter_bytes import local_values
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import LiveState
 from everstep.recovery import HttpTransport, Snapshot
 from everstep.recovery.pieces import LiveSnapshot, Role, Roles
 
 
 class Moment(enum.Enum):
-    """The part of a step for which a state is lent."""
+    """The part of a step for which a state is served."""
 
     PASS = "pass"
     VOTE = "vote"
 
 
-def loan_key(quorum_id: QuorumId, attempt: AttemptId, moment: Moment) -> str:
+def offer_key(quorum_id: QuorumId, attempt: AttemptId, moment: Moment) -> str:
     return f"{quorum_id}/{attempt.step}/{attempt.attempt}/{moment.value}"
 
 
-def pre_join_key(presence: Presence) -> str:
-    # Lender and reader must spell this key alike. "/standing" is unrelated to the class Standing.
-    return f"{presence.job_id}/standing"
+def pre_join_key(runtime: MemberRuntime) -> str:
+    # Donors and readers of all releases must spell this key alike.
+    # CatchUpStage.
+    return f"{runtime.job_id}/standing"
 
 
 def roles_of(comparison: Comparison) -> Roles:
@@ -72,26 +73,26 @@ def roles_of(comparison: Comparison) -> Roles:
     return roles
 
 
-class Lender:
-    """Makes and ends the loans of one rank. Only the training thread calls it, and it never raises.
+class StateServer:
+    """Makes and ends the offers of one rank. Only the training thread calls it, and it never raises.
 
-    To open a loan it calls the script's `state_dict()` functions, which may be collectives. So all
-    ranks of a group open their loans at the same points.
+    To open an offer it calls the script's `state_dict()` functions, which may be collectives. So
+    all ranks of a group open their offers at the same points.
     """
 
-    def __init__(self, presence: Presence, state: LiveState, comparison: Comparison) -> None:
-        self._presence = presence
+    def __init__(self, runtime: MemberRuntime, state: LiveState, comparison: Comparison) -> None:
+        self._runtime = runtime
         self._state = state
         self._comparison = comparison
-        transport = presence.transport
+        transport = runtime.transport
         self._transport = transport if isinstance(transport, HttpTransport) else None
-        self._pre_join_key = pre_join_key(presence)
+        self._pre_join_key = pre_join_key(runtime)
         # Whether any rank of this group had `is_state_requested` at the last vote. The ranks learn
-        # this with the vote's outcome, so all of them open the pre-join loan in the same step.
+        # this with the vote's outcome, so all of them open the pre-join offer in the same step.
         self._was_requested = False
-        self._is_pre_join_loan_open = False
-        # The key of the open loan of a pass or of a vote, or "" if there is none.
-        self._loan_key = ""
+        self._is_pre_join_offer_open = False
+        # The key of the open offer of a pass or of a vote, or "" if there is none.
+        self._offer_key = ""
 
     @property
     def is_state_requested(self) -> bool:
@@ -99,48 +100,46 @@ class Lender:
         return self._transport is not None and self._transport.is_asked_for(self._pre_join_key)
 
     def snapshot(self) -> Snapshot:
-        """Return a snapshot that partial members can read in chunks.
+        """Return a snapshot that learners can read in chunks.
 
-        If the state cannot be lent, the snapshot holds only the reason.
+        If the state cannot be served, the snapshot holds only the reason.
         """
-        return self._state.lend(self._chunked_snapshot)
+        return self._state.serve(self._chunked_snapshot)
 
     def _chunked_snapshot(self, state: Mapping[str, object]) -> Snapshot:
         return LiveSnapshot.of(state, roles_of(self._comparison))
 
     def step_begun(self, begun: Beginning) -> None:
-        if self._was_requested and not self._is_pre_join_loan_open and self._transport is not None:
-            self._is_pre_join_loan_open = True
+        if self._was_requested and not self._is_pre_join_offer_open and self._transport is not None:
+            self._is_pre_join_offer_open = True
             self._transport.lend(self._pre_join_key, self.snapshot())
-        if begun.partial:
-            self._lend_to(Standing.FETCHING, begun, Moment.PASS)
+        if begun.learners:
+            self._serve_to(CatchUpStage.FETCHING, begun, Moment.PASS)
 
     def at_vote(self, begun: Beginning) -> None:
-        self._end_loan()
-        self._lend_to(Standing.CHECKING, begun, Moment.VOTE)
+        self._end_offer()
+        self._serve_to(CatchUpStage.CHECKING, begun, Moment.VOTE)
 
     def step_ended(self, *, is_state_requested: bool) -> None:
-        """End the step's loan. Call this before the optimizer steps."""
-        self._end_loan()
+        """End the step's offer. Call this before the optimizer steps."""
+        self._end_offer()
         self._was_requested = is_state_requested
-        if self._is_pre_join_loan_open and not is_state_requested and self._transport is not None:
-            self._is_pre_join_loan_open = False
+        if self._is_pre_join_offer_open and not is_state_requested and self._transport is not None:
+            self._is_pre_join_offer_open = False
             self._transport.withdraw(self._pre_join_key)
 
-    def _lend_to(self, standing: Standing, begun: Beginning, moment: Moment) -> None:
-        """Lend the state if this member is the donor of a partial member with this `standing`."""
+    def _serve_to(self, stage: CatchUpStage, begun: Beginning, moment: Moment) -> None:
+        """Serve the state if this member is the donor of a learner with this `stage`."""
         # `begun` identifies each group by its position in the quorum.
         own_position = begun.rank
-        readers = [
-            position for position, its_standing in begun.partial.items() if its_standing is standing
-        ]
+        readers = [position for position, its_stage in begun.learners.items() if its_stage is stage]
         if self._transport is None or not any(begun.donors[it] == own_position for it in readers):
             return
         assert begun.quorum_id is not None
-        self._loan_key = loan_key(begun.quorum_id, begun.attempt_id, moment)
-        self._transport.lend(self._loan_key, self.snapshot())
+        self._offer_key = offer_key(begun.quorum_id, begun.attempt_id, moment)
+        self._transport.lend(self._offer_key, self.snapshot())
 
-    def _end_loan(self) -> None:
-        if self._loan_key and self._transport is not None:
-            self._transport.withdraw(self._loan_key)
-        self._loan_key = ""
+    def _end_offer(self) -> None:
+        if self._offer_key and self._transport is not None:
+            self._transport.withdraw(self._offer_key)
+        self._offer_key = ""

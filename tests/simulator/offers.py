@@ -1,7 +1,7 @@
-"""Live state on its way in the virtual world: a donor lends its own and keeps still, a joiner reads it chunk by chunk.
+"""Live state on its way in the virtual world: a donor serves its own and keeps still, a joiner reads it chunk by chunk.
 
 Reading a chunk takes a while, and finds what the donor's state is by then; whether to believe it is decided after that,
-by a look at the loan. One chunk after another, each from a donor drawn at random. Which donor's digests decide where
+by a look at the offer. One chunk after another, each from a donor drawn at random. Which donor's digests decide where
 donors differ is not in this world (tests/recovery does that), nor are bytes, connections, retries, limits on silence,
 and stripes in parallel.
 """
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from everstep.core.member.moves import Recover
 from everstep.core.types import MemberId
-from tests.simulator.checkers import Loan, Memory, Weights
+from tests.simulator.checkers import Memory, Offer, Weights
 
 if TYPE_CHECKING:
     from tests.simulator.trainer import Trainer
@@ -27,7 +27,7 @@ class Seen:
     """The first half of a chunk, as it was read."""
 
     donor: "Trainer"
-    loan: Loan
+    offer: Offer
     memory: Memory
 
 
@@ -57,8 +57,8 @@ class Transfer:
         offering, is_waiting = self._look_round()
         if offering:
             donor = self._world.rng.choice(offering)
-            assert donor.loan is not None
-            seen = Seen(donor, donor.loan, donor.memory)
+            assert donor.offer is not None
+            seen = Seen(donor, donor.offer, donor.memory)
             self._soon(self._half_s, lambda: self._look(seen))
         elif is_waiting:
             self._soon(LOOK_AGAIN_S, self._read)
@@ -77,11 +77,11 @@ class Transfer:
                 continue
             if not collectives.has_path(member.replica_id, self._joiner.replica_id):
                 continue
-            is_lent = donor.loan is not None and donor.loan.quorum_id == self._move.quorum.id
-            if not is_lent and donor.name in self._has_offered:
+            is_served = donor.offer is not None and donor.offer.quorum_id == self._move.quorum.id
+            if not is_served and donor.name in self._has_offered:
                 continue
             left.append(member)
-            if is_lent and self._world.now >= donor.frozen_until:
+            if is_served and self._world.now >= donor.frozen_until:
                 self._has_offered.add(donor.name)
                 offering.append(donor)
             else:
@@ -90,7 +90,7 @@ class Transfer:
         return offering, is_waiting
 
     def _look(self, seen: Seen) -> None:
-        """At the other half of the chunk, and after that at the loan, as the donor does before it gives the digest."""
+        """At the other half of the chunk, and after that at the offer, as the donor does before it gives the digest."""
         if seen.donor.is_alive and self._world.now < seen.donor.frozen_until:
             self._soon(seen.donor.frozen_until - self._world.now, lambda: self._look(seen))
         elif self._believes(seen):
@@ -99,11 +99,11 @@ class Transfer:
             self._read()
 
     def _believes(self, seen: Seen) -> bool:
-        return seen.donor.is_alive and not seen.loan.is_revoked
+        return seen.donor.is_alive and not seen.offer.is_revoked
 
     def _land(self, seen: Seen, rest: Memory) -> None:
         for half in (seen.memory, rest):
-            self._world.checkers.believed(self._joiner.name, seen.loan, half)
+            self._world.checkers.believed(self._joiner.name, seen.offer, half)
         if not self._chunks and self._joiner.may_overwrite(self._move.lineage):
             self._joiner.tear()
         self._chunks.append(seen.memory)

@@ -1,4 +1,4 @@
-"""A healthy group never dies because it lends its state, and hears early what cannot travel."""
+"""A healthy group never dies because it serves its state, and hears early what cannot travel."""
 
 import collections
 
@@ -60,7 +60,7 @@ def raises():
     ("state", "said"),
     [(unknown_type, "own.noise is a Generator; only dict"), (raises, "ZeroDivisionError")],
 )
-def test_a_group_that_cannot_lend_trains_on_and_the_joiner_is_told_why(state, said, caplog):
+def test_a_group_that_cannot_serve_trains_on_and_the_joiner_is_told_why(state, said, caplog):
     lives = [0, 0]
     refusals = []
 
@@ -145,7 +145,7 @@ def test_the_state_is_checked_again_before_each_checkpoint(tmp_path):
     assert manager.current_step() == 4
 
 
-def test_a_step_that_begins_within_vmap_lends_and_takes_over_the_real_weights():
+def test_a_step_that_begins_within_vmap_serves_and_takes_over_the_real_weights():
     lives = [0, 0]
 
     def script(manager, group):

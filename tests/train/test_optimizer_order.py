@@ -7,14 +7,20 @@ import pytest
 import torch
 
 import everstep as es
-from everstep.engine.loop.turns import ANY_OPTIMIZER, BY_SCRIPT, ONLY_REDUCTIONS, STEPS_KEPT, Turns
+from everstep.engine.loop.optimizer_order import (
+    ANY_OPTIMIZER,
+    BY_SCRIPT,
+    ONLY_REDUCTIONS,
+    STEPS_KEPT,
+    OptimizerOrder,
+)
 from tests.kit.groups import Crash, run_groups
 from tests.kit.loop import wrap
 
 
 def ends(iteration: str, steps: int, skipped: Container[int] = ()) -> list[int]:
     """After which steps; `iteration` has a letter for each step, of its optimizer."""
-    turns = Turns()
+    turns = OptimizerOrder()
     for name in sorted(set(iteration)):
         turns.add(name)
     found = []
@@ -42,7 +48,7 @@ def test_a_step_that_was_skipped_may_stand_in_the_middle_of_an_iteration() -> No
 
 @pytest.mark.parametrize("optimizers", ["", "A", "AB"])
 def test_a_script_that_votes_by_itself_begins_an_iteration_with_each_step(optimizers: str) -> None:
-    turns = Turns()
+    turns = OptimizerOrder()
     for name in optimizers:
         turns.add(name)
     found = []
@@ -53,7 +59,7 @@ def test_a_script_that_votes_by_itself_begins_an_iteration_with_each_step(optimi
 
 
 def test_nobody_joins_between_the_scripts_own_vote_and_the_step_of_an_optimizer() -> None:
-    turns = Turns()
+    turns = OptimizerOrder()
     found = []
     for number in range(1, 9):
         turns.take(turns.add("A") if number % 2 == 0 else BY_SCRIPT)
@@ -63,7 +69,7 @@ def test_nobody_joins_between_the_scripts_own_vote_and_the_step_of_an_optimizer(
 
 
 def test_with_reductions_between_some_steps_an_iteration_ends_after_those() -> None:
-    turns = Turns()
+    turns = OptimizerOrder()
     name = turns.add("A")
     found = []
     for number in range(1, 13):
@@ -84,7 +90,7 @@ def test_a_scaler_skips_the_first_steps_of_a_job() -> None:
 
 
 def test_a_script_that_changes_its_order_is_understood_again() -> None:
-    turns = Turns()
+    turns = OptimizerOrder()
     names = [turns.add("A"), turns.add("B")]
     for number in range(301):
         turns.take(names[number % 2 if number > 100 else 0])
@@ -94,7 +100,7 @@ def test_a_script_that_changes_its_order_is_understood_again() -> None:
 
 
 def test_an_optimizer_that_never_steps_keeps_nobody_out_for_ever() -> None:
-    turns = Turns()
+    turns = OptimizerOrder()
     names = [turns.add("A"), turns.add("B")]
     for _ in range(STEPS_KEPT - 1):
         turns.take(names[0])

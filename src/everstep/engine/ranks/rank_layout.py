@@ -58,7 +58,7 @@ _TAKEN_FOR_COPIES = (
 log = logging.getLogger("everstep")
 
 
-class Holding(enum.Enum):
+class Replication(enum.Enum):
     """What each rank of a replica group holds of a module."""
 
     COPIES = "copies"
@@ -72,24 +72,24 @@ class _Held:
 
     module: torch.nn.Module
     # What this rank can tell by itself, from the argument `ranks` or the module's type, or None.
-    declared: Holding | None
+    declared: Replication | None
     # Copies begin with the buffers of rank 0, unless the script has said otherwise.
     shares_buffers: bool = True
     # The final answer, which may take a comparison with the other ranks. It is None until then.
-    holding: Holding | None = None
+    replication: Replication | None = None
 
     @property
     def looks_like_copies(self) -> bool:
         """Whether the module counts as a copy, provided that all ranks have the same shapes."""
-        known = self.holding or self.declared
+        known = self.replication or self.declared
         if known is not None:
-            return known is Holding.COPIES
+            return known is Replication.COPIES
         # AUTOMATIC means that the agent has chosen the groups, as with `--replica-groups auto`.
         # And a script without a process group cannot hold parts, since parts must communicate.
         return grouping() is Grouping.AUTOMATIC or not dist.is_initialized()
 
 
-class Holdings:
+class RankLayout:
     """The modules that this rank trains. All ranks of the group make the same calls."""
 
     def __init__(self, comparison: Comparison) -> None:
@@ -122,7 +122,7 @@ class Holdings:
         self._must_compare_unclear = siblings is not None and siblings.size <= MEMBERS_MAX
         self._commits = 0
         for held in self._held.values():
-            held.holding = None
+            held.replication = None
 
     def end(self) -> None:
         self._copies = None
@@ -135,7 +135,9 @@ class Holdings:
         If possible, this decides at once, and makes copies equal as torch's DDP does. That matters
         if the script's next line copies the weights, for a target network or a moving average.
         """
-        held = self._held[name] = _Held(module, _declared_holding(ranks, module), shares_buffers)
+        held = self._held[name] = _Held(
+            module, _declared_replication(ranks, module), shares_buffers
+        )
         self.has_wrapped_modules = True
         # With nothing declared and no automatic groups, it is too early to decide: the script may
         # yet call init_process_group().
@@ -148,7 +150,7 @@ class Holdings:
         The first call for a module decides what the ranks hold.
         """
         self._decide_once(name)
-        return self._copies if self._held[name].holding is Holding.COPIES else None
+        return self._copies if self._held[name].replication is Replication.COPIES else None
 
     def begin_training(self, name: str) -> Copies | None:
         """Make copies equal again, and return `copies_of(name)`. Call this before the first pass.
@@ -156,7 +158,7 @@ class Holdings:
         The script may have loaded other weights, e.g. from a checkpoint, after wrapping the module.
         """
         held = self._held[name]
-        if self._copies is not None and held.holding is Holding.COPIES:
+        if self._copies is not None and held.replication is Replication.COPIES:
             self._make_equal(held, self._copies)
         return self.copies_of(name)
 
@@ -174,7 +176,8 @@ class Holdings:
     def are_copies_assumed(self) -> bool:
         """Whether a module counts as a copy, though neither `ranks` nor `auto` has asked for it."""
         return grouping() is not Grouping.AUTOMATIC and any(
-            held.holding is Holding.COPIES and held.declared is None for held in self._held.values()
+            held.replication is Replication.COPIES and held.declared is None
+            for held in self._held.values()
         )
 
     def ask_for_groups(self) -> None:
@@ -190,7 +193,7 @@ class Holdings:
         - a module is known to be held in parts;
         - the script has called init_process_group(), and so may hold parts.
         """
-        has_parts = any(held.declared is Holding.PARTS for held in self._held.values())
+        has_parts = any(held.declared is Replication.PARTS for held in self._held.values())
         if self._is_placed_by_launcher and not has_parts and not dist.is_initialized():
             start_again_as_groups()
 
@@ -204,7 +207,7 @@ class Holdings:
         if self._copies is None:
             return
         self._commits += 1
-        if any(held.holding is Holding.COPIES for held in self._held.values()):
+        if any(held.replication is Replication.COPIES for held in self._held.values()):
             self._copies.compare(step)
         if self._must_compare_unclear and self._commits in COMPARE_AFTER_STEPS:
             self._compare_unclear(self._copies.siblings)
@@ -216,14 +219,14 @@ class Holdings:
         """
         if not self._held:
             for name, module in self._comparison.modules().items():
-                self._held[name] = _Held(module, _declared_holding(None, module))
+                self._held[name] = _Held(module, _declared_replication(None, module))
 
     def _decide_once(self, name: str) -> None:
         held = self._held[name]
-        if self._copies is not None and held.holding is None:
-            held.holding = self._decide(name, held, self._copies)
+        if self._copies is not None and held.replication is None:
+            held.replication = self._decide(name, held, self._copies)
 
-    def _decide(self, name: str, held: _Held, copies: Copies) -> Holding:
+    def _decide(self, name: str, held: _Held, copies: Copies) -> Replication:
         """Decide what the ranks hold of this module, and make copies equal.
 
         To compare their shapes, the ranks wait for each other. That would deadlock a pipeline,
@@ -231,14 +234,14 @@ class Holdings:
         their shapes only if the module looks like a copy.
         """
         if not held.looks_like_copies:
-            return held.declared or Holding.UNCLEAR
+            return held.declared or Replication.UNCLEAR
         # Copies can run as separate replica groups, so the agent may restart the workers here.
         self.ask_for_groups()
         siblings = copies.siblings
         shapes = siblings.gather(_digest_of_shapes([held.module]))
         odd_rank = next((rank for rank, digest in enumerate(shapes) if digest != shapes[0]), None)
         if odd_rank is not None and held.declared is None:
-            return Holding.PARTS
+            return Replication.PARTS
         if odd_rank is not None:
             raise ConfigError(
                 f"ranks='copies', but {name!r} has other names or shapes on rank {odd_rank} than "
@@ -248,7 +251,7 @@ class Holdings:
             log.warning(_TAKEN_FOR_COPIES, name, siblings.size)
         copies.add(name, held.module)
         self._make_equal(held, copies)
-        return Holding.COPIES
+        return Replication.COPIES
 
     def _make_equal(self, held: _Held, copies: Copies) -> None:
         """Give all ranks the weights of rank 0, and its buffers if those are shared.
@@ -271,7 +274,7 @@ class Holdings:
         unclear = {
             name: held.module
             for name, held in self._held.items()
-            if (held.holding or held.declared) in (None, Holding.UNCLEAR)
+            if (held.replication or held.declared) in (None, Replication.UNCLEAR)
         }
         shapes = _digest_of_shapes(unclear.values())
         weights = digest_of_all(
@@ -291,7 +294,7 @@ class Holdings:
             _warn_now_and_at_end(text, siblings.rank)
 
 
-def _declared_holding(ranks: str | None, module: torch.nn.Module) -> Holding | None:
+def _declared_replication(ranks: str | None, module: torch.nn.Module) -> Replication | None:
     """Return the holding that follows from `ranks` or from the module itself, or None.
 
     Raises ConfigError if `ranks` is unknown, or contradicts the module.
@@ -302,21 +305,21 @@ def _declared_holding(ranks: str | None, module: torch.nn.Module) -> Holding | N
             "the whole module, or 'parts' for stages and shards"
         )
     if ranks == "parts":
-        return Holding.PARTS
+        return Replication.PARTS
     if spans_ranks(module):
-        holding = Holding.PARTS
+        replication = Replication.PARTS
         why = "DTensors, FSDP or torch's DDP in it"
     elif has_parameters_of_each_rank(module):
-        holding = Holding.UNCLEAR
+        replication = Replication.UNCLEAR
         why = "parameters that torch's DDP is told to ignore"
     else:
-        return None if ranks is None else Holding.COPIES
+        return None if ranks is None else Replication.COPIES
     if ranks == "copies":
         raise ConfigError(
             f"ranks='copies', but this module has {why}: leave the argument out, or wrap a plain "
             "module"
         )
-    return holding
+    return replication
 
 
 def _warn_now_and_at_end(text: str, rank: int) -> None:

@@ -2,12 +2,12 @@
 
 A group that returns *runs along*: it takes part in every reduction and vote, but contributes
 nothing. Meanwhile it copies the state of one member, its *donor*, piece by piece. Until its copy is
-verified, it is a *partial* member. The members with the state are the *whole* ones. The rules are
+verified, it is a *learner*. The members with the state are *full members*. The rules are
 P1 to P6 of docs/protocol.md.
 
-    ENTERED --> FETCHING --> CHECKING --> WHOLE
+    ENTERED --> FETCHING --> CHECKING --> FULL
 
-A *setback* is anything that keeps a partial member from catching up. The member then *steps aside*:
+A *setback* is anything that keeps a learner from catching up. The member then *steps aside*:
 it asks for a failure round, leaves the quorum in that round, and is *away* until its script begins
 another iteration. Then it joins again, or after too many setbacks *stays out* until it is
 restarted.
@@ -21,20 +21,20 @@ import enum
 SETBACKS_MAX = 3
 # The first steps of a process are cold: they import, allocate and compile.
 COLD_STEPS = 2
-# The others wait for a partial member in every collective, so a *late* one steps aside. It is late
-# in a cold step once its computing time exceeds that of the whole members by this fraction.
+# The others wait for a learner in every collective, so a *late* one steps aside. It is late
+# in a cold step once its computing time exceeds that of the full members by this fraction.
 LATE_MARGIN = 0.1
 # A member that has computed for less than this is never late. Stepping aside and joining again
 # would cost the others about as much time as they lose by waiting.
 LATE_FLOOR_S = 0.25
-# The interval at which a partial member checks whether it is late.
+# The interval at which a learner checks whether it is late.
 LATENESS_CHECK_S = 0.01
 
 
-class Standing(enum.IntEnum):
-    """A partial member's progress, which it sends with its vote.
+class CatchUpStage(enum.IntEnum):
+    """A learner's progress, which it sends with its vote.
 
-    A group of several ranks sends the standing of the rank that is furthest behind.
+    A group of several ranks sends the stage of the rank that is furthest behind.
     """
 
     # It has not voted in this quorum yet.
@@ -43,8 +43,8 @@ class Standing(enum.IntEnum):
     FETCHING = 1
     # It wants to compare its state with its donor's at the next vote.
     CHECKING = 2
-    # It has found its state equal to its donor's. It is whole if this step commits.
-    WHOLE = 3
+    # It has found its state equal to its donor's. It is a full member if this step commits.
+    FULL = 3
 
 
 class Setback(enum.IntEnum):
@@ -54,7 +54,7 @@ class Setback(enum.IntEnum):
     # timing, such as being let in halfway through the others' iteration.
     LATE = 0
     # Its donor could not provide the state.
-    NOT_LENT = 1
+    NOT_SERVED = 1
     # Its state does not become equal to the donor's, or does not stay equal. This has nothing to do
     # with being *settled* in a quorum (replica.py).
     UNSETTLED = 2
@@ -93,7 +93,7 @@ class Setbacks:
     def patience_s(self, pace_s: float) -> float:
         """Return how long this member may compute between two collectives of a cold step.
 
-        `pace_s` is how long the whole members compute. The margin and the floor double with each
+        `pace_s` is how long the full members compute. The margin and the floor double with each
         LATE setback, so that a group that never gets faster still joins in the end. With a `pace_s`
         of 10 s, the result is 11 s at first, then 12 s, then 14 s.
         """

@@ -1,7 +1,7 @@
-"""The Presence of the leader and of the followers in a replica group of several ranks.
+"""The MemberRuntime of the leader and of the followers in a replica group of several ranks.
 
-A Presence connects one process to the job (presence.py). Only the leader, rank 0, has a link to the
-lighthouse. Each follower has a *channel* to the leader instead, which has a thread of its own.
+A MemberRuntime connects one process to the job (runtime.py). Only the leader, rank 0, has a link to
+the lighthouse. Each follower has a *channel* to the leader instead, which has a thread of its own.
 
 At the start, the followers find the leader through a torch Store (leader_address.py).
 
@@ -39,7 +39,7 @@ from everstep.core.types import DETAIL_CHARS_MAX, QuorumId, joined
 from everstep.engine.member.group_channel import GroupClient, GroupServer
 from everstep.engine.member.leader_address import STARTUP_MARGIN_S, LeaderAddress
 from everstep.engine.member.own_address import address_towards
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.member.siblings import Siblings
 from everstep.errors import GroupDrained, GroupFailed
 from everstep.link.discovery.local_lighthouses import token_for
@@ -64,21 +64,23 @@ _ABANDONED = (
 log = logging.getLogger("everstep")
 
 
-def make_presence(settings: ManagerSettings, replica: ReplicaConfig, host: str | None) -> Presence:
-    """Return the kind of Presence that fits this rank's place in its replica group."""
+def make_runtime(
+    settings: ManagerSettings, replica: ReplicaConfig, host: str | None
+) -> MemberRuntime:
+    """Return the kind of MemberRuntime that fits this rank's place in its replica group."""
     if settings.token is None and settings.lighthouse is not None:
         # A worker that was started by hand has no token. If its user runs the job's lighthouse on
         # this host, use that lighthouse's token.
         settings = dataclasses.replace(settings, token=token_for(settings.lighthouse))
     if settings.group.size == 1:
-        return Presence(settings, replica, host)
+        return MemberRuntime(settings, replica, host)
     if settings.group.rank == 0:
-        return LeaderPresence(settings, replica, host)
-    return FollowerPresence(settings, replica, host)
+        return LeaderRuntime(settings, replica, host)
+    return FollowerRuntime(settings, replica, host)
 
 
-class RankPresence(Presence):
-    """What the leader's presence and the followers' have in common: how they leave and fail."""
+class RankRuntime(MemberRuntime):
+    """What the leader's runtime and the followers' have in common: how they leave and fail."""
 
     _channel: GroupServer | GroupClient | None = None
     _exit_timer: threading.Timer | None = None
@@ -221,7 +223,7 @@ class RankPresence(Presence):
             self.siblings.close()
 
 
-class LeaderPresence(RankPresence):
+class LeaderRuntime(RankRuntime):
     """Rank 0 of a group. It has the link to the lighthouse, and speaks for the whole group."""
 
     _channel: GroupServer | None = None
@@ -316,7 +318,7 @@ class LeaderPresence(RankPresence):
         self._channel.send(GroupEnds(detail))
 
 
-class FollowerPresence(RankPresence):
+class FollowerRuntime(RankRuntime):
     """Any rank but rank 0. It follows the leader, and has no link to the lighthouse."""
 
     _channel: GroupClient | None = None

@@ -33,7 +33,7 @@ BY_SCRIPT = "!"
 ANY_OPTIMIZER = "?"
 
 
-class Turns:
+class OptimizerOrder:
     """The order in which the optimizers of one script take their turns."""
 
     def __init__(self) -> None:

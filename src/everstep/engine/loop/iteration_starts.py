@@ -1,14 +1,14 @@
 """Finds the place in the script's loop at which a joiner enters and copies the members' state.
 
 Within an iteration, a script may change its weights for a moment: it adds noise, or swaps an
-average in. A joiner must not copy those weights. So the state is taken over at an *entrance*, where
-an iteration begins. That is a draw from our sampler or loader, `start_step()`, `manager.steps()`,
-or the call in a loop's condition such as `while manager.current_step() < 1000`.
+average in. A joiner must not copy those weights. So the state is taken over at an *iteration
+start*, where an iteration begins. That is a draw from our sampler or loader, `start_step()`,
+`manager.steps()`, or the call in a loop's condition such as `while manager.current_step() < 1000`.
 
-An iteration may have several steps, as in PPO. So the steps from one entrance to the next are
-counted. If that count was the same in recent iterations, the next entrance can be predicted, and
-joiners wait for it. Otherwise they enter wherever the next step begins, which may be at
-`zero_grad()` or at the forward pass.
+An iteration may have several steps, as in PPO. So the steps from one iteration start to the next
+are counted. If that count was the same in recent iterations, the next iteration start can be
+predicted, and joiners wait for it. Otherwise they enter wherever the next step begins, which may be
+at `zero_grad()` or at the forward pass.
 """
 
 import enum
@@ -18,8 +18,8 @@ from typing import Any
 
 from everstep.core.member.proposals import JOINER_WAIT_STEPS_MAX
 
-# The lengths of this many recent iterations are kept. They predict the next entrance only if they
-# are all equal.
+# The lengths of this many recent iterations are kept. They predict the next iteration start only if
+# they are all equal.
 LENGTHS_KEPT = 3
 # At most this many call stacks of `current_step()` are recorded as a loop's condition.
 STACKS_MAX = 16
@@ -30,24 +30,25 @@ _Stack = tuple[tuple[CodeType, int], ...]
 
 
 class _Passage(enum.Enum):
-    """The order of the script's entrances and forward passes since the last vote."""
+    """The order of the script's iteration starts and forward passes since the last vote."""
 
     NOTHING = enum.auto()
     # A forward pass has come first.
     FORWARD = enum.auto()
-    # An entrance has followed the forward pass. It may be just a prefetch of the next step's batch.
-    FORWARD_THEN_ENTRANCE = enum.auto()
-    # The step has begun at an entrance.
+    # An iteration start has followed the forward pass. It may be just a prefetch of the next step's
+    # batch.
+    FORWARD_THEN_START = enum.auto()
+    # The step has begun at an iteration start.
     ENTERED = enum.auto()
 
 
-class Entrances:
-    """Follows the entrances that one script passes. Only the training thread uses it.
+class IterationStarts:
+    """Follows the iteration starts that one script passes. Only the training thread uses it.
 
     An ordinary iteration draws a batch, makes a forward and a backward pass, and steps. The calls
     then come in this order:
 
-    1. At the draw: `note_entrance`, then `step_begins`.
+    1. At the draw: `note_start`, then `step_begins`.
     2. At the forward pass: `step_begins`, then `note_forward`.
     3. Before the vote: `step_made`.
 
@@ -61,12 +62,13 @@ class Entrances:
         self._condition_stacks: set[_Stack] = set()
         # The script has made neither a forward pass with gradients nor a step yet.
         self._is_before_first_pass = True
-        # Whether this process's first step began at an entrance. It is None until that step's vote.
-        self._loop_has_entrance: bool | None = None
+        # Whether this process's first step began at an iteration start. It is None until that
+        # step's vote.
+        self._loop_has_start: bool | None = None
         # How many steps each of the most recent iterations had.
         self._iteration_lengths: list[int] = []
-        self._steps_since_entrance = 0
-        # The script's loop has an entrance, but the current step has begun somewhere else.
+        self._steps_since_start = 0
+        # The script's loop has an iteration start, but the current step has begun somewhere else.
         self._began_mid_iteration = False
         # When this group joins, it copies the state of a member, its *donor*. This is the donor's
         # `_began_mid_iteration` at that moment.
@@ -75,14 +77,14 @@ class Entrances:
         self._declines = 0
 
     def is_condition(self) -> bool:
-        """Return whether this call of `current_step()` is a loop's condition, and so an entrance.
+        """Return whether this call of `current_step()` is a loop's condition, and so an iteration start.
 
         A script may also call `current_step()` anywhere else, as for its log, and only the call
         stack tells the two apart. A call before the process's first forward pass is at the top of
         the loop, or before the loop. So its stack is recorded, and later calls with the same stack
         count as the loop's condition.
 
-        Once the step has begun at an entrance, later calls in that step do not count.
+        Once the step has begun at an iteration start, later calls in that step do not count.
         """
         if self._is_before_first_pass:
             if len(self._condition_stacks) < STACKS_MAX:
@@ -92,41 +94,44 @@ class Entrances:
             return False
         return _current_stack() in self._condition_stacks
 
-    def note_entrance(self) -> None:
-        """Note that the script is at an entrance, and has reduced nothing since the last vote."""
+    def note_start(self) -> None:
+        """Note that the script is at an iteration start, and has reduced nothing since the last vote."""
         if self._passage is _Passage.NOTHING:
             self._passage = _Passage.ENTERED
         elif self._passage is _Passage.FORWARD:
-            self._passage = _Passage.FORWARD_THEN_ENTRANCE
+            self._passage = _Passage.FORWARD_THEN_START
 
     def note_forward(self) -> None:
         """Note that a forward pass with gradients begins."""
         self._is_before_first_pass = False
         if self._passage is _Passage.NOTHING:
             self._passage = _Passage.FORWARD
-        elif self._passage is _Passage.FORWARD_THEN_ENTRANCE:
-            # This pass follows the entrance within the same step. So the entrance was no prefetch.
+        elif self._passage is _Passage.FORWARD_THEN_START:
+            # This pass follows the iteration start within the same step. So the iteration start was
+            # no prefetch.
             self._passage = _Passage.ENTERED
 
     def step_begins(self) -> None:
         """Note whether the step begins in mid-iteration, for a joiner that copies the state now."""
-        # No entrance is expected before the script has completed its first iteration.
-        expects_entrance = bool(self._loop_has_entrance and self._iteration_lengths)
-        # Even a prefetch counts as an entrance here, since only `step_made` can recognise one.
-        self._began_mid_iteration = expects_entrance and not self._has_passed_entrance
+        # No iteration start is expected before the script has completed its first iteration.
+        expects_start = bool(self._loop_has_start and self._iteration_lengths)
+        # Even a prefetch counts as an iteration start here, since only `step_made` can recognise
+        # one.
+        self._began_mid_iteration = expects_start and not self._has_passed_start
 
     @property
-    def _has_passed_entrance(self) -> bool:
-        """Whether any entrance came since the last vote, even one that may be just a prefetch."""
-        return self._passage in (_Passage.ENTERED, _Passage.FORWARD_THEN_ENTRANCE)
+    def _has_passed_start(self) -> bool:
+        """Whether any iteration start came since the last vote, even one that may be just a prefetch."""
+        return self._passage in (_Passage.ENTERED, _Passage.FORWARD_THEN_START)
 
     def declines_entry(self) -> bool:
         """Return whether this joiner should leave the quorum again, and enter at another step.
 
-        Suppose that some iterations have an extra step, so that the entrances cannot be predicted.
-        The members let the joiner in just before such a step. They are in mid-iteration, while the
-        joiner's script starts at the top of its loop. The two scripts would stay at different
-        places in the loop. So the joiner leaves if its donor's step began in mid-iteration.
+        Suppose that some iterations have an extra step, so that the iteration starts cannot be
+        predicted. The members let the joiner in just before such a step. They are in mid-iteration,
+        while the joiner's script starts at the top of its loop. The two scripts would stay at
+        different places in the loop. So the joiner leaves if its donor's step began in
+        mid-iteration.
         """
         was_mid_iteration = self._donor_began_mid_iteration
         self._donor_began_mid_iteration = False
@@ -137,67 +142,67 @@ class Entrances:
 
     def step_made(self) -> None:
         """Count the step that is about to be voted on."""
-        # FORWARD_THEN_ENTRANCE does not count. No forward pass has followed that entrance, so it
-        # was a prefetch.
-        began_at_entrance = self._passage is _Passage.ENTERED
+        # FORWARD_THEN_START does not count. No forward pass has followed that iteration start, so
+        # it was a prefetch.
+        began_at_start = self._passage is _Passage.ENTERED
         self._passage = _Passage.NOTHING
         self._is_before_first_pass = False
         self._began_mid_iteration = False
-        if self._loop_has_entrance is None:
-            self._loop_has_entrance = began_at_entrance
-        if not began_at_entrance:
-            self._steps_since_entrance += 1
+        if self._loop_has_start is None:
+            self._loop_has_start = began_at_start
+        if not began_at_start:
+            self._steps_since_start += 1
             return
         # This step is the first of a new iteration. Record the length of the previous one, if any.
-        if self._steps_since_entrance:
-            lengths = [*self._iteration_lengths, self._steps_since_entrance]
+        if self._steps_since_start:
+            lengths = [*self._iteration_lengths, self._steps_since_start]
             self._iteration_lengths = lengths[-LENGTHS_KEPT:]
-        self._steps_since_entrance = 1
+        self._steps_since_start = 1
 
     @property
-    def _steps_to_entrance(self) -> int | None:
-        """How many more steps come before the next entrance, or None if that is not known."""
-        if not self._loop_has_entrance or len(set(self._iteration_lengths)) != 1:
+    def _steps_to_start(self) -> int | None:
+        """How many more steps come before the next iteration start, or None if that is not known."""
+        if not self._loop_has_start or len(set(self._iteration_lengths)) != 1:
             return None
         length = self._iteration_lengths[0]
         # A joiner would not wait for the end of such a long iteration.
         if length >= JOINER_WAIT_STEPS_MAX:
             return None
-        steps_left = length - self._steps_since_entrance
+        steps_left = length - self._steps_since_start
         # This iteration may already be longer than the recorded ones.
         return steps_left if steps_left >= 0 else None
 
     def ends_iteration(self) -> bool | None:
         """Return whether the iteration ends with the step that `step_made` counted most recently.
 
-        The result is None if the next entrance cannot be predicted.
+        The result is None if the next iteration start cannot be predicted.
 
-        It is also None if every step has an entrance, since some of those entrances may lie in the
-        middle of the loop's body. A GAN may draw one batch for its critic's step, and another for
-        its generator's step. Both draws count as entrances, though only the first is at the top of
-        the loop.
+        It is also None if every step has an iteration start, since some of those iteration starts
+        may lie in the middle of the loop's body. A GAN may draw one batch for its critic's step,
+        and another for its generator's step. Both draws count as iteration starts, though only the
+        first is at the top of the loop.
         """
-        steps = self._steps_to_entrance
+        steps = self._steps_to_start
         if steps is None or self._iteration_lengths[0] == 1:
             return None
         return steps == 0
 
     @property
-    def is_entrance_ahead(self) -> bool:
-        """Whether the script is expected to pass an entrance before it computes its next step."""
-        return self._steps_to_entrance == 0 and not self._has_passed_entrance
+    def is_start_ahead(self) -> bool:
+        """Whether the script is expected to pass an iteration start before it computes its next step."""
+        return self._steps_to_start == 0 and not self._has_passed_start
 
     def state_dict(self) -> dict[str, object]:
         return {
             "lengths": self._iteration_lengths,
-            "since": self._steps_since_entrance,
+            "since": self._steps_since_start,
             "is_between": self._began_mid_iteration,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Take over the donor's counts. A donor of release 0.2.0 sends none."""
         self._iteration_lengths = list(state.get("lengths", ()))
-        self._steps_since_entrance = state.get("since", 0)
+        self._steps_since_start = state.get("since", 0)
         self._donor_began_mid_iteration = state.get("is_between", False)
 
 

@@ -123,7 +123,7 @@ class Unit:
                 reduction.release()
 
 
-class StepJournal:
+class ReductionLog:
     """The reductions of the current step. Only the training thread uses it."""
 
     def __init__(self, on_issued: Callable[[Work], None] | None = None) -> None:

@@ -1,10 +1,10 @@
 """A view of the quorum's process group that hides the joiners which still copy the state.
 
-Such a joiner is a *partial* member, and the other members are *whole*. A partial member takes part
+Such a joiner is a *learner*, and the other members are *full members*. A learner takes part
 in every operation and gets every result, but contributes nothing: its input is replaced by the
-neutral element, such as 0 for a sum. So the reductions of a step need not know about partial
-members. This view's size and ranks count only the whole members. A partial member needs a valid
-rank too, and borrows that of the last whole member.
+neutral element, such as 0 for a sum. So the reductions of a step need not know about
+learners. This view's size and ranks count only the full members. A learner needs a valid
+rank too, and borrows that of the last full member.
 """
 
 import dataclasses
@@ -20,19 +20,19 @@ from everstep.collectives.votes import ProcessGroupWithVotes
 _INT64_MAX = (1 << 63) - 1
 
 
-class WholeMembers(ProcessGroupWithVotes):
+class FullMembers(ProcessGroupWithVotes):
     """A view of a configured process group. If one member uses this view, all members must."""
 
-    def __init__(self, full_group: ProcessGroupWithVotes, partial: Collection[int]) -> None:
-        """`partial` holds the ranks that the partial members have in `full_group`."""
-        super().__init__(full_group)
-        self._full_group = full_group
-        self._whole_ranks = [rank for rank in range(full_group.size) if rank not in partial]
-        self._is_partial = full_group.rank in partial
-        assert full_group.membership is not None
-        size = len(self._whole_ranks)
-        rank = size - 1 if self._is_partial else self._whole_ranks.index(full_group.rank)
-        self._membership = dataclasses.replace(full_group.membership, rank=rank, size=size)
+    def __init__(self, quorum_group: ProcessGroupWithVotes, learners: Collection[int]) -> None:
+        """`learners` holds the ranks that the learners have in `quorum_group`."""
+        super().__init__(quorum_group)
+        self._quorum_group = quorum_group
+        self._full_ranks = [rank for rank in range(quorum_group.size) if rank not in learners]
+        self._is_learner = quorum_group.rank in learners
+        assert quorum_group.membership is not None
+        size = len(self._full_ranks)
+        rank = size - 1 if self._is_learner else self._full_ranks.index(quorum_group.rank)
+        self._membership = dataclasses.replace(quorum_group.membership, rank=rank, size=size)
 
     @property
     def membership(self) -> Membership:
@@ -41,18 +41,18 @@ class WholeMembers(ProcessGroupWithVotes):
     def allreduce(
         self, tensor: Tensor, op: ReduceOp = ReduceOp.SUM, what: str | None = "a reduction"
     ) -> Work:
-        if self._is_partial:
+        if self._is_learner:
             tensor.fill_(_neutral(op, tensor.dtype))
-        return self._full_group.allreduce(tensor, op, what)
+        return self._quorum_group.allreduce(tensor, op, what)
 
     def least(
         self, what: str, numbers: Sequence[int], *, is_patient: bool = False
     ) -> Sequence[int]:
-        contribution = [_INT64_MAX] * len(numbers) if self._is_partial else numbers
-        return self._full_group.least(what, contribution, is_patient=is_patient)
+        contribution = [_INT64_MAX] * len(numbers) if self._is_learner else numbers
+        return self._quorum_group.least(what, contribution, is_patient=is_patient)
 
     def allgather(self, tensor: Tensor) -> Tensor:
-        return self._full_group.allgather(tensor)[self._whole_ranks]
+        return self._quorum_group.allgather(tensor)[self._full_ranks]
 
 
 def _neutral(op: ReduceOp, dtype: torch.dtype) -> float:

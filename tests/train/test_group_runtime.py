@@ -17,9 +17,9 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 import everstep as es
 from everstep.core.member.replica_config import ReplicaConfig
-from everstep.engine.member.group_presence import EXIT_GRACE_S, FollowerPresence, make_presence
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.group_runtime import EXIT_GRACE_S, FollowerRuntime, make_runtime
 from everstep.engine.member.rank_exchange import RankExchange
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.settings.config import GroupSettings, ManagerSettings
 from tests.kit.forks import Forked
 from tests.kit.groups import Processes, run_groups
@@ -32,7 +32,7 @@ RANKS = 3
 
 
 @contextlib.contextmanager
-def presences() -> Iterator[list[Presence]]:
+def runtimes() -> Iterator[list[MemberRuntime]]:
     """Of the ranks of one group without a lighthouse, none of them started."""
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     places = [
@@ -40,27 +40,27 @@ def presences() -> Iterator[list[Presence]]:
         for rank in range(RANKS)
     ]
     config = ReplicaConfig(replica_id="0", nonce="n")
-    yield [make_presence(ManagerSettings(group=place), config, "127.0.0.1") for place in places]
+    yield [make_runtime(ManagerSettings(group=place), config, "127.0.0.1") for place in places]
 
 
 @pytest.mark.parametrize("rank", range(RANKS))
 def test_a_rank_that_is_to_leave_before_its_leader_has_begun_takes_its_group_along(
     rank: int,
 ) -> None:
-    with presences() as team, ThreadPoolExecutor(RANKS) as threads:
+    with runtimes() as team, ThreadPoolExecutor(RANKS) as threads:
         asked = team[rank]
         asked.ask_to_leave(20.0)
         first = [p for p in team if p is team[0] or p is asked]
         starts = [threads.submit(p.__enter__) for p in first]
         # one rank is still missing: the leader's machine is not made
-        if isinstance(asked, FollowerPresence):
+        if isinstance(asked, FollowerRuntime):
             wait_until(lambda: not asked._requests_to_leave, DEADLINE_S)
         starts += [threads.submit(p.__enter__) for p in team if p not in first]
         for start in starts:
             start.result(DEADLINE_S)
-        for presence in team:
-            with presence.changed:
-                assert presence.changed.wait_for(lambda p=presence: p.replica.has_left, DEADLINE_S)  # type: ignore[misc]
+        for runtime in team:
+            with runtime.changed:
+                assert runtime.changed.wait_for(lambda p=runtime: p.replica.has_left, DEADLINE_S)  # type: ignore[misc]
         for end in [threads.submit(p.__exit__, None, None, None) for p in team]:
             end.result(DEADLINE_S)
 
@@ -75,8 +75,8 @@ def test_ranks_whose_store_has_an_ipv6_address_find_each_other() -> None:
     def join_and_leave(rank: int) -> None:
         place = GroupSettings(rank=rank, size=2, store=("::1", store.port))
         config = ReplicaConfig(replica_id="0", nonce="n")
-        with make_presence(ManagerSettings(group=place), config, None) as presence:
-            assert presence.siblings is not None
+        with make_runtime(ManagerSettings(group=place), config, None) as runtime:
+            assert runtime.siblings is not None
 
     with ThreadPoolExecutor(2) as threads:
         leader = threads.submit(join_and_leave, 0)
@@ -132,32 +132,32 @@ class SlowWork:
         meanwhile()
 
 
-def is_wait_interrupted(presence):
+def is_wait_interrupted(runtime):
     with contextlib.suppress(es.GroupDrained):
-        presence.siblings.wait(SlowWork())
+        runtime.siblings.wait(SlowWork())
         return False
     return True
 
 
 def test_ranks_that_have_left_the_job_finish_their_collectives_until_one_script_ends() -> None:
     """After its last step a script may still evaluate, which broadcasts the module's buffers."""
-    with presences() as team, ThreadPoolExecutor(RANKS) as threads:
-        list(threads.map(lambda presence: presence.__enter__(), team))
+    with runtimes() as team, ThreadPoolExecutor(RANKS) as threads:
+        list(threads.map(lambda runtime: runtime.__enter__(), team))
         first, *others = team
         first.ask_to_leave(20.0)
-        wait_until(lambda: all(presence.replica.has_left for presence in team), DEADLINE_S)
+        wait_until(lambda: all(runtime.replica.has_left for runtime in team), DEADLINE_S)
         was_interrupted = any(map(is_wait_interrupted, team))
         ends = [threads.submit(first.__exit__, None, None, None)]
         wait_until(lambda: all(map(is_wait_interrupted, others)), DEADLINE_S)
-        ends += [threads.submit(presence.__exit__, None, None, None) for presence in others]
+        ends += [threads.submit(runtime.__exit__, None, None, None) for runtime in others]
         for end in ends:
             end.result(DEADLINE_S)
     assert not was_interrupted
 
 
 def test_a_leader_that_has_left_begins_no_step_without_its_followers() -> None:
-    with presences() as team, ThreadPoolExecutor(RANKS) as threads:
-        list(threads.map(lambda presence: presence.__enter__(), team))
+    with runtimes() as team, ThreadPoolExecutor(RANKS) as threads:
+        list(threads.map(lambda runtime: runtime.__enter__(), team))
         leader = team[0]
         leader.ask_to_leave(20.0)
         wait_until(lambda: leader.replica.has_left, DEADLINE_S)
@@ -165,21 +165,21 @@ def test_a_leader_that_has_left_begins_no_step_without_its_followers() -> None:
             with pytest.raises(es.GroupDrained):
                 leader.begin_attempt()
         finally:
-            list(threads.map(lambda presence: presence.__exit__(None, None, None), team))
+            list(threads.map(lambda runtime: runtime.__exit__(None, None, None), team))
 
 
 @pytest.mark.soak
 def test_ranks_that_make_their_checkpointer_after_a_sibling_was_drained_are_drained_too() -> None:
-    with presences() as team, ThreadPoolExecutor(RANKS) as threads:
-        list(threads.map(lambda presence: presence.__enter__(), team))
+    with runtimes() as team, ThreadPoolExecutor(RANKS) as threads:
+        list(threads.map(lambda runtime: runtime.__enter__(), team))
         team[0].ask_to_leave(20.0)
-        wait_until(lambda: all(presence.replica.has_left for presence in team), DEADLINE_S)
+        wait_until(lambda: all(runtime.replica.has_left for runtime in team), DEADLINE_S)
         try:
-            for presence in team[:2]:
+            for runtime in team[:2]:
                 with pytest.raises(es.GroupDrained):
-                    RankExchange(presence).exchange("folder", b"x")
+                    RankExchange(runtime).exchange("folder", b"x")
         finally:
-            list(threads.map(lambda presence: presence.__exit__(None, None, None), team))
+            list(threads.map(lambda runtime: runtime.__exit__(None, None, None), team))
 
 
 def is_saved_before_the_drain(manager, _group, folder):

@@ -1,8 +1,8 @@
 """Fetches the job's state from other members when this group joins a quorum, and loads it.
 
 The members that send the state are its *donors*. They wait in a barrier during the fetch
-(recovering.py). The joiner either fetches the whole state, or only enough to enter as a *partial*
-member. A partial member *runs along*: it follows the steps, and copies the rest of the state while
+(recovering.py). The joiner either fetches the whole state, or only enough to enter as a
+*learner*. A learner *runs along*: it follows the steps, and copies the rest of the state while
 the others train (catching_up.py).
 
 A rank's state is *torn* while its tensors hold fetched values that are not yet proven to be the
@@ -14,15 +14,15 @@ for them. The bytes travel on the transport's own threads (recovery/transport.py
 
 import time
 
+from everstep.core.member.learners import Setback
 from everstep.core.member.moves import Recover
-from everstep.core.member.partial import Setback
 from everstep.core.member.replica_events import CollectiveFailed, StateRecovered, StepAside
 from everstep.core.recovery import RecoveryReport
 from everstep.engine.joining.catching_up import CatchUp
 from everstep.engine.joining.fetch_watch import reporting_progress
 from everstep.engine.joining.held_state import HeldState
 from everstep.engine.joining.quorum_transfers import QuorumTransfers, ms_since
-from everstep.engine.member.presence import Presence
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import LiveState
 from everstep.errors import RecoveryFailed, RemoteProtocolError, StepInterrupted, first_line
 from everstep.recovery import Arrival
@@ -33,25 +33,25 @@ RETRY_PAUSE_MIN_S = 0.05
 RETRY_PAUSE_MAX_S = 2.0
 
 
-class TakeOver:
+class Fetcher:
     """The joiner's side of a transfer, for one rank."""
 
     def __init__(
         self,
-        presence: Presence,
+        runtime: MemberRuntime,
         state: LiveState,
         held: HeldState,
         catch_up: CatchUp,
         transfers: QuorumTransfers,
     ) -> None:
-        self._presence = presence
+        self._runtime = runtime
         self._state = state
         self._held = held
         self._catch_up = catch_up
         self._transfers = transfers
         # The fetched state that waits to be applied, and the text to log about it then.
         self._fetched: tuple[dict[str, object], str] | None = None
-        # Whether the latest fetch was for entering as a partial member (running_along.py).
+        # Whether the latest fetch was for entering as a learner (running_along.py).
         self._runs_along = False
         self._retry_pause_s = RETRY_PAUSE_MIN_S
 
@@ -60,45 +60,43 @@ class TakeOver:
 
         Raises ConfigError if the state does not fit this script.
         """
-        presence = self._presence
+        runtime = self._runtime
         quorum_id = move.quorum.id
         self._runs_along = move.runs_along
         try:
             if move.runs_along:
-                self._fetch_as_partial(move)
+                self._fetch_as_learner(move)
             else:
                 self._fetch_whole(move)
         except NotLent as error:
             # The donor has sent a refusal in place of its state.
-            presence.feed(StepAside(quorum_id, Setback.NOT_LENT, str(error)))
+            runtime.feed(StepAside(quorum_id, Setback.NOT_SERVED, str(error)))
             return
         except StepInterrupted:
             # A failure round has begun, and the machine has left this quorum already.
             return
         except (RecoveryFailed, RemoteProtocolError) as error:
-            presence.log.warning(
+            runtime.log.warning(
                 "recovery failed: %s; trying again in %.2f s", error, self._retry_pause_s
             )
-            presence.feed(
-                CollectiveFailed(quorum_id, move.source, f"recovery: {first_line(error)}")
-            )
-            with presence.changed:
-                presence.changed.wait(self._retry_pause_s)
+            runtime.feed(CollectiveFailed(quorum_id, move.source, f"recovery: {first_line(error)}"))
+            with runtime.changed:
+                runtime.changed.wait(self._retry_pause_s)
             self._retry_pause_s = min(2 * self._retry_pause_s, RETRY_PAUSE_MAX_S)
             return
         self._retry_pause_s = RETRY_PAUSE_MIN_S
-        if presence.group_size > 1:
+        if runtime.group_size > 1:
             # Once every rank has reported this, the machine has them all call `apply`.
-            presence.feed(StateRecovered(quorum_id))
+            runtime.feed(StateRecovered(quorum_id))
             return
         # A group of one rank meets its donors in the barrier, and applies the state right here.
-        with presence.reporting_failure(quorum_id):
+        with runtime.reporting_failure(quorum_id):
             self._transfers.wait_in_barrier()
             self._load_fetched()
-            presence.feed(StateRecovered(quorum_id))
+            runtime.feed(StateRecovered(quorum_id))
 
-    def _fetch_as_partial(self, move: Recover) -> None:
-        """Fetch what this group needs to enter as a partial member. Keep it for `_load_fetched`."""
+    def _fetch_as_learner(self, move: Recover) -> None:
+        """Fetch what this group needs to enter as a learner. Keep it for `_load_fetched`."""
         transfer = self._transfers.describe(move.lineage, self._transfers.rank, move.donors)
         try:
             self._fetched = self._catch_up.enter(move, transfer.donors[0], transfer.key)
@@ -112,22 +110,22 @@ class TakeOver:
         # for which the script had no tensor yet, such as an optimizer's moments, were then put into
         # `unplaced_tensors`. Free that memory, since the fetch below brings all values again.
         self._catch_up.first_weights.unplaced_tensors = {}
-        presence = self._presence
+        runtime = self._runtime
         started_at = time.monotonic()
         step = move.lineage.step
         own_state = self._state.save()
         transfer = self._transfers.describe(move.lineage, self._transfers.rank, move.donors)
         # The fetch's report knows a donor by its address, or by its name if it has no address.
         donor_names = {donor.address or donor.name: donor.name for donor in transfer.donors}
-        presence.log.info("recovering step=%d from=%s", step, ",".join(donor_names.values()))
+        runtime.log.info("recovering step=%d from=%s", step, ",".join(donor_names.values()))
         is_in_place = self._may_overwrite(move)
-        fetch = presence.transport.fetch(transfer, Arrival(own_state, in_place=is_in_place))
+        fetch = runtime.transport.fetch(transfer, Arrival(own_state, in_place=is_in_place))
         report = fetch.report
         progress_template = RecoveryReport(
-            quorum_id=move.quorum.id, step=step, transport=presence.transport.name
+            quorum_id=move.quorum.id, step=step, transport=runtime.transport.name
         )
         with (
-            presence.fetching(fetch, move.quorum.id),
+            runtime.fetching(fetch, move.quorum.id),
             reporting_progress(progress_template, donor_names, report, self._publish_report),
         ):
             if is_in_place:
@@ -152,13 +150,13 @@ class TakeOver:
         - The history has just begun. If the donor dies, this group may have to begin the history
           from its own initial state.
         """
-        replica = self._presence.replica
+        replica = self._runtime.replica
         has_just_begun = move.lineage.step <= replica.config.start_step
-        return self._presence.group_size == 1 and replica.evictions == 0 and not has_just_begun
+        return self._runtime.group_size == 1 and replica.evictions == 0 and not has_just_begun
 
     def _publish_report(self, report: RecoveryReport) -> None:
         """Have the heartbeats carry this report."""
-        self._presence.run(lambda now: self._presence.replica.show_recovery(report, now))
+        self._runtime.run(lambda now: self._runtime.replica.show_recovery(report, now))
 
     def apply(self) -> None:
         """Apply the fetched state, now that every rank of this group has its part.
@@ -167,7 +165,7 @@ class TakeOver:
         the barrier fails, as when a donor dies.
         """
         assert self._transfers.quorum is not None
-        with self._presence.reporting_failure(self._transfers.quorum.id):
+        with self._runtime.reporting_failure(self._transfers.quorum.id):
             self._transfers.wait_in_barrier()
         self._load_fetched()
 
@@ -178,8 +176,8 @@ class TakeOver:
         started_at = time.monotonic()
         self._state.load(state)
         if self._runs_along:
-            # A partial member's state is not yet proven to be the job's.
+            # A learner's state is not yet proven to be the job's.
             self._held.is_torn = True
         else:
             self._held.note_whole()
-        self._presence.log.info("recovered %s apply_ms=%.1f", summary, ms_since(started_at))
+        self._runtime.log.info("recovered %s apply_ms=%.1f", summary, ms_since(started_at))

@@ -1,0 +1,48 @@
+"""How the members of a quorum tell from their votes who is still copying the state.
+
+A *learner* follows the steps while it copies the state, and its *stage* says how far it
+has got (learners.py). The other members are *full members*. While a quorum has learners, each
+member sends a stage with its vote. Each member's state machine (replica.py) keeps the learners'
+stages in a dict, by their ranks in the quorum.
+
+The stages are ordered: ENTERED < FETCHING < CHECKING < FULL. A learner becomes a full member
+when it sends FULL and the step commits. The rules are P1 and P3 in docs/protocol.md.
+"""
+
+from everstep.core.member.learners import CatchUpStage
+from everstep.core.member.moves import Ballot
+from everstep.core.member.replica_events import VoteEnded
+from everstep.core.types import MemberId, Quorum
+
+
+def stage_to_send(ballot: Ballot, *, is_learner: bool) -> CatchUpStage:
+    """Return the stage that a member sends with its vote."""
+    if not is_learner:
+        return CatchUpStage.FULL
+    # A learner that objects to the step must not become a full member at this vote.
+    return min(ballot.stage, CatchUpStage.CHECKING) if ballot.objection else ballot.stage
+
+
+def stages_after(ended: VoteEnded, learners: dict[int, CatchUpStage]) -> dict[int, CatchUpStage]:
+    """Return the stages of those in `learners` that are still learners after the vote."""
+    sent = {rank: ended.stages[rank] for rank in learners}
+    if ended.is_ok:
+        return {rank: stage for rank, stage in sent.items() if stage is not CatchUpStage.FULL}
+    # The step has aborted, so FULL falls back to CHECKING, the stage just before it.
+    return {rank: min(stage, CatchUpStage.CHECKING) for rank, stage in sent.items()}
+
+
+def expected_stages(
+    proposal: Quorum, full_members: set[MemberId], min_replicas: int
+) -> dict[int, CatchUpStage]:
+    """Guess who will be learners in a proposed quorum. `full_members` are the members that are full members now.
+
+    The guess holds from the adoption until the new quorum's first collective, which tells for sure.
+    """
+    staying = sum(map(proposal.is_member, full_members))
+    if staying < min_replicas:
+        # No step could commit without the joiners, so they fetch the whole state first, and
+        # nobody is a learner (P1).
+        return {}
+    members = enumerate(proposal.member_ids)
+    return {rank: CatchUpStage.ENTERED for rank, member in members if member not in full_members}
