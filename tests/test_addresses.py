@@ -52,7 +52,7 @@ def test_an_address_means_what_its_writer_meant_also_when_it_is_read_again(
     assert lighthouse_url(url) == url
     environ = {"EVERSTEP_LIGHTHOUSE": written, "REPLICA_GROUP_ID": "0"}
     assert manager_settings(environ=environ).lighthouse == url
-    assert settings("x.py", environ).meeting.lighthouse == url
+    assert settings("x.py", environ).endpoints.lighthouse == url
 
 
 @pytest.mark.parametrize(
@@ -92,8 +92,8 @@ def test_no_setting_takes_for_a_host_what_is_none(host: str) -> None:
 
 
 def test_a_number_alone_is_a_port_of_this_machine_wherever_an_address_is_asked_for() -> None:
-    meeting = settings("--nnodes 2 --rdzv-backend c10d --rdzv-endpoint 29777 x.py").meeting
-    assert (meeting.lighthouse, meeting.hosts_lighthouse) == ("http://127.0.0.1:29777", True)
+    endpoints = settings("--nnodes 2 --rdzv-backend c10d --rdzv-endpoint 29777 x.py").endpoints
+    assert (endpoints.lighthouse, endpoints.hosts_lighthouse) == ("http://127.0.0.1:29777", True)
     assert manager_settings(lighthouse=29777, replica_group_id=0, environ={}).lighthouse == (
         "http://127.0.0.1:29777"
     )

@@ -63,7 +63,7 @@ def test_the_join_timeout_does_not_pass_while_a_nodes_request_waits_to_be_read()
     assert NodeRefused not in nodes.told
 
 
-def test_the_join_timeout_does_not_pass_while_a_wish_for_a_seat_waits_to_be_read():
+def test_the_join_timeout_does_not_pass_while_a_wish_for_a_group_waits_to_be_read():
     nodes = Nodes(2)
     nodes.hello(1, wish=SeatWish())
     nodes.tick_after(PAUSE_S)

@@ -144,11 +144,11 @@ class Nodes:
         target = LinkTarget(url=f"http://127.0.0.1:{port}", credentials=credentials)
         try:
             with inside(self.hosts.file(asked)):
-                doors = job_status(target)["doors"]
+                proxies = job_status(target)["doors"]
         except EverstepError:
             return []
         names = {self.hosts.address(name): name for name in self._machines}
-        return [names.get(host, host) for host, _ in map(host_and_port, doors)]
+        return [names.get(host, host) for host, _ in map(host_and_port, proxies)]
 
     def leader(self, asked):
         found = []

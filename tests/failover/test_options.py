@@ -4,10 +4,10 @@ import logging
 
 import pytest
 
-from everstep.core.failover.letters import Peer
+from everstep.core.failover.messages import Peer
 from everstep.core.failover.voters import next_voters, wanted_voters
 from everstep.errors import ConfigError
-from everstep.launcher.config.meeting import Failover
+from everstep.launcher.config.endpoints import Failover
 from everstep.launcher.hosting.failover_news import log_which_node_is_needed
 from everstep.settings.host_lists import scheduled_hosts
 from tests.launcher.typed import TOKEN, settings
@@ -37,7 +37,7 @@ AUTO = f"--replica-groups auto {MEETING}"
 )
 def test_failover_is_the_default_only_for_three_automatic_groups(line, variable, failover):
     environ = TOKEN | {"EVERSTEP_FAILOVER": variable}
-    assert settings(f"{line} x.py", environ).meeting.failover is failover
+    assert settings(f"{line} x.py", environ).endpoints.failover is failover
 
 
 @pytest.mark.parametrize(
@@ -50,9 +50,9 @@ def test_failover_is_the_default_only_for_three_automatic_groups(line, variable,
 )
 def test_the_endpoint_may_name_several_nodes(written, endpoints):
     line = f"--nnodes 3 --rdzv-backend c10d --rdzv-endpoint {written} x.py"
-    meeting = settings(line, TOKEN).meeting
-    assert (meeting.endpoints, meeting.own_endpoints) == (endpoints, endpoints[1:2])
-    assert meeting.failover is Failover.ON
+    found = settings(line, TOKEN).endpoints
+    assert (found.given, found.own) == (endpoints, endpoints[1:2])
+    assert found.failover is Failover.ON
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_without_a_token_no_node_listens_beyond_loopback():
     with pytest.raises(ConfigError, match="there is no job token"):
         settings(f"--nnodes 3 {AUTO} x.py")
     local = settings("--nnodes 3 --failover --rdzv-backend c10d --rdzv-endpoint localhost:9 x.py")
-    assert local.meeting.lighthouse_bind == "127.0.0.1"
+    assert local.endpoints.lighthouse_bind == "127.0.0.1"
 
 
 @pytest.mark.parametrize(

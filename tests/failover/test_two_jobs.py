@@ -5,11 +5,11 @@ import socket
 
 import pytest
 
-from everstep.core.failover.council_inputs import CouncilConfig
-from everstep.core.failover.letters import Peer
+from everstep.core.failover.cluster_inputs import ClusterConfig
+from everstep.core.failover.messages import Peer
 from everstep.launcher.hosting import embedded
 from everstep.lighthouse.failover import FailoverNode, new_agent_id
-from tests.failover.test_doors import DEADLINE_S
+from tests.failover.test_proxies import DEADLINE_S
 from tests.launcher.typed import TOKEN, settings
 from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until
@@ -26,7 +26,7 @@ def port():
 @contextlib.contextmanager
 def agent(host, port, endpoints, *, founds=False, remembered=()):
     address = f"{host}:{port}"
-    config = CouncilConfig(
+    config = ClusterConfig(
         me=Peer(new_agent_id(), address),
         endpoints=tuple(f"{each}:{port}" for each in endpoints),
         remembered=tuple(f"{each}:{port}" for each in remembered),
@@ -41,17 +41,17 @@ def agent(host, port, endpoints, *, founds=False, remembered=()):
             yield node
 
 
-def council_of(node):
-    wait_until(lambda: node.standing().leader is not None, DEADLINE_S)
-    return node.standing().council
+def cluster_of(node):
+    wait_until(lambda: node.cluster_view().leader is not None, DEADLINE_S)
+    return node.cluster_view().cluster
 
 
 def test_a_job_begins_beside_another_that_runs_where_it_remembers_a_voter(port):
     with agent("127.0.0.2", port, ["127.0.0.2"], founds=True) as other:
-        council_of(other)
+        cluster_of(other)
         with agent("127.0.0.1", port, ["127.0.0.1"], founds=True, remembered=["127.0.0.2"]) as own:
-            assert council_of(own) != council_of(other)
-            reason = own.standing().reasons[f"127.0.0.2:{port}"]
+            assert cluster_of(own) != cluster_of(other)
+            reason = own.cluster_view().reasons[f"127.0.0.2:{port}"]
             assert reason.endswith(f"a job with --rdzv-endpoint 127.0.0.2:{port}")
 
 
@@ -60,7 +60,7 @@ def test_a_node_finds_its_job_by_another_name_of_the_endpoint_though_nobody_list
         with agent("127.0.0.1", port, ["127.0.0.1"], founds=True) as first:
             second = stack.enter_context(agent("127.0.0.2", port, ["127.0.0.1"]))
             stack.enter_context(agent("127.0.0.3", port, ["127.0.0.1"]))
-            council = council_of(first)
-            wait_until(lambda: len(second.standing().voters) == 3, DEADLINE_S)
+            cluster = cluster_of(first)
+            wait_until(lambda: len(second.cluster_view().voters) == 3, DEADLINE_S)
         with agent("127.0.0.4", port, ["localhost"], remembered=["127.0.0.2"]) as late:
-            assert council_of(late) == council
+            assert cluster_of(late) == cluster

@@ -68,7 +68,7 @@ def test_each_gpu_of_the_slurm_job_is_a_group_of_its_own() -> None:
     assert [node.replica_groups for node in nodes] == [
         tuple(str(8 * n + i) for i in range(8)) for n in range(4)
     ]
-    assert {(node.meeting.lighthouse, node.job_id) for node in nodes} == {
+    assert {(node.endpoints.lighthouse, node.job_id) for node in nodes} == {
         ("http://node0:20077", "77")
     }
     assert {(node.replica_groups_total, node.node.local_world_size) for node in nodes} == {(32, 1)}
@@ -156,7 +156,7 @@ def test_each_job_of_the_set_is_a_replica_group(manifests: dict[str, dict[str, A
     )
     assert (found.replica_groups, found.replica_groups_total) == (("2",), 4)
     assert found.node.min_nodes == found.node.max_nodes == job["completions"] == job["parallelism"]
-    assert (found.node.local_world_size, found.meeting.lighthouse, found.options.local_addr) == (
+    assert (found.node.local_world_size, found.endpoints.lighthouse, found.options.local_addr) == (
         8,
         f"http://{address}",
         "10.1.2.3",

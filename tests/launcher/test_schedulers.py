@@ -66,7 +66,7 @@ def test_slurms_number_names_a_group_only_in_a_step_of_several_groups(
 def test_jobs_of_one_node_each_are_not_all_the_first_node_of_a_world() -> None:
     found = settings("--nnodes 2 --master-addr other x.py", batch_script(7) | TOKEN)
     assert found.node.ranks is RankPolicy.PREVIOUS
-    assert not found.meeting.hosts_lighthouse
+    assert not found.endpoints.hosts_lighthouse
     by_number = "--rdzv-conf ranks=infrastructure x.py"
     assert settings(by_number, batch_script(7)).node.max_nodes == 1
     with pytest.raises(ConfigError, match="one `srun`"):

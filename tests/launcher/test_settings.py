@@ -16,11 +16,11 @@ from tests.launcher.typed import TOKEN, settings
 
 def where(found: JobSettings) -> tuple[str | None, bool, bool, str, int]:
     return (
-        found.meeting.lighthouse,
-        found.meeting.hosts_lighthouse,
-        found.meeting.hosts_only_if_free,
-        found.meeting.lighthouse_bind,
-        found.meeting.lighthouse_port,
+        found.endpoints.lighthouse,
+        found.endpoints.hosts_lighthouse,
+        found.endpoints.hosts_only_if_free,
+        found.endpoints.lighthouse_bind,
+        found.endpoints.lighthouse_port,
     )
 
 
@@ -163,14 +163,17 @@ def test_who_has_the_lighthouse_and_who_connects(
     ],
 )
 def test_workers_meet_where_the_command_says(line: str, store: tuple[str, int] | None) -> None:
-    assert settings(line, TOKEN).meeting.store == store
+    assert settings(line, TOKEN).endpoints.store == store
 
 
 def test_a_lighthouse_of_the_environment_is_where_a_standalone_group_meets() -> None:
     found = settings(
         "--standalone x.py", {"EVERSTEP_LIGHTHOUSE": "there:1", "REPLICA_GROUP_ID": "3"}
     )
-    assert (found.meeting.lighthouse, found.meeting.hosts_lighthouse) == ("http://there:1", False)
+    assert (found.endpoints.lighthouse, found.endpoints.hosts_lighthouse) == (
+        "http://there:1",
+        False,
+    )
     assert found.replica_groups == ("3",)
 
 
@@ -452,7 +455,7 @@ def test_devices_that_cannot_be_split_are_said() -> None:
 @pytest.mark.parametrize("place", ["", "--lighthouse there:8", "--nnodes 2 --node-rank 0"])
 def test_a_job_that_asks_for_no_groups_keeps_its_master_port(no_groups: str, place: str) -> None:
     found = settings(f"{no_groups} {place} --master-port 12345 x.py")
-    assert found.meeting.store == ("127.0.0.1", 12345)
+    assert found.endpoints.store == ("127.0.0.1", 12345)
 
 
 LISTS_AND_TABLES = """

@@ -50,14 +50,14 @@ def start_spare(spawn, folder, lighthouse, nodes, *command):
 
 def test_a_stop_ends_the_spare_of_groups_that_still_load(spawn, tmp_path, lighthouse):
     path = script(tmp_path, LOADS_FOR_EVER)
-    seated = [start_node(spawn, tmp_path, lighthouse, 2, path) for _ in range(2)]
-    for node in seated:
+    assigned = [start_node(spawn, tmp_path, lighthouse, 2, path) for _ in range(2)]
+    for node in assigned:
         node.expect_line(lambda line: "loading" in line, PATIENCE_S)
     spare = start_spare(spawn, tmp_path, lighthouse, 2, path)
     ask(lighthouse, "stop")
     wait_for(spare, "this node (was not needed|is replica group)")
     assert "not needed: an operator has stopped the job" in stderr_of(spare)
-    for node in (spare, *seated):
+    for node in (spare, *assigned):
         assert node.wait(PATIENCE_S) == 0, node.output()
         assert "finished" not in stderr_of(node)
 

@@ -97,7 +97,7 @@ class Server:
         self.recorder = Recorder()
         self.url = ""
         # The addresses that the server names to its clients, as under failover.
-        self.doors: tuple[str, ...] = ()
+        self.proxies: tuple[str, ...] = ()
         self._token = token
         self._handshake_s = handshake_s
         self._loop = asyncio.new_event_loop()
@@ -142,7 +142,7 @@ class Server:
             self._token,
             handshake_s=limit_s,
             first_message_timeout_s=limit_s,
-            doors=lambda: self.doors,
+            proxies=lambda: self.proxies,
         )
         app = web.Application()
         app.router.add_get("/link", self._server.handle)

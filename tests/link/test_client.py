@@ -220,14 +220,14 @@ def test_nothing_is_left_of_a_closed_client() -> None:
 
 @pytest.mark.soak
 def test_a_client_that_has_learned_more_addresses_keeps_its_pauses_short() -> None:
-    with listening() as (door, door_url), contextlib.ExitStack() as stack:
+    with listening() as (proxy, proxy_url), contextlib.ExitStack() as stack:
         with serving() as server:
-            server.doors = (door_url.removeprefix("http://"),)
+            server.proxies = (proxy_url.removeprefix("http://"),)
             stack.enter_context(Party(server.url)).events.expect("open")
-        door.settimeout(DEADLINE_S)
+        proxy.settimeout(DEADLINE_S)
         tried_at = []
         for _ in range(10):
-            connection, _ = door.accept()
+            connection, _ = proxy.accept()
             with connection:
                 tried_at.append(time.monotonic())
                 connection.recv(1 << 16)

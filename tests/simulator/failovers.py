@@ -1,24 +1,25 @@
 """Schedules in which each group has a node, and the nodes' agents elect the lighthouse.
 
 Members, agents and lighthouses are those of world.py, with all its checks. The lighthouse's disk is
-the council of councils.py. Each link leads through the door of its own node, which cuts it when the
-node learns of another leader. Until then, a link to a lighthouse that is lost just stays silent.
+the cluster of raft_clusters.py. Each link leads through the proxy of its own node, which cuts it
+when the node learns of another leader. Until then, a link to a lighthouse that is lost just stays
+silent.
 """
 
 import dataclasses
 import random
 
-from everstep.core.failover.council import Council
-from everstep.core.failover.council_inputs import ForceLead
+from everstep.core.failover.cluster_inputs import ForceLead
 from everstep.core.failover.raft import Raft
+from everstep.core.failover.raft_cluster import RaftCluster
 from everstep.core.lighthouse.successor import Successor
 from everstep.core.messages import LinkClosed
 from tests.simulator.budgets import Climate, Faults
 from tests.simulator.checkers import Violation
-from tests.simulator.councils import Cluster
 from tests.simulator.faults import Injector
 from tests.simulator.lighthouse_node import LighthouseNode
 from tests.simulator.network import Delays
+from tests.simulator.raft_clusters import Fleet, fleet_rng
 from tests.simulator.world import World
 
 # Steps are slow, so that the seconds of an election cost few events.
@@ -35,15 +36,15 @@ class Life(LighthouseNode):
     """The lighthouse of one leader in one term. A record is on its disk once it is committed."""
 
     def __init__(self, world, config, node):
-        council = node.council
-        name = f"{council.me.id}/{council.raft.term}"
+        cluster = node.cluster
+        name = f"{cluster.me.id}/{cluster.raft.term}"
         super().__init__(
             world, dataclasses.replace(config, lighthouse=f"lh{name}", history=f"h{name}")
         )
         self.node = node
-        self.term = council.raft.term
-        self.disk = council.raft.entry.record
-        self._is_damaged = council.raft.entry.is_record_lost
+        self.term = cluster.raft.term
+        self.disk = cluster.raft.entry.record
+        self._is_damaged = cluster.raft.entry.is_record_lost
         self._awaited = 0
 
     def attach(self, link, end):
@@ -58,7 +59,7 @@ class Life(LighthouseNode):
         self._awaited = self.node.write(record)
 
     def _is_durable(self):
-        return self.node.council.raft.committed >= self._awaited
+        return self.node.cluster.raft.committed >= self._awaited
 
     def look(self):
         if self.machine is not None and self._writing and self._is_durable():
@@ -71,8 +72,8 @@ class Life(LighthouseNode):
 class End:
     """One link, as its lighthouse sees it. After it has lost anything, it carries nothing more."""
 
-    def __init__(self, doors, owner, node, life):
-        self._doors = doors
+    def __init__(self, proxies, owner, node, life):
+        self._proxies = proxies
         self.owner = owner
         self.is_agent = not hasattr(owner, "replica")
         self.node = node
@@ -80,7 +81,7 @@ class End:
         self.is_hung = life is None
 
     def carries(self):
-        self.is_hung = self.is_hung or not self._doors.connects(self.node, self.life.node)
+        self.is_hung = self.is_hung or not self._proxies.connects(self.node, self.life.node)
         return not self.is_hung
 
     def from_lighthouse(self, link, message):
@@ -100,10 +101,10 @@ class End:
             self.cut()
 
     def cut(self):
-        self.owner.link_lost() if self.is_agent else self.owner.link_lost("cut by its door")
+        self.owner.link_lost() if self.is_agent else self.owner.link_lost("cut by its proxy")
 
 
-class Doors:
+class Proxies:
     """Stands where other worlds have their one lighthouse, and leads each link to its leader."""
 
     is_up = True
@@ -119,7 +120,7 @@ class Doors:
 
     @property
     def _life(self):
-        leader = self._world.cluster.leader()
+        leader = self._world.fleet.leader()
         return self._lives.get(leader.name) if leader is not None else None
 
     @property
@@ -141,7 +142,7 @@ class Doors:
             self._life.drain(replica_id)
 
     def connects(self, one, other):
-        is_cut = (one.name, other.name) in self._world.cluster.cuts
+        is_cut = (one.name, other.name) in self._world.fleet.cuts
         return one.has_power and other.has_power and not is_cut
 
     # ---- links
@@ -153,10 +154,10 @@ class Doors:
         self._open(link, agent, agent._name.partition("/")[0])
 
     def _open(self, link, owner, name):
-        node = self._world.cluster.nodes[name]
-        leader = node.council.raft.leader if node.council is not None else None
+        node = self._world.fleet.nodes[name]
+        leader = node.cluster.raft.leader if node.cluster is not None else None
         life = self._lives.get(leader.address.partition(":")[0]) if leader is not None else None
-        is_served = life is not None and life.term == node.council.raft.term
+        is_served = life is not None and life.term == node.cluster.raft.term
         end = self._ends[link] = End(self, owner, node, life if is_served else None)
         if end.carries():
             life.attach(link, end)
@@ -188,10 +189,10 @@ class Doors:
             if end is not None and end.owner._link == link and end.node.has_power:
                 end.cut()
 
-    # ---- a node's council has changed
+    # ---- a node's cluster has changed
 
     def changed(self, node):
-        raft = node.council.raft if node.council is not None else None
+        raft = node.cluster.raft if node.cluster is not None else None
         life = self._lives.get(node.name)
         if life is not None and not (node.leads and raft.term == life.term):
             del self._lives[node.name]
@@ -209,7 +210,7 @@ class Doors:
             self._followed[node.name] = raft.leader
             self._cut(list(own))
         else:
-            # The door has held these back while it knew of no leader.
+            # The proxy has held these back while it knew of no leader.
             self._cut([link for link, end in own.items() if end.life is None])
 
 
@@ -238,7 +239,7 @@ class FailoverWorld(World):
         skew=1.0,
         life_type=Life,
         raft_type=Raft,
-        council_type=Council,
+        cluster_type=RaftCluster,
         lighthouse_type=Successor,
         **others,
     ):
@@ -250,7 +251,7 @@ class FailoverWorld(World):
             climate=STEADY,
             agents=True,
             lighthouse_type=lighthouse_type,
-            lighthouse_node_type=Doors,
+            lighthouse_node_type=Proxies,
             **others,
         )
         self.lighthouse.config = dataclasses.replace(self.lighthouse.config, min_replicas=1)
@@ -259,18 +260,18 @@ class FailoverWorld(World):
         self.life_type = life_type
         self._story = story or drawn_story
         self._skew = skew
-        rng = random.Random(f"council {seed}")
-        self.cluster = Cluster(self.clock, rng, ["g0"], raft_type, council_type)
+        rng = fleet_rng(seed)
+        self.fleet = Fleet(self.clock, rng, ["g0"], raft_type, cluster_type)
         self._without_power = set()
 
     def start_process(self, replica_id):
         if replica_id in self._without_power:
             return
-        node = self.cluster.nodes.get(replica_id)
+        node = self.fleet.nodes.get(replica_id)
         if node is None:
-            node = self.cluster.add(replica_id, self._skew ** self.cluster.rng.uniform(-1, 1))
+            node = self.fleet.add(replica_id, self._skew ** self.fleet.rng.uniform(-1, 1))
             node.on_change = lambda: self.lighthouse.changed(node)
-        if node.council is None:
+        if node.cluster is None:
             node.start()
         super().start_process(replica_id)
 
@@ -286,11 +287,11 @@ class FailoverWorld(World):
 
     def _force_lead_if_needed(self):
         """The operator does what a minority asks for, on the node that has trained the furthest."""
-        if self.cluster.leader() is None and self.living():
+        if self.fleet.leader() is None and self.living():
             self.operator.did.append("force-lead")
             self.checkers.may_fork = True
             furthest = max(self.living(), key=lambda process: process.replica.step)
-            self.cluster.nodes[furthest.replica_id].feed(ForceLead())
+            self.fleet.nodes[furthest.replica_id].feed(ForceLead())
 
     def _check_flapping(self):
         """A partition is no broken path between two groups."""
@@ -300,10 +301,10 @@ class FailoverWorld(World):
     @property
     def leader(self):
         """The name of the node that leads, or of any living one if none does."""
-        return (self.cluster.leader() or self.cluster.living()[0]).name
+        return (self.fleet.leader() or self.fleet.living()[0]).name
 
     def others(self, *names):
-        return [node.name for node in self.cluster.living() if node.name not in names]
+        return [node.name for node in self.fleet.living() if node.name not in names]
 
     def run_for(self, seconds):
         self._run_until(lambda: False, self.now + seconds)
@@ -327,7 +328,7 @@ class FailoverWorld(World):
     def lose_power(self, name):
         self.faults.done.append(f"power {name}")
         self._without_power.add(name)
-        self.cluster.nodes[name].end(has_power=False)
+        self.fleet.nodes[name].end(has_power=False)
         process = self.processes[name]
         process.kill(is_noticed=False)
         self.agents.of(process).die()
@@ -343,12 +344,12 @@ class FailoverWorld(World):
 
     def cut_off(self, *names):
         self.faults.done.append(f"cut_off {'+'.join(names)}")
-        self.cluster.cut_off(*names)
-        for one, other in self.cluster.cuts:
+        self.fleet.cut_off(*names)
+        for one, other in self.fleet.cuts:
             self.collectives_of(0).break_path(one, other, float("inf"))
 
     def mend(self):
-        self.cluster.cuts.clear()
+        self.fleet.cuts.clear()
         self.collectives_of(0).mend_paths()
         self.lighthouse.reset_hung_links()
 
@@ -367,7 +368,7 @@ def drawn_story(world):
                 world.after(rng.choice((0.1, 2.0, 6.0)), lambda: world.power_on(victim))
         elif kind == "stop":
             world.faults.done.append(f"stop the voter {victim}")
-            world.cluster.nodes[victim].stopped_until = world.now + rng.choice((1.0, 2.0, 5.0))
+            world.fleet.nodes[victim].stopped_until = world.now + rng.choice((1.0, 2.0, 5.0))
         elif kind == "halves":
             world.cut_off(*rng.sample(living, len(living) // 2))
         else:

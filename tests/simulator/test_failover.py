@@ -2,14 +2,14 @@
 
 import pytest
 
-from everstep.core.failover.council import Council
-from everstep.core.failover.council_inputs import CouncilConfig, ForceLead
-from everstep.core.failover.letters import JobPhase, Letter, Peer, View
+from everstep.core.failover.cluster_inputs import ClusterConfig, ForceLead
+from everstep.core.failover.messages import ClusterMessage, JobPhase, Peer, View
+from everstep.core.failover.raft_cluster import RaftCluster
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
-from tests.simulator import sabotaged_councils as sabotaged
+from tests.simulator import sabotaged_clusters as sabotaged
 from tests.simulator.checkers import Violation
-from tests.simulator.councils import CouncilWorld
 from tests.simulator.failovers import FailoverWorld
+from tests.simulator.raft_clusters import ClusterWorld
 
 GOES_ON_S = 5.0
 SIZES = (3, pytest.param(5, marks=pytest.mark.soak))
@@ -65,7 +65,7 @@ def leader_is_cut_off(world):
 def leader_comes_back_and_still_believes(world):
     world.cut_off("g0")
     world.run_for(3.6)
-    assert [node.leads for node in world.cluster.living()].count(True) == 2
+    assert [node.leads for node in world.fleet.living()].count(True) == 2
     world.mend()
 
 
@@ -76,7 +76,7 @@ def network_splits_in_halves(world):
 def leaders_agent_stands_still(world):
     """Its successor is elected for nothing. That costs no group its place."""
     before = world.processes["g0"].replica.quorum.members
-    world.cluster.nodes["g0"].stopped_until = world.now + 2.5
+    world.fleet.nodes["g0"].stopped_until = world.now + 2.5
     world.run_for(15.0)
     assert world.leader != "g0"
     assert {process.replica.quorum.members for process in world.living()} == {before}
@@ -97,7 +97,7 @@ def most_die_and_all_return(world):
     for name in lost:
         world.lose_power(name)
     world.run_for(5.0)
-    assert world.cluster.leader() is None
+    assert world.fleet.leader() is None
     history = world.living()[0].replica.lineage.history
     for name in lost:
         world.power_on(name)
@@ -113,7 +113,7 @@ def most_die_and_the_operator_forces_the_lead(world):
     stands_at = world.steps_of([last])
     world.run_for(20.0)
     assert world.steps_of([last]) == stands_at
-    world.cluster.nodes[last].feed(ForceLead())
+    world.fleet.nodes[last].feed(ForceLead())
     world.until_step_of([last], GOES_ON_S)
 
 
@@ -168,12 +168,12 @@ def test_the_job_goes_on_with_one_model_whatever_the_seed(name):
 
 def the_only_voter_returns_and_hears_evicted_groups_first(world):
     """The group with the newest state has joined after the evicted ones' last quorum."""
-    newest = world.cluster.leader().council.voters[1].address[:2]
+    newest = world.fleet.leader().cluster.voters[1].address[:2]
     world.kill_worker(newest, back_after_s=3.0)
     world.run_for(1.0)
     world.cut_off("g0", newest)
     world.run_for(10.0)
-    assert len(world.cluster.leader().council.voters) == 1
+    assert len(world.fleet.leader().cluster.voters) == 1
     world.lose_power("g0")
     world.mend()
     world.power_on("g0")
@@ -200,7 +200,7 @@ def test_a_lighthouse_that_takes_over_at_once_without_a_record_is_caught():
 
 def test_of_two_equal_halves_one_goes_on():
     def story(world):
-        voters = [voter.address[:2] for voter in world.cluster.leader().council.voters]
+        voters = [voter.address[:2] for voter in world.fleet.leader().cluster.voters]
         only_one_side_commits(world, ["g0", *world.others(*voters)])
 
     check(FailoverWorld(1, groups=4, story=story))
@@ -229,7 +229,7 @@ def test_drawn_failures_of_nodes_and_networks_lose_nothing(seeds):
     [
         (leader_is_cut_off, {"life_type": sabotaged.SendsBeforeTheCommit}, "I1"),
         (leader_is_cut_off, {"raft_type": sabotaged.CommitsAlone}, "C2"),
-        (leader_is_cut_off, {"council_type": sabotaged.DropsSilentVotersAtOnce}, "C2"),
+        (leader_is_cut_off, {"cluster_type": sabotaged.DropsSilentVotersAtOnce}, "C2"),
         (lose_leader, {"life_type": sabotaged.BeginsWithItsOwnLastRecord}, "I7"),
         (lose_leader, {"lighthouse_type": LighthouseMachine}, "I7"),
     ],
@@ -239,13 +239,13 @@ def test_a_sabotaged_failover_is_caught(story, sabotage, finding):
     assert outcome.verdict.startswith(f"VIOLATION Violation: {finding}"), outcome
 
 
-# ---- councils alone
+# ---- clusters alone
 
 
 @pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 5000), marks=pytest.mark.soak)])
-def test_a_council_has_one_leader_and_keeps_what_it_has_committed(seeds):
+def test_a_cluster_has_one_leader_and_keeps_what_it_has_committed(seeds):
     for seed in seeds:
-        assert CouncilWorld(seed).run() in ("ok", "forced"), seed
+        assert ClusterWorld(seed).run() in ("ok", "forced"), seed
 
 
 @pytest.mark.parametrize(
@@ -255,32 +255,32 @@ def test_a_council_has_one_leader_and_keeps_what_it_has_committed(seeds):
         ({"raft_type": sabotaged.VotesTwice}, 126, "lead in term"),
         ({"raft_type": sabotaged.CountsHalfAsMajority}, 2, "C2"),
         ({"raft_type": sabotaged.IgnoresTerms}, 2, "C2"),
-        ({"cluster_type": sabotaged.KeepsIdsOverRestarts}, 0, "C2"),
+        ({"fleet_type": sabotaged.KeepsIdsOverRestarts}, 0, "C2"),
     ],
 )
-def test_a_sabotaged_council_is_caught(sabotage, seed, finding):
-    assert finding in CouncilWorld(seed, **sabotage).run()
+def test_a_sabotaged_cluster_is_caught(sabotage, seed, finding):
+    assert finding in ClusterWorld(seed, **sabotage).run()
 
 
 def settled(nodes, **others):
-    world = CouncilWorld(0, nodes=nodes, **({"endpoints": 1, "skew": 1.0} | others))
+    world = ClusterWorld(0, nodes=nodes, **({"endpoints": 1, "skew": 1.0} | others))
     return world, world.settle()
 
 
 @pytest.mark.parametrize(("nodes", "voters"), [(2, 1), (3, 3), (4, 3), (5, 5), (9, 5)])
 def test_an_odd_number_of_nodes_vote_and_five_at_most(nodes, voters):
     _, leader = settled(nodes)
-    assert len(leader.council.voters) == voters
+    assert len(leader.cluster.voters) == voters
 
 
 def leads_on_after_a_voter_was_cut_off(**sabotage):
     world, leader = settled(3, **sabotage)
     world.writes = False
-    term = leader.council.raft.term
-    world.cluster.cut_off("n2")
+    term = leader.cluster.raft.term
+    world.fleet.cut_off("n2")
     world.run_for(4.0)
-    world.cluster.cuts.clear()
-    return world.settle().council.raft.term == term
+    world.fleet.cuts.clear()
+    return world.settle().cluster.raft.term == term
 
 
 def test_a_voter_that_was_cut_off_does_not_unseat_the_leader():
@@ -293,49 +293,49 @@ def test_a_pause_of_all_machines_begins_no_election():
     for node in world.nodes.values():
         node.stopped_until = world.clock.now + 20.0
     world.run_for(25.0)
-    assert (world.settle(), leader.council.raft.term) == (leader, 1)
+    assert (world.settle(), leader.cluster.raft.term) == (leader, 1)
 
 
 @pytest.mark.parametrize("nodes", [2, 3, 5])
 def test_nodes_that_leave_one_after_the_other_never_cost_the_majority(nodes):
     world, _ = settled(nodes)
     for _ in range(nodes - 1):
-        leaver = world.cluster.leader()
+        leaver = world.fleet.leader()
         leaver.leave()
-        assert world.run_until(lambda leaver=leaver: leaver.council is None, 2.0)
-        assert world.cluster.leader() is not None
+        assert world.run_until(lambda leaver=leaver: leaver.cluster is None, 2.0)
+        assert world.fleet.leader() is not None
         world.settle()
 
 
 def return_of_the_first_node(*, remembers, **sabotage):
     world, first = settled(3, **sabotage)
-    council = first.council.id
+    cluster = first.cluster.id
     first.end(has_power=False)
     world.settle()
     if not remembers:
         first.remembered = ()
     first.start()
-    assert world.settle().council.id == council
-    return {name for name, _ in world.cluster.leaders} - {council}
+    assert world.settle().cluster.id == cluster
+    return {name for name, _ in world.fleet.leaders} - {cluster}
 
 
 def test_the_first_node_asks_the_nodes_that_it_remembers_and_founds_nothing():
     assert return_of_the_first_node(remembers=True) == set()
 
 
-def test_a_first_node_without_memory_is_invited_and_gives_its_own_council_up():
+def test_a_first_node_without_memory_is_invited_and_gives_its_own_cluster_up():
     assert return_of_the_first_node(remembers=False) == {"n0.2"}
     with pytest.raises(Violation, match="C4"):
-        return_of_the_first_node(remembers=False, council_type=sabotaged.NeverGivesWay)
+        return_of_the_first_node(remembers=False, cluster_type=sabotaged.NeverGivesWay)
 
 
 def test_a_first_node_that_reaches_none_of_the_nodes_that_it_remembers_founds_nothing():
     world, first = settled(3)
     first.end(has_power=False)
-    world.cluster.cut_off("n0")
+    world.fleet.cut_off("n0")
     first.start()
     world.run_for(20.0)
-    assert first.council.id == ""
+    assert first.cluster.id == ""
 
 
 def test_the_same_command_begins_anew_though_one_remembered_node_stays_off():
@@ -344,7 +344,7 @@ def test_the_same_command_begins_anew_though_one_remembered_node_stays_off():
         node.end(has_power=node.name != "n2")
     world.nodes["n0"].start()
     assert world.run_until(lambda: world.nodes["n0"].leads, 3.0)
-    assert world.nodes["n0"].council.phase is JobPhase.NEW
+    assert world.nodes["n0"].cluster.phase is JobPhase.NEW
 
 
 @pytest.mark.parametrize(("finished_with", "joins"), [("", "old"), ("old", "")])
@@ -352,10 +352,12 @@ def test_a_node_that_has_finished_does_not_join_the_agents_that_are_still_ending
     finished_with, joins
 ):
     me, leader = Peer("me", "n1:1"), Peer("leader", "n0:1")
-    council = Council(CouncilConfig(me=me, endpoints=("n0:1",), finished_with=finished_with), 0.0)
+    cluster = RaftCluster(
+        ClusterConfig(me=me, endpoints=("n0:1",), finished_with=finished_with), 0.0
+    )
     view = View(asked_at="n0:1", is_answer=True, term=1, leader=leader, phase=JobPhase.ENDED)
-    council.receive(Letter(leader, "old", "", view), 0.1)
-    assert council.id == joins
+    cluster.receive(ClusterMessage(leader, "old", "", view), 0.1)
+    assert cluster.id == joins
 
 
 def test_a_node_without_memory_is_invited_while_the_first_one_is_gone():
@@ -383,10 +385,10 @@ def test_a_node_that_forces_the_lead_invites_former_voters_that_do_not_know_it()
 
 
 def test_with_several_endpoints_a_job_begins_without_the_first():
-    world = CouncilWorld(0, nodes=4, endpoints=3, skew=1.0)
-    world.cluster.cut_off("n0")
+    world = ClusterWorld(0, nodes=4, endpoints=3, skew=1.0)
+    world.fleet.cut_off("n0")
     world.run_for(0.5)
     world.nodes["n0"].end(has_power=False)
     world.run_for(15.0)
-    assert world.cluster.leader().name == "n1"
-    assert len(world.cluster.leader().council.voters) == 3
+    assert world.fleet.leader().name == "n1"
+    assert len(world.fleet.leader().cluster.voters) == 3

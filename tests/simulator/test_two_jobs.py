@@ -2,15 +2,15 @@
 
 import pytest
 
-from everstep.core.failover.letters import JobPhase
-from tests.simulator import sabotaged_councils as sabotaged
+from everstep.core.failover.messages import JobPhase
+from tests.simulator import sabotaged_clusters as sabotaged
 from tests.simulator.checkers import Violation
-from tests.simulator.councils import PORT, CouncilWorld
+from tests.simulator.raft_clusters import PORT, ClusterWorld
 
 
 def without(*lost, nodes=5, **sabotage):
     """Return a job that began at n0, and trains on after these nodes were stopped."""
-    world = CouncilWorld(0, nodes=nodes, endpoints=1, skew=1.0, **sabotage)
+    world = ClusterWorld(0, nodes=nodes, endpoints=1, skew=1.0, **sabotage)
     world.settle()
     for name in lost:
         stop(world, name)
@@ -24,7 +24,7 @@ def stop(world, name):
 
 def start(world, name, endpoints, job="first"):
     """Start an agent. A machine remembers voters only for the same `--rdzv-endpoint`."""
-    node = world.nodes.get(name) or world.cluster.add(name)
+    node = world.nodes.get(name) or world.fleet.add(name)
     endpoints = tuple(f"{host}:{PORT}" for host in endpoints.split(","))
     if endpoints != node.endpoints:
         node.remembered = ()
@@ -34,9 +34,9 @@ def start(world, name, endpoints, job="first"):
     return node
 
 
-def councils(world, *names):
+def clusters(world, *names):
     world.run_for(3.0)
-    return {world.nodes[name].council.id for name in names}
+    return {world.nodes[name].cluster.id for name in names}
 
 
 def another_job_begins_on_lost_nodes(**sabotage):
@@ -44,7 +44,7 @@ def another_job_begins_on_lost_nodes(**sabotage):
     start(world, "n4", "n3", "second")
     world.run_for(2.0)
     start(world, "n3", "n3", "second")
-    assert councils(world, "n3", "n4") == {"n3.2"}
+    assert clusters(world, "n3", "n4") == {"n3.2"}
 
 
 def another_job_gets_the_first_node(**sabotage):
@@ -52,11 +52,11 @@ def another_job_gets_the_first_node(**sabotage):
     start(world, "n0", "n5", "second")
     world.run_for(2.0)
     start(world, "n5", "n5", "second")
-    assert councils(world, "n0", "n5") == {"n5.1"}
+    assert clusters(world, "n0", "n5") == {"n5.1"}
 
     returned = start(world, "n4", "n0")
-    assert councils(world, "n1", "n4") == {"n0.1"}
-    assert returned.council.other_jobs == {f"n0:{PORT}": (f"n5:{PORT}",)}
+    assert clusters(world, "n1", "n4") == {"n0.1"}
+    assert returned.cluster.other_jobs == {f"n0:{PORT}": (f"n5:{PORT}",)}
 
 
 def another_job_runs_on_a_remembered_voter(**sabotage):
@@ -67,7 +67,7 @@ def another_job_runs_on_a_remembered_voter(**sabotage):
     world.run_for(1.0)
     start(world, "n0", "n0")
     start(world, "n1", "n0")
-    assert councils(world, "n0", "n1") == {"n0.2"}
+    assert clusters(world, "n0", "n1") == {"n0.2"}
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def another_job_runs_on_a_remembered_voter(**sabotage):
 def test_no_job_takes_the_nodes_of_another(story):
     story()
     with pytest.raises(Violation, match="C5"):
-        story(council_type=sabotaged.TakesAnyJobForItsOwn)
+        story(cluster_type=sabotaged.TakesAnyJobForItsOwn)
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_no_job_takes_the_nodes_of_another(story):
 def test_a_node_that_comes_with_other_endpoints_of_the_job_joins_it(name, endpoints, others_lost):
     world = without(*({name, *others_lost} - {"n9"}), nodes=4)
     start(world, name, endpoints)
-    assert councils(world, name, "n2") == {"n0.1"}
+    assert clusters(world, name, "n2") == {"n0.1"}
 
 
 def test_a_node_that_remembers_an_earlier_run_joins_a_first_node_that_spells_itself_otherwise():
@@ -108,7 +108,7 @@ def test_a_node_that_remembers_an_earlier_run_joins_a_first_node_that_spells_its
         node.end(has_power=True)
     start(world, "n0", "n0.example")
     start(world, "n1", "n0")
-    assert councils(world, "n0", "n1") == {"n0.2"}
+    assert clusters(world, "n0", "n1") == {"n0.2"}
 
 
 def first_node_returns_to_a_leader_with_other_endpoints(**sabotage):
@@ -121,10 +121,10 @@ def first_node_returns_to_a_leader_with_other_endpoints(**sabotage):
     returned.remembered = ()
     returned.start()
     world.run_for(3.0)
-    return returned.council.phase
+    return returned.cluster.phase
 
 
 def test_a_job_keeps_its_endpoints_when_all_nodes_that_were_given_them_are_gone():
     story = first_node_returns_to_a_leader_with_other_endpoints
     assert story() is JobPhase.TRAINS
-    assert story(council_type=sabotaged.KnowsOnlyItsOwnEndpoints) is JobPhase.NEW
+    assert story(cluster_type=sabotaged.KnowsOnlyItsOwnEndpoints) is JobPhase.NEW

@@ -77,8 +77,8 @@ def status(args: Namespace) -> None:
     print_line(f"\n{explanation.title(summary)}")
     # "doors" lists the agents that can run the lighthouse, leader first. Without failover there
     # are none.
-    if doors := found.get("doors"):
-        leader, *successors = doors
+    if proxies := found.get("doors"):
+        leader, *successors = proxies
         print_line(
             f"lighthouse: {leader}; could move to: {', '.join(successors) or 'no other node'}"
         )

@@ -70,7 +70,7 @@ from everstep.launcher.workers.store_host import StoreHost
 from everstep.launcher.workers.worker_logs import make_log_folder
 from everstep.launcher.workers.worker_variables import agent_hosts_store
 from everstep.launcher.workers.workers import GroupWorkers, LocalNode
-from everstep.link.seat import SeatClient
+from everstep.link.group_assignment import AssignmentClient
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
 from everstep.monitor import agent_notes
@@ -104,14 +104,14 @@ class Agent:
         monitor: Monitor,
         scratch: Path,
         notifier: Notifier,
-        seats: SeatClient | None = None,
+        assignment_client: AssignmentClient | None = None,
     ) -> None:
         """Prepare the agent. `scratch` is a folder for temporary files.
 
-        If this node is an automatic replica group, `seats` is the link that reserves the group's
-        number at the lighthouse.
+        If this node is an automatic replica group, `assignment_client` is the link that reserves
+        the group's number at the lighthouse.
         """
-        self._seats = seats
+        self._assignment_client = assignment_client
         self._notifier = notifier
         self.settings = settings
         numa = settings.options.numa_binding
@@ -141,7 +141,7 @@ class Agent:
             {**settings.environment, "EVERSTEP_LIGHTHOUSE": lighthouse},
             functools.partial(quick_checks, devices, self._target),
             self._on_health_fault,
-            is_alone=settings.meeting.is_alone,
+            is_alone=settings.endpoints.is_alone,
         )
         self._workers: dict[str, GroupWorkers] = {}
         self.stores = StoreHost(settings.environment, self._on_store_end)
@@ -194,8 +194,8 @@ class Agent:
         groups = settings.replica_groups or (WORLD,)
         # Test the TCPStore's port now, so that a port conflict is reported at once. Skip the test
         # if several agents may run on this machine (`hosts_only_if_free`): one may hold the port.
-        if settings.meeting.store and not settings.meeting.hosts_only_if_free:
-            self.stores.listen(WORLD, *settings.meeting.store).close()
+        if settings.endpoints.store and not settings.endpoints.hosts_only_if_free:
+            self.stores.listen(WORLD, *settings.endpoints.store).close()
         config = RestartConfig(
             groups=groups,
             workers=settings.node.local_world_size,
@@ -247,8 +247,8 @@ class Agent:
 
         - Workers that have a Checkpointer, or are writing a checkpoint.
         - In a plain world: a script's request for replica groups.
-        - Under `--replica-groups auto`: the end of the job, and a change of this node's *seat*,
-          which is the group number that the lighthouse has given the node.
+        - Under `--replica-groups auto`: the end of the job, and a change of this node's *group
+          assignment*, which is the group number that the lighthouse has given the node.
         """
         self.signals.may_workers_save = any(it.offers_to_save() for it in self._workers.values())
         for name, workers in list(self._workers.items()):
@@ -256,10 +256,10 @@ class Agent:
                 self._perform(self._machine.receive(StillSaving(name), time.monotonic()))
         if WORLD in self._rendezvous and agent_notes.wants_groups(self._node.scratch):
             self._rendezvous[WORLD].regroup()
-        if self._seats is None:
+        if self._assignment_client is None:
             return
         group = self.settings.replica_groups[0]
-        if (closed := self._seats.closed) is not None:
+        if (closed := self._assignment_client.closed) is not None:
             self._perform(self._machine.receive(JobFinished(), time.monotonic()))
             if not self._job_ended_during_start and not self._has_manager():
                 # The job is over, but this node's workers are still loading. Stop them, or they
@@ -273,10 +273,11 @@ class Agent:
                     why = "the other nodes have finished the job while this one was starting"
                     log.info("%s", why)
                     self._queue.put(Closed.with_code(group, CODE_OK, why))
-        # The seat changes if a spare node took over this node's group while this node was cut off.
-        seat = self._seats.seat
-        if seat is not None and str(seat.number) != group:
-            self._move(group, str(seat.number))
+        # The assignment changes if a spare node took over this node's group while this node was cut
+        # off.
+        assignment = self._assignment_client.assignment
+        if assignment is not None and str(assignment.number) != group:
+            self._move(group, str(assignment.number))
 
     def _has_world_closed_to_regroup(self) -> bool:
         return WORLD in self._rendezvous and self._rendezvous[WORLD].is_regrouped
@@ -358,7 +359,7 @@ class Agent:
 
     def _on_health_fault(self, why: str) -> None:
         """Exclude this node because a health check found a fault. The check's thread calls this."""
-        if self.settings.meeting.is_alone:
+        if self.settings.endpoints.is_alone:
             # No other machine could take this one's place.
             log.warning("this machine is in trouble: %s", why)
         else:
@@ -453,8 +454,8 @@ class Agent:
         has_completed_training = self._final_report.note_end(ended)
         if has_completed_training:
             self._queue.put(JobFinished())
-            if self._seats is not None:
-                self._seats.close("the training is complete")
+            if self._assignment_client is not None:
+                self._assignment_client.close("the training is complete")
         # Only a drain that no signal caused is logged at INFO. Failures appear in the final report,
         # and whoever sent a signal already knows of the drain.
         is_unexpected_drain = code == CODE_DRAINED and not self.signals.was_signalled

@@ -29,8 +29,8 @@ from everstep.core.restarts.restart_events import (
     RoundOver,
 )
 from everstep.errors import EverstepError, NodeNeededElsewhere, RendezvousEnded, RendezvousTimedOut
+from everstep.launcher.config.endpoints import Failover
 from everstep.launcher.config.launched import launched
-from everstep.launcher.config.meeting import Failover
 from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.health.health_verdict import NodeHealth
 from everstep.launcher.workers.store_host import StoreHost
@@ -100,7 +100,7 @@ class GroupRendezvous(NodeClient):
         self._on_event = on_event
         # The default join timeout does not end a replica group's node while its job lives.
         self._is_patient = bool(group) and not settings.rendezvous.is_join_timeout_given
-        has_failover = settings.meeting.failover is not Failover.OFF
+        has_failover = settings.endpoints.failover is not Failover.OFF
         self.outwaits_lighthouse = self._is_patient and has_failover
         # `join_next` asks the thread for a round by putting the agent's count of restarts in here.
         # None ends the thread.
@@ -200,7 +200,7 @@ class GroupRendezvous(NodeClient):
         `next_round` calls this only on the node that is to host the round's store.
         """
         settings = self._settings
-        host, port = settings.meeting.store or (self._address(), 0)
+        host, port = settings.endpoints.store or (self._address(), 0)
         # Either the agent hosts the store, or the workers' rank 0 opens it on the reserved port.
         if agent_hosts_store(settings):
             return self._stores.open(self.group, host, port)
@@ -220,7 +220,7 @@ class GroupRendezvous(NodeClient):
         # The link can run over loopback even if the lighthouse's URL names a real host: Debian and
         # Ubuntu resolve a host's own name to loopback. So try the addresses at which other nodes
         # have reached this agent.
-        for host in settings.meeting.reached_at():
+        for host in settings.endpoints.reached_at():
             if host and not is_loopback(host):
                 return host
         # This host's name is the last resort, because it may resolve to loopback. The workers

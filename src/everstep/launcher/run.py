@@ -38,7 +38,7 @@ from everstep.launcher.hosting.failover_news import log_which_node_is_needed
 from everstep.launcher.reports.notifier import Notifier
 from everstep.launcher.workers.starter import Standbys, Starter
 from everstep.launcher.workers.worker_variables import common_environment
-from everstep.link.seat import SeatClient
+from everstep.link.group_assignment import AssignmentClient
 from everstep.monitor.reader import Monitor
 
 STANDBYS_MAX = 8
@@ -69,7 +69,7 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
     ):
         lighthouse_url = access.url
         # Record in the settings what this node has turned out to host, such as the lighthouse.
-        settings = dataclasses.replace(settings, meeting=access.meeting)
+        settings = dataclasses.replace(settings, endpoints=access.endpoints)
         if settings.has_automatic_groups:
             why = "--replica-groups auto"
             return _run_automatic_groups(settings, budget, lighthouse_url, access, notifier, why)
@@ -78,10 +78,10 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
             log_which_node_is_needed(settings)
             if access.hosted is not None:
                 # A worker listens on the local address from which it reaches the lighthouse. With
-                # the lighthouse or its door on this node, that could be loopback, which other nodes
-                # cannot reach. So give the workers a URL with this node's outside address.
-                # To learn that address, `url_for_named_groups` may wait for another node to
-                # connect. A signal during the wait ends this agent.
+                # the lighthouse or its proxy on this node, that could be loopback, which other
+                # nodes cannot reach. So give the workers a URL with this node's outside address. To
+                # learn that address, `url_for_named_groups` may wait for another node to connect. A
+                # signal during the wait ends this agent.
                 with automatic_groups.leaving_on_signals(settings):
                     lighthouse_url = url_for_named_groups(settings, lighthouse_url, access.hosted)
         code = _run_agent(settings, budget, lighthouse_url, notifier)
@@ -129,27 +129,34 @@ def _run_node_as_group(
     access: Access,
     notifier: Notifier,
 ) -> int | None:
-    """Wait until the lighthouse gives this node a group number (its seat), and run that group."""
+    """Wait until the lighthouse gives this node a group number, and run that group."""
     lighthouse_url = access.url
-    seats = automatic_groups.seat_client(settings, link_target(settings, lighthouse_url))
-    with seats:
+    assignment_client = automatic_groups.assignment_client(
+        settings, link_target(settings, lighthouse_url)
+    )
+    with assignment_client:
         try:
             with automatic_groups.leaving_on_signals(settings):
-                seat = seats.wait_for_seat()
+                assignment = assignment_client.wait_for_assignment()
         except RendezvousEnded as ended:
             log.info("this node was not needed: %s", ended)
             return CODE_OK
-        log.info("this node is replica group %d; the job has %d", seat.number, seat.groups)
+        log.info(
+            "this node is replica group %d; the job has %d", assignment.number, assignment.groups
+        )
         if access.hosted is not None:
             # As in `run`, give the workers a URL with this node's outside address.
             lighthouse_url = url_for_workers(
                 lighthouse_url, access.hosted, settings.options.local_addr
             )
-        node_group = automatic_groups.group_of_node(settings, seat)
-        code = _run_agent(node_group, budget, lighthouse_url, notifier, seats)
-        # Tell `access` whether the training is complete. Once the job has ended, `seats.closed`
-        # holds the lighthouse's message about it. `is_stopped` means that an operator stopped it.
-        access.is_complete = seats.closed is not None and not seats.closed.is_stopped
+        node_group = automatic_groups.group_of_node(settings, assignment)
+        code = _run_agent(node_group, budget, lighthouse_url, notifier, assignment_client)
+        # Tell `access` whether the training is complete. Once the job has ended,
+        # `assignment_client.closed` holds the lighthouse's message about it. `is_stopped` means
+        # that an operator stopped it.
+        access.is_complete = (
+            assignment_client.closed is not None and not assignment_client.closed.is_stopped
+        )
         return code
 
 
@@ -158,7 +165,7 @@ def _run_agent(
     budget: BudgetPolicy | None,
     lighthouse_url: str,
     notifier: Notifier,
-    seats: SeatClient | None = None,
+    assignment_client: AssignmentClient | None = None,
 ) -> int | None:
     """Run an Agent. Return its exit code, or None if the job must restart as replica groups."""
     settings = dataclasses.replace(settings, environment=common_environment(settings))
@@ -169,7 +176,14 @@ def _run_agent(
         starter = stack.enter_context(contextlib.closing(_make_starter(settings)))
         monitor = stack.enter_context(Monitor(settings.monitor))
         agent = Agent(
-            settings, budget, lighthouse_url, starter, monitor, Path(folder), notifier, seats
+            settings,
+            budget,
+            lighthouse_url,
+            starter,
+            monitor,
+            Path(folder),
+            notifier,
+            assignment_client,
         )
         with agent.signals.handled():
             return agent.run()

@@ -11,8 +11,9 @@ client's WebSocket to it, and a *journal* is the stored record from which it res
   `etcd_client`. `journal_formats` encodes it.
 - `orders` passes an operator's requests on to the agents. `same_user` recognises requests of the
   lighthouse's own user.
-- `failover` lets the lighthouse run in any *agent*, which is a node's `everstep run`. `door` is the
-  agent's port that forwards to the lighthouse. `council_state` replicates the journal among agents.
+- `failover` lets the lighthouse run in any *agent*, which is a node's `everstep run`. `proxy` is
+  the agent's port that forwards to the lighthouse. `cluster_state` replicates the journal among
+  agents.
 - `event_stream` and `site` show the jobs to programs and to people. `metrics` serves Prometheus,
   and `announcer` sends the alarms.
 """

@@ -147,9 +147,9 @@ class Lighthouse:
     async def behind_door(
         self, state: Journals, doors: Callable[[], tuple[str, ...]]
     ) -> AsyncIterator[Callable[[], asyncio.Protocol]]:
-        """Serve under failover, where the agent's door (door.py) owns the port.
+        """Serve under failover, where the agent's proxy (proxy.py) owns the port.
 
-        This yields a factory of asyncio protocols. The door calls it for each connection that it
+        This yields a factory of asyncio protocols. The proxy calls it for each connection that it
         hands to this lighthouse.
 
         `doors` returns each agent's HOST:PORT, beginning with the agent that runs this lighthouse.
@@ -168,8 +168,8 @@ class Lighthouse:
             fork_guard.guard(lambda: [listener.fileno()] if listener.fileno() >= 0 else [])
         )
         new_machine = functools.partial(make_machine, address=self._address_for_people(listener))
-        # Without failover there are no doors.
-        runner = await self._build_app(self._state, new_machine, doors=lambda: ())
+        # Without failover there are no proxies.
+        runner = await self._build_app(self._state, new_machine, proxies=lambda: ())
         if self._settings.notify is not None:
             assert self._jobs is not None
             announcing = announce(self._settings, self._jobs, self._address_for_people(listener))
@@ -181,7 +181,10 @@ class Lighthouse:
             raise cannot_listen(error, self._settings) from error
 
     async def _build_app(
-        self, state: Journals | None, new_machine: NewMachine, doors: Callable[[], tuple[str, ...]]
+        self,
+        state: Journals | None,
+        new_machine: NewMachine,
+        proxies: Callable[[], tuple[str, ...]],
     ) -> web.AppRunner:
         """Build the aiohttp app, and register the shutdown of its parts.
 
@@ -191,7 +194,7 @@ class Lighthouse:
         """
         token = self._settings.token
         exit_stack = self._exit_stack
-        jobs = self._jobs = Jobs(self._settings, state, new_machine, doors)
+        jobs = self._jobs = Jobs(self._settings, state, new_machine, proxies)
         app = web.Application(
             middlewares=[enforce_limits, refuse_foreign_pages(has_token=token is not None)]
         )
@@ -203,7 +206,7 @@ class Lighthouse:
             nodes=jobs.rendezvous,
             on_authenticated=lift_byte_limit,
             is_leading=lambda: state is None or state.leads,
-            doors=doors,
+            proxies=proxies,
         )
         exit_stack.callback(self._server.close)
         jobs.attach(self._server)

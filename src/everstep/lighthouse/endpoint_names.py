@@ -1,8 +1,8 @@
 """Finds out whether another agent's `--rdzv-endpoint` is ours in another spelling.
 
 Two jobs may have the same token and id. So an agent checks that another agent belongs to its own
-job, by looking for an endpoint that both have (core/failover/council.py). It finds the other's
-endpoints in a View, which is one kind of *letter* (a message between agents).
+job, by looking for an endpoint that both have (core/failover/raft_cluster.py). It finds the other's
+endpoints in a View, which is one kind of message between agents.
 
 That check compares texts, but `node0`, `node0.example.com` and `10.0.0.1` may be one host. This
 file resolves the names, and compares the addresses.
@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from everstep.core.failover.letters import Letter, View
+from everstep.core.failover.messages import ClusterMessage, View
 from everstep.core.types import host_and_port
 
 # The same endpoints are compared at most once in this time.
@@ -26,23 +26,25 @@ COMPARISONS_MAX = 16
 class EndpointNames:
     """Compares other agents' endpoints with ours. Use it on one event loop, and `close` it there.
 
-    If one of a letter's endpoints has the same address as one of ours, `deliver` gets that letter a
-    second time, with our endpoints added to the sender's. The comparison of texts then succeeds.
+    If one of a message's endpoints has the same address as one of ours, `deliver` gets that message
+    a second time, with our endpoints added to the sender's. The comparison of texts then succeeds.
     """
 
-    def __init__(self, our_endpoints: tuple[str, ...], deliver: Callable[[Letter], None]) -> None:
+    def __init__(
+        self, our_endpoints: tuple[str, ...], deliver: Callable[[ClusterMessage], None]
+    ) -> None:
         self._our_endpoints = our_endpoints
         self._deliver = deliver
         self._comparisons: dict[tuple[str, ...], asyncio.Task[None]] = {}
 
-    def compare(self, letter: Letter) -> None:
-        """Begin to compare the letter's endpoints, unless one of them is spelled as ours is."""
-        view = letter.body
+    def compare(self, message: ClusterMessage) -> None:
+        """Begin to compare the message's endpoints, unless one of them is spelled as ours is."""
+        view = message.body
         if not isinstance(view, View) or not set(self._our_endpoints).isdisjoint(view.endpoints):
             return
         if view.endpoints in self._comparisons or len(self._comparisons) >= COMPARISONS_MAX:
             return
-        task = asyncio.get_running_loop().create_task(self._compare(letter, view))
+        task = asyncio.get_running_loop().create_task(self._compare(message, view))
         self._comparisons[view.endpoints] = task
         task.add_done_callback(lambda _: self._comparisons.pop(view.endpoints))
 
@@ -52,7 +54,7 @@ class EndpointNames:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _compare(self, letter: Letter, view: View) -> None:
+    async def _compare(self, message: ClusterMessage, view: View) -> None:
         # Our own names are resolved each time too. An address from the job's start could belong to
         # another job's machine by now, as happens with the addresses of Kubernetes pods.
         our_addresses = await _resolve(self._our_endpoints)
@@ -61,7 +63,7 @@ class EndpointNames:
             respelled = msgspec.structs.replace(
                 view, endpoints=(*view.endpoints, *self._our_endpoints)
             )
-            self._deliver(msgspec.structs.replace(letter, body=respelled))
+            self._deliver(msgspec.structs.replace(message, body=respelled))
         # While this task lives, `compare` starts no other for the same endpoints.
         await asyncio.sleep(COMPARE_INTERVAL_S)
 
@@ -74,7 +76,7 @@ async def _resolve(endpoints: tuple[str, ...]) -> set[tuple[object, ...]]:
         try:
             found = await loop.getaddrinfo(*host_and_port(endpoint), type=socket.SOCK_STREAM)
         except (OSError, ValueError):
-            # The other agent's next letter brings another try.
+            # The other agent's next message brings another try.
             continue
         for *_, socket_address in found:
             host, port, *_ = socket_address

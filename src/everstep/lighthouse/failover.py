@@ -1,9 +1,9 @@
 """Lets this node run the lighthouse (the job's coordinating server) if the present host fails.
 
-The job's agents (the nodes' `everstep run`) form a *council*, which elects a leader with Raft
-(core/failover/council.py). While this agent leads, it runs a lighthouse, which starts from the job
-state that Raft has replicated. Each Raft term gets a new lighthouse. The agent's port forwards to
-the lighthouse, wherever that runs (door.py). All of this runs on one thread of the agent.
+The job's agents (the nodes' `everstep run`) form a *Raft cluster*, which elects a leader
+(core/failover/raft_cluster.py). While this agent leads, it runs a lighthouse, which starts from the
+job state that Raft has replicated. Each Raft term gets a new lighthouse. The agent's port forwards
+to the lighthouse, wherever that runs (proxy.py). All of this runs on one thread of the agent.
 """
 
 import asyncio
@@ -21,16 +21,16 @@ from typing import Any, TypeVar
 
 from aiohttp import web
 
-from everstep.core.failover.council import Council
-from everstep.core.failover.council_inputs import CouncilConfig, Event, ForceLead, Leave
-from everstep.core.failover.letters import JobPhase, Letter, Peer, Post
+from everstep.core.failover.cluster_inputs import ClusterConfig, Event, ForceLead, Leave
+from everstep.core.failover.messages import ClusterMessage, JobPhase, Peer, Post
+from everstep.core.failover.raft_cluster import RaftCluster
 from everstep.core.messages import JournalRecord
 from everstep.lighthouse.app import START_TIMEOUT_S, STOP_TIMEOUT_S, Lighthouse, run_until_complete
-from everstep.lighthouse.council_state import CouncilState
-from everstep.lighthouse.door import FORCE_LEAD_PATH, Door, Here
+from everstep.lighthouse.cluster_links import ClusterLinks
+from everstep.lighthouse.cluster_state import ClusterState
 from everstep.lighthouse.endpoint_names import EndpointNames
-from everstep.lighthouse.letters import Letters
 from everstep.lighthouse.listener import enforce_limits, protocol_factory, refuse_foreign_pages
+from everstep.lighthouse.proxy import FORCE_LEAD_PATH, Here, Proxy
 from everstep.link.api.http_requests import NOBODY_LEADS
 from everstep.link.driver import Driver
 from everstep.link.websocket import auth
@@ -48,11 +48,11 @@ _Result = TypeVar("_Result")
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Standing:
-    """What an agent knows of its council at one moment. Addresses are host:port."""
+class ClusterView:
+    """What an agent knows of its cluster at one moment. Addresses are host:port."""
 
-    # The council's id, or "" while this agent has found none.
-    council: str
+    # The cluster's id, or "" while this agent has found none.
+    cluster: str
     leader: Peer | None
     voters: tuple[Peer, ...]
     # This agent is one of the `voters`.
@@ -72,15 +72,15 @@ class Standing:
 
 
 class FailoverNode:
-    """One agent in its job's council. Within `with running():`, any thread may use it.
+    """One agent in its job's cluster. Within `with running():`, any thread may use it.
 
-    `listener` is the socket of this agent's door. `target` has the door's address and the job's
+    `listener` is the socket of this agent's proxy. `target` has the proxy's address and the job's
     credentials. `settings` configure the lighthouse that runs here while this agent leads.
     """
 
     def __init__(
         self,
-        config: CouncilConfig,
+        config: ClusterConfig,
         listener: socket.socket,
         target: LinkTarget,
         settings: LighthouseSettings,
@@ -89,12 +89,14 @@ class FailoverNode:
         self._listener = listener
         self._target = target
         self._settings = settings
-        # This sends and receives the *letters*: the messages between the job's agents.
-        self._letters = Letters(target.credentials.job_id, settings.token, self._on_network_event)
+        # This sends and receives the messages between the job's agents.
+        self._links = ClusterLinks(
+            target.credentials.job_id, settings.token, self._on_network_event
+        )
         self._endpoint_names = EndpointNames(config.endpoints, self._receive)
         # These two are set only while this agent leads, and are new in each Raft term.
         # The lighthouse writes its journal to `_state`, which replicates the journal through Raft.
-        self._state: CouncilState | None = None
+        self._state: ClusterState | None = None
         self._lighthouse: Lighthouse | None = None
         # This is set when this agent has won or lost the lead, so a lighthouse must start or stop.
         self._lead_changed = asyncio.Event()
@@ -113,18 +115,18 @@ class FailoverNode:
     def own_hosts(self) -> list[str]:
         """The local IP addresses that other nodes have connected to."""
         lighthouse = self._lighthouse
-        return [*self._letters.own_hosts, *(lighthouse.own_hosts if lighthouse else ())]
+        return [*self._links.own_hosts, *(lighthouse.own_hosts if lighthouse else ())]
 
     @property
     def leads(self) -> bool:
         return self._lighthouse is not None
 
-    def standing(self) -> Standing:
-        return self._on_loop(self._standing())
+    def cluster_view(self) -> ClusterView:
+        return self._on_loop(self._cluster_view())
 
     @contextlib.contextmanager
     def running(self) -> Iterator["FailoverNode"]:
-        """Be in the council until the block ends. Then hand the lead over, and stop voting."""
+        """Be in the cluster until the block ends. Then hand the lead over, and stop voting."""
         # Once the thread has started up, it sets this future's result to the Event that stops it.
         ready: concurrent.futures.Future[asyncio.Event] = concurrent.futures.Future()
 
@@ -158,15 +160,15 @@ class FailoverNode:
             runner = web.AppRunner(self._agent_http_app(), access_log=None, shutdown_timeout=0.1)
             await runner.setup()
             stack.push_async_callback(runner.cleanup)
-            self._door = Door(self._listener, self._letters.protocol, protocol_factory(runner))
-            self._letters.start()
-            stack.push_async_callback(self._letters.close)
-            self._begin_council(self._config)
+            self._proxy = Proxy(self._listener, self._links.protocol, protocol_factory(runner))
+            self._links.start()
+            stack.push_async_callback(self._links.close)
+            self._begin_cluster(self._config)
             # The lambda looks the driver up at the end, because `_crashed` may have replaced it.
             stack.callback(lambda: self._driver.close())
             stack.push_async_callback(self._endpoint_names.close)
-            await self._door.open()
-            stack.push_async_callback(self._door.close)
+            await self._proxy.open()
+            stack.push_async_callback(self._proxy.close)
             leading = self._loop.create_task(self._lead_whenever_elected())
             stack.push_async_callback(self._stop_leading, leading)
             stop = asyncio.Event()
@@ -178,49 +180,50 @@ class FailoverNode:
         self._receive(Leave())
         deadline = time.monotonic() + LEAVE_TIMEOUT_S
         while (now := time.monotonic()) < deadline:
-            if self._council.may_exit(now):
+            if self._cluster.may_exit(now):
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    # ---- the council
+    # ---- the cluster
 
-    def _begin_council(self, config: CouncilConfig) -> None:
-        self._council = Council(config, time.monotonic())
-        # The driver is typed for the effects of members and lighthouses, not for the council's.
+    def _begin_cluster(self, config: ClusterConfig) -> None:
+        self._cluster = RaftCluster(config, time.monotonic())
+        # The driver is typed for the effects of members and lighthouses, not for the cluster's.
         # `Any` is safe here, since the driver only passes effects on.
-        machine: Any = self._council
+        machine: Any = self._cluster
         perform: Any = self._perform
         self._driver: Driver[Event] = Driver(machine, perform, on_crash=self._crashed)
         self._driver.attach(self._loop)
 
     def _on_network_event(self, event: Event) -> None:
-        """Pass an event from the network to the council.
+        """Pass an event from the network to the cluster.
 
-        The council tells jobs apart by the text of `--rdzv-endpoint`. Suppose that one node was
+        The cluster tells jobs apart by the text of `--rdzv-endpoint`. Suppose that one node was
         given `node0` and another `10.0.0.1`, which is the same host. They would stay in two
-        councils. So for a letter from another council, both sides' names are resolved and compared.
-        That is skipped once a group holds state, since an agent then stays with its council.
+        clusters. So for a message from another cluster, both sides' names are resolved and
+        compared. That is skipped once a group holds state, since an agent then stays with its
+        cluster.
         """
         self._receive(event)
-        council = self._council
-        may_switch_council = council.phase is JobPhase.NEW
-        if not may_switch_council or not isinstance(event, Letter):
+        cluster = self._cluster
+        may_switch_cluster = cluster.phase is JobPhase.NEW
+        if not may_switch_cluster or not isinstance(event, ClusterMessage):
             return
-        is_from_another_council = event.council not in ("", council.id)
-        if is_from_another_council:
+        is_from_another_cluster = event.cluster not in ("", cluster.id)
+        if is_from_another_cluster:
             self._endpoint_names.compare(event)
 
     def _receive(self, event: Event) -> None:
-        self._call_council(lambda now: self._council.receive(event, now))
+        self._call_cluster(lambda now: self._cluster.receive(event, now))
 
     def _propose(self, record: JournalRecord) -> None:
-        self._call_council(lambda now: self._council.write(record, now))
+        self._call_cluster(lambda now: self._cluster.write(record, now))
 
-    def _call_council(self, call: Callable[[float], Any]) -> None:
+    def _call_cluster(self, call: Callable[[float], Any]) -> None:
         try:
             self._driver.run(call)
         except Exception as error:
-            # A bug in the council must not end this node's workers.
+            # A bug in the cluster must not end this node's workers.
             self._crashed(error)
 
     def _crashed(self, error: Exception) -> None:
@@ -230,26 +233,26 @@ class FailoverNode:
         if self._state is not None:
             self._state.close()
         me = Peer(new_agent_id(), self._config.me.address)
-        remembered = tuple(voter.address for voter in self._council.voters)
-        self._begin_council(dataclasses.replace(self._config, me=me, remembered=remembered))
-        # There is nothing to send, but the door and the lighthouse must follow the new council.
+        remembered = tuple(voter.address for voter in self._cluster.voters)
+        self._begin_cluster(dataclasses.replace(self._config, me=me, remembered=remembered))
+        # There is nothing to send, but the proxy and the lighthouse must follow the new cluster.
         self._perform([])
 
     def _perform(self, posts: list[Post]) -> None:
-        """Send the council's messages, and adjust the door and the lighthouse to who leads now."""
+        """Send the cluster's messages, and adjust the proxy and the lighthouse to who leads now."""
         for post in posts:
-            self._letters.send(post.address, post.letter)
-        raft = self._council.raft
+            self._links.send(post.address, post.message)
+        raft = self._cluster.raft
         state = self._state
         if state is not None and raft.leads:
             state.settle_writes()
         elif state is not None:
             # This agent has lost the lead. `state` must be told so: if the agent has joined another
-            # council, `state` still watches the former council's Raft, and would see no change.
+            # cluster, `state` still watches the former cluster's Raft, and would see no change.
             state.close()
         # If this agent leads, `_lead_one_term` sets the destination once the lighthouse runs.
         if not raft.leads:
-            self._door.set_destination(raft.leader)
+            self._proxy.set_destination(raft.leader)
         has_lost_lead = state is not None and not state.leads
         has_won_lead = state is None and raft.leads
         if has_lost_lead or has_won_lead:
@@ -261,19 +264,19 @@ class FailoverNode:
         while True:
             await self._lead_changed.wait()
             self._lead_changed.clear()
-            while self._council.raft.leads:
+            while self._cluster.raft.leads:
                 await self._lead_one_term()
 
     async def _lead_one_term(self) -> None:
-        state = self._state = CouncilState(self._council.raft, self._propose)
+        state = self._state = ClusterState(self._cluster.raft, self._propose)
         lighthouse = Lighthouse(self._settings)
         try:
-            async with lighthouse.behind_door(state, self._door_addresses) as serve:
+            async with lighthouse.behind_door(state, self._proxy_addresses) as serve:
                 try:
                     if state.leads:
                         self._lighthouse = lighthouse
-                        # From now on the door hands its connections to this agent's lighthouse.
-                        self._door.set_destination(Here(serve))
+                        # From now on the proxy hands its connections to this agent's lighthouse.
+                        self._proxy.set_destination(Here(serve))
                     while state.leads:
                         await self._lead_changed.wait()
                         self._lead_changed.clear()
@@ -281,10 +284,10 @@ class FailoverNode:
                     # Fail the pending journal writes, or the lighthouse could not shut down.
                     state.close()
                     self._lighthouse = None
-                    raft = self._council.raft
+                    raft = self._cluster.raft
                     # This agent may lead again already, in a newer term. New connections then wait
                     # for that term's lighthouse.
-                    self._door.set_destination(None if raft.leads else raft.leader)
+                    self._proxy.set_destination(None if raft.leads else raft.leader)
         finally:
             self._state = None
 
@@ -292,42 +295,42 @@ class FailoverNode:
         leading.cancel()
         await asyncio.wait({leading})
 
-    def _door_addresses(self) -> tuple[str, ...]:
-        """Return the addresses of the job's doors: first this agent's, and then the voters'."""
-        peers = (self._council.me, *self._council.voters)
+    def _proxy_addresses(self) -> tuple[str, ...]:
+        """Return the addresses of the job's proxies: first this agent's, and then the voters'."""
+        peers = (self._cluster.me, *self._cluster.voters)
         return tuple(dict.fromkeys(peer.address for peer in peers))
 
     # ---- for people
 
-    async def _standing(self) -> Standing:
-        council = self._council
-        has_leader = council.raft.leader is not None
+    async def _cluster_view(self) -> ClusterView:
+        cluster = self._cluster
+        has_leader = cluster.raft.leader is not None
         other_jobs = {
             address: f"the node there belongs to a job with --rdzv-endpoint {','.join(endpoints)}"
-            for address, endpoints in council.other_jobs.items()
+            for address, endpoints in cluster.other_jobs.items()
         }
-        return Standing(
-            council=council.id,
-            leader=council.raft.leader,
-            voters=council.voters,
-            is_voter=council.me in council.voters,
-            phase=council.phase,
-            without_leader_s=0.0 if has_leader else time.monotonic() - council.leader_known_at,
+        return ClusterView(
+            cluster=cluster.id,
+            leader=cluster.raft.leader,
+            voters=cluster.voters,
+            is_voter=cluster.me in cluster.voters,
+            phase=cluster.phase,
+            without_leader_s=0.0 if has_leader else time.monotonic() - cluster.leader_known_at,
             why_nobody_leads="" if has_leader else self._why_nobody_leads(),
-            has_searched=council.search.is_complete,
-            foreign=frozenset(self._letters.foreign),
-            reasons=other_jobs | self._letters.reasons,
+            has_searched=cluster.search.is_complete,
+            foreign=frozenset(self._links.foreign),
+            reasons=other_jobs | self._links.reasons,
         )
 
     def _why_nobody_leads(self) -> str:
-        council = self._council
+        cluster = self._cluster
         command = self._target.command("force-lead")
-        if not council.id:
-            # This agent has found no council yet. `silent` are the addresses at which it remembers
-            # voters of this job, and where a council may still exist.
-            silent = council.search.silent_voters
+        if not cluster.id:
+            # This agent has found no cluster yet. `silent` are the addresses at which it remembers
+            # voters of this job, and where a cluster may still exist.
+            silent = cluster.search.silent_voters
             # `founds_after_s` is None if this node is not at an address of `--rdzv-endpoint`. Such
-            # a node never starts a council of its own accord.
+            # a node never starts a cluster of its own accord.
             if self._config.founds_after_s is None or not silent:
                 return ""
             return (
@@ -335,9 +338,9 @@ class FailoverNode:
                 f"here until they answer, or more nodes come. If they are off for good, run "
                 f"`{command}`"
             )
-        missing = [voter.address for voter in council.missing_voters]
-        voters = ", ".join(voter.address for voter in council.voters)
-        has_majority = 2 * len(missing) < len(council.voters)
+        missing = [voter.address for voter in cluster.missing_voters]
+        voters = ", ".join(voter.address for voter in cluster.voters)
+        has_majority = 2 * len(missing) < len(cluster.voters)
         if has_majority:
             return "the nodes are electing the next one"
         return (
@@ -361,7 +364,7 @@ class FailoverNode:
         return auth.is_authorized(self._settings.token, bearer, scope)
 
     async def _answer_nobody_leads(self, request: web.Request) -> web.Response:
-        leader = self._council.raft.leader
+        leader = self._cluster.raft.leader
         why = f"{leader.address} cannot be reached" if leader else self._why_nobody_leads()
         details = f": {why}" if why and self._has_access(request, "read") else ""
         response = _closing_response(503, f"nobody leads{details}")
@@ -374,7 +377,7 @@ class FailoverNode:
         job = self._target.credentials.job_id
         if request.query.get("job", "default") != job:
             return _closing_response(404, f"this node belongs to job {job!r}: give that with --job")
-        leader = self._council.raft.leader
+        leader = self._cluster.raft.leader
         if leader is not None:
             return _closing_response(409, f"{leader.address} leads, so there is nothing to force")
         self._receive(ForceLead())
@@ -388,7 +391,7 @@ class FailoverNode:
 def _closing_response(status: int, text: str) -> web.Response:
     """Return a response that closes its connection.
 
-    The door routes a connection only once. If this one stayed open, the client's next requests
+    The proxy routes a connection only once. If this one stayed open, the client's next requests
     would come to this agent's own handlers again, even when there is a lighthouse.
     """
     response = web.Response(status=status, text=text + "\n")

@@ -64,7 +64,7 @@ class Jobs:
     links of agents go to `rendezvous` instead.
 
     If `journals` is None, the jobs have no journals and are kept in memory only. Under failover,
-    `doors` returns the agents' addresses, beginning with the agent that runs this lighthouse.
+    `proxies` returns the agents' addresses, beginning with the agent that runs this lighthouse.
     """
 
     def __init__(
@@ -72,12 +72,12 @@ class Jobs:
         settings: LighthouseSettings,
         journals: Journals | None,
         new_machine: NewMachine = make_machine,
-        doors: Callable[[], tuple[str, ...]] = lambda: (),
+        proxies: Callable[[], tuple[str, ...]] = lambda: (),
     ) -> None:
         self._settings = settings
         self._new_machine = new_machine
         self._journals = journals
-        self._doors = doors
+        self._proxies = proxies
         self._server: LinkServer | None = None
         self._jobs: dict[str, LighthouseJob] = {}
         # The job of each open link, by the link's number.
@@ -163,7 +163,7 @@ class Jobs:
         return {
             **job.machine.status(now),
             "links": len(job.open_links),
-            "doors": list(self._doors()),
+            "doors": list(self._proxies()),
             "agents": self.orders(job_id).book.status(now),
             "rendezvous": self.rendezvous.status(job_id),
             "excluded_nodes": self.rendezvous.excluded(job_id),
@@ -226,15 +226,15 @@ class Jobs:
                 answer = f"the state of group {name} is kept; the other groups take it over"
             case "stop":
                 orders.stop(members_and_absent, status, grace_s)
-                # With `--replica-groups auto`, nodes may still wait for a *seat* (a group number).
-                was_seating = self.rendezvous.stop_seating(job_id, STOPPED)
+                # With `--replica-groups auto`, nodes may still wait for a group assignment.
+                was_assigning = self.rendezvous.stop_assigning(job_id, STOPPED)
                 for group in members_and_absent:
                     job.receive(DrainGroup(group, is_stop=True))
                 answer = "every group leaves at a step boundary, and the job ends"
                 groups_with_agents = orders.book.groups()
                 if not members_and_absent and groups_with_agents:
                     answer = "the workers get SIGTERM, and the job ends"
-                elif not members_and_absent and was_seating:
+                elif not members_and_absent and was_assigning:
                     answer = "no group runs, and the waiting nodes exit"
                 if waits := job.machine.status(time.monotonic())["waits"]:
                     answer += f"; but at the moment the job waits: {waits}"

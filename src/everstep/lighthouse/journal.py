@@ -59,7 +59,7 @@ class AnyJournal(Protocol):
 
 
 class Journals(Protocol):
-    """The storage of a lighthouse's journals: a StateDir, an EtcdState or a CouncilState."""
+    """The storage of a lighthouse's journals: a StateDir, an EtcdState or a ClusterState."""
 
     @property
     def leads(self) -> bool:

@@ -73,7 +73,7 @@ class Connection(web.RequestHandler):
         self._bytes_left: float = REQUEST_BYTES_MAX
         # True once the client has been sent a 413. Whatever it sends after that is discarded.
         self.is_refused = False
-        # True if another agent relays this connection (door.py), so the real client is unknown.
+        # True if another agent relays this connection (proxy.py), so the real client is unknown.
         self.is_relayed = False
         self.lost = asyncio.Event()
 

@@ -92,9 +92,9 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
     yield "seconds_since_step", job_labels, summary["step_s_ago"]
     yield "seconds_since_checkpoint", job_labels, summary["saved_s_ago"]
     # `doors` has the voting nodes' addresses, beginning with the node that runs this lighthouse.
-    for index, door in enumerate(job["doors"]):
+    for index, proxy in enumerate(job["doors"]):
         is_leader = index == 0
-        yield "voter_leads", job_labels | {"address": door}, int(is_leader)
+        yield "voter_leads", job_labels | {"address": proxy}, int(is_leader)
     for group in present:
         group_labels = job_labels | {"group": group["name"]}
         yield "group_up", group_labels, int(GroupState(group["state"]) in UP_STATES)

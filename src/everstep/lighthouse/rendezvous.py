@@ -32,7 +32,7 @@ from everstep.core.rendezvous.node_messages import (
     WorkersRunning,
 )
 from everstep.core.rendezvous.rendezvous import RendezvousConfig, RendezvousMachine
-from everstep.core.rendezvous.rendezvous_events import AdmitNode, NodeMessage, StopSeating
+from everstep.core.rendezvous.rendezvous_events import AdmitNode, NodeMessage, StopAssigning
 from everstep.core.rendezvous.vacancies import Vacancies
 from everstep.core.types import REPLICA_ID_CHARS_MAX
 from everstep.lighthouse.job import Job
@@ -128,20 +128,20 @@ class RendezvousServer:
         # Lift the exclusion here too, since the job may have no rendezvous left to do it.
         self._shared[job_id].exclusions.admit(node)
 
-    def stop_seating(self, job_id: str, why: str) -> bool:
-        """Tell the job's seating rendezvous that the job is stopped. Return False if it has none.
+    def stop_assigning(self, job_id: str, why: str) -> bool:
+        """Tell the rendezvous that assigns groups of the job's stop. Return False if none does.
 
         Under `--replica-groups auto`, all nodes meet in one rendezvous that gives each of them the
-        number of its replica group. That is called *seating* (core/rendezvous/seats.py).
+        number of its replica group. See core/rendezvous/group_assignments.py.
         """
-        seating = [
+        assigning = [
             rendezvous
             for (job, _), rendezvous in self._by_job_and_group.items()
-            if job == job_id and rendezvous.machine.is_seating
+            if job == job_id and rendezvous.machine.is_assigning
         ]
-        for rendezvous in seating:
-            rendezvous.receive(StopSeating(why))
-        return bool(seating)
+        for rendezvous in assigning:
+            rendezvous.receive(StopAssigning(why))
+        return bool(assigning)
 
     async def logs(self, job_id: str, group: str) -> str:
         """Return the latest output of the group's running workers.

@@ -1,14 +1,14 @@
 """Tracks which agents of a job answer, which are willing to vote, and which are gone.
 
 The *leader*, which is the agent that runs the lighthouse, keeps this list. The *voters* are the
-agents that elect it, and a *letter* is a message between agents (council.py).
+agents that elect it (raft_cluster.py).
 """
 
 from collections.abc import Iterable
 
 import msgspec
 
-from everstep.core.failover.letters import Peer
+from everstep.core.failover.messages import Peer
 
 # An agent that was heard within this time counts as answering. Agents poll twice a second.
 ANSWERING_S = 1.2
@@ -34,7 +34,7 @@ class Attendance:
         }
 
     def heard(self, peer: Peer, now: float, volunteers: bool | None = None) -> None:
-        """Note a letter from `peer`, and whether it is willing to vote (None if not stated)."""
+        """Note a message from `peer`, and whether it is willing to vote (None if not stated)."""
         known = self._contacts.get(peer)
         if known is not None:
             known.at = now

@@ -1,18 +1,18 @@
-"""When and how an agent forces the lead of a council (V10 of docs/protocol.md).
+"""When and how an agent forces the lead of a Raft cluster (V10 of docs/protocol.md).
 
-A *council* is the agents that have agreed on one lighthouse, and its *voters* elect a leader by
-Raft. Once half of the voters are dead, no election can succeed. One agent then *forces the lead*:
-it makes itself the only voter, in a term that every agent of the old council will follow.
-council.py does that, with the proof and the term from this file.
+A *Raft cluster* is the agents that have agreed on one lighthouse, and its *voters* elect a leader
+by Raft. Once half of the voters are dead, no election can succeed. One agent then *forces the
+lead*: it makes itself the only voter, in a term that every agent of the old cluster will follow.
+raft_cluster.py does that, with the proof and the term from this file.
 """
 
 import hashlib
 from collections.abc import Sequence
 
-from everstep.core.failover.letters import Peer
+from everstep.core.failover.messages import Peer
 
 # A forced lead raises the term past the next multiple of this number. An election raises the term
-# by only one, so the old council's elections never catch up.
+# by only one, so the old cluster's elections never catch up.
 TERMS_PER_ERA = 1 << 32
 
 

@@ -6,14 +6,14 @@ have the same token and id, and differ only in their endpoints.
 Every agent listens at some address. It is *at an endpoint* if that address is in its own
 `--rdzv-endpoint`. Most agents are not.
 
-An agent (council.py) *polls* another by sending it a `View`, and gets a `View` as the answer. Each
-`View` lists the endpoints that its sender knows.
+An agent (raft_cluster.py) *polls* another by sending it a `View`, and gets a `View` as the answer.
+Each `View` lists the endpoints that its sender knows.
 """
 
 from collections.abc import Iterator
 
-from everstep.core.failover.council_inputs import CouncilConfig
-from everstep.core.failover.letters import View
+from everstep.core.failover.cluster_inputs import ClusterConfig
+from everstep.core.failover.messages import View
 from everstep.core.types import OrderedSet, host_and_port
 
 ENDPOINTS_MAX = 64
@@ -22,9 +22,9 @@ STABLE_ADDRESSES_MAX = 16
 
 
 class JobEndpoints:
-    """The endpoints that this agent was given, and those of the other agents of its council."""
+    """The endpoints that this agent was given, and those of the other agents of its cluster."""
 
-    def __init__(self, config: CouncilConfig) -> None:
+    def __init__(self, config: ClusterConfig) -> None:
         self._config = config
         self._endpoints = OrderedSet(config.endpoints)
 
@@ -32,7 +32,7 @@ class JobEndpoints:
         return iter(self._endpoints)
 
     def learn_from(self, view: View) -> None:
-        """Add the endpoints in the view of another agent of this council."""
+        """Add the endpoints in the view of another agent of this cluster."""
         for endpoint in view.endpoints:
             if len(self._endpoints) < ENDPOINTS_MAX:
                 self._endpoints.add(endpoint)

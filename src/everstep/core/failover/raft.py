@@ -18,7 +18,7 @@ import enum
 
 import msgspec
 
-from everstep.core.failover.letters import (
+from everstep.core.failover.messages import (
     Append,
     Appended,
     AskVote,
@@ -271,7 +271,7 @@ class Raft:
     def lead_alone(self, term: int, entry: Entry, now: float) -> None:
         """Become the only voter, and lead starting from `entry`. This bypasses Raft's guarantees.
 
-        It founds a council, or replaces one that has lost its majority for good.
+        It founds a cluster, or replaces one that has lost its majority for good.
         """
         self.see_term(term, now)
         self._voted_for = self.me.id

@@ -1,6 +1,6 @@
-"""Decides when an agent whose search turned up no council may create one.
+"""Decides when an agent whose search turned up no Raft cluster may create one.
 
-A *council* is the agents that have agreed on one lighthouse. The file implements rule V7 of
+A *Raft cluster* is the agents that have agreed on one lighthouse. The file implements rule V7 of
 docs/protocol.md.
 """
 
@@ -8,26 +8,26 @@ from collections.abc import Collection, Sequence
 
 
 class Search:
-    """The result of asking each address for a council. All addresses are those of other agents."""
+    """The result of asking each address for a cluster. All addresses are those of other agents."""
 
     def __init__(self, addresses: Sequence[str], remembered: Collection[str]) -> None:
         """`remembered` is the subset of `addresses` where this node has seen the job's voters."""
         self._remembered = remembered
         # The addresses that have neither answered nor timed out yet.
         self._pending = set(addresses)
-        # The addresses without a council: the agent there has none, or the connection was refused.
-        self._without_council: set[str] = set()
+        # The addresses without a cluster: the agent there has none, or the connection was refused.
+        self._without_cluster: set[str] = set()
 
     def note_empty(self, address: str) -> None:
-        """Note that there is no council at this address."""
+        """Note that there is no cluster at this address."""
         self._pending.discard(address)
-        self._without_council.add(address)
+        self._without_cluster.add(address)
 
     def note_silent(self, address: str) -> None:
-        """Note that this address was tried, but that it is unknown whether a council is there."""
+        """Note that this address was tried, but that it is unknown whether a cluster is there."""
         self._pending.discard(address)
         # An earlier answer from this address no longer counts.
-        self._without_council.discard(address)
+        self._without_cluster.discard(address)
 
     def note_own_address(self, address: str) -> None:
         """Note that this address leads to this agent, which must not count as a further node."""
@@ -35,8 +35,8 @@ class Search:
 
     @property
     def silent_voters(self) -> list[str]:
-        """The addresses of remembered voters that may still have a council."""
-        return [address for address in self._remembered if address not in self._without_council]
+        """The addresses of remembered voters that may still have a cluster."""
+        return [address for address in self._remembered if address not in self._without_cluster]
 
     @property
     def is_complete(self) -> bool:
@@ -45,12 +45,12 @@ class Search:
 
     @property
     def allows_founding(self) -> bool:
-        """Whether this node may create a council. All addresses must have been tried first.
+        """Whether this node may create a cluster. All addresses must have been tried first.
 
         A silent voter may be off for good, and then waiting for it is in vain. But it may also
-        train on while this node is cut off from it, and then a new council would be a second one.
-        Founding is allowed if the nodes known to have no council, including this one, outnumber the
-        silent voters. With two silent voters, this node needs two more nodes without a council.
+        train on while this node is cut off from it, and then a new cluster would be a second one.
+        Founding is allowed if the nodes known to have no cluster, including this one, outnumber the
+        silent voters. With two silent voters, this node needs two more nodes without a cluster.
         """
-        nodes_without_council = len(self._without_council) + 1
-        return self.is_complete and len(self.silent_voters) < nodes_without_council
+        nodes_without_cluster = len(self._without_cluster) + 1
+        return self.is_complete and len(self.silent_voters) < nodes_without_cluster

@@ -7,7 +7,7 @@ when the other node dies, which it would not with two voters.
 
 from collections.abc import Collection, Sequence
 
-from everstep.core.failover.letters import Peer
+from everstep.core.failover.messages import Peer
 from everstep.core.types import host_and_port
 
 VOTERS_MAX = 5

@@ -38,7 +38,7 @@ from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.overview import RecoveryBook, overview
 from everstep.core.lighthouse.split_brain.rivals import Rivals
 from everstep.core.lighthouse.split_brain.strangers import Strangers
-from everstep.core.lighthouse.state import way_out
+from everstep.core.lighthouse.state import operator_advice
 from everstep.core.lighthouse.state.failed_builds import FailedBuild
 from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.lighthouse.state.lighthouse_state import JobState
@@ -142,8 +142,8 @@ class LighthouseMachine:
         self._recoveries = RecoveryBook()
         self._books = Books()
         # When the job waits for a missing group, the lighthouse tells people why, and adds *advice*
-        # on how to give that group up (way_out.py). Just after the lighthouse's start the group may
-        # still connect, so the advice is withheld until this time.
+        # on how to give that group up (operator_advice.py). Just after the lighthouse's start the
+        # group may still connect, so the advice is withheld until this time.
         self._advice_withheld_until: float | None = None
         # For each member, the quorum in which a peer has last blamed it for a failed collective.
         self._blamed_in: dict[MemberId, QuorumId] = {}
@@ -530,7 +530,7 @@ class LighthouseMachine:
         may_hold_state_outside_quorum = group in state.missed and not state.known_as(group)
         if may_hold_state_outside_quorum:
             return True
-        awaited_groups = way_out.awaited_groups(state, now)
+        awaited_groups = operator_advice.awaited_groups(state, now)
         return group in awaited_groups
 
     def drain_grace_s(self) -> float:

@@ -1,7 +1,7 @@
 """The entries of a job's raw status that say what the job waits for.
 
 `LighthouseMachine.status` joins them with those of overview.py. The sentences come from
-core/lighthouse/state/way_out.py. The entries are:
+core/lighthouse/state/operator_advice.py. The entries are:
 
     has_just_begun  The lighthouse has just started, and absent groups still have time to connect.
     waits           What the job is waiting for, or "".
@@ -14,9 +14,9 @@ core/lighthouse/state/way_out.py. The entries are:
 import msgspec
 
 from everstep.core.lighthouse.membership.founding import Founding
-from everstep.core.lighthouse.state import way_out
+from everstep.core.lighthouse.state import operator_advice
 from everstep.core.lighthouse.state.lighthouse_state import JobState
-from everstep.core.lighthouse.state.way_out import Rival
+from everstep.core.lighthouse.state.operator_advice import Rival
 
 
 def waits(
@@ -24,23 +24,25 @@ def waits(
 ) -> dict[str, object]:
     """Return the entries as plain JSON values."""
     config = state.config
-    has_just_begun = way_out.has_just_begun(state, now)
+    has_just_begun = operator_advice.has_just_begun(state, now)
 
     def advice_for_operator(missed_group: str) -> str:
         if has_just_begun:
-            return way_out.NOTHING_YET
-        return way_out.how_to_give_up(config, missed_group)
+            return operator_advice.NOTHING_YET
+        return operator_advice.how_to_give_up(config, missed_group)
 
     return {
         "has_just_begun": has_just_begun,
-        "waits": way_out.JUST_BEGUN if has_just_begun else _why_waiting(state, founding, now),
+        "waits": operator_advice.JUST_BEGUN
+        if has_just_begun
+        else _why_waiting(state, founding, now),
         "missed": [
             {
                 "group": group,
                 "for_s": round(max(0.0, now - since), 3),
                 "next": advice_for_operator(group),
             }
-            for group, since in way_out.awaited_groups(state, now).items()
+            for group, since in operator_advice.awaited_groups(state, now).items()
         ],
         "strangers": [
             {
@@ -52,11 +54,11 @@ def waits(
             if stranger.is_here(now)
         ],
         "rivals": [msgspec.structs.asdict(rival) for rival in rivals],
-        "choice": way_out.choice(config, rivals) if rivals else "",
+        "choice": operator_advice.choice(config, rivals) if rivals else "",
     }
 
 
 def _why_waiting(state: JobState, founding: Founding, now: float) -> str:
     if state.round is not None:
-        return way_out.describe_missed(state, now) or state.round.why_undecided
+        return operator_advice.describe_missed(state, now) or state.round.why_undecided
     return founding.why_nothing_begins(now) or founding.why_waiting

@@ -1,6 +1,7 @@
 """Decides when enough nodes have arrived for a rendezvous round.
 
-With `--replica-groups auto`, seats.py uses the same rules to decide when to number the groups.
+With `--replica-groups auto`, group_assignments.py uses the same rules to decide when to number the
+groups.
 
 The *survivors* are the nodes of the last round that are still alive. The *last call* is the wait
 for more nodes once `min_nodes` are here. All times are on the lighthouse's clock.

@@ -90,7 +90,8 @@ class NodeMachine:
         # A refusal is kept here until `take_refusal` hands it out.
         self.refusal: NodeRefused | None = None
         # Under `--replica-groups auto`, this is the node's request to be a replica group of its own
-        # (seats.py). It travels in the hello, so it must be set before the first link opens.
+        # (group_assignments.py). It travels in the hello, so it must be set before the first link
+        # opens.
         self.wish: SeatWish | None = None
 
         # These are resent on each new link.
@@ -146,10 +147,11 @@ class NodeMachine:
                 self.missed_count += 1
             case NodesWaiting(count):
                 self.waiting = count
-            case Seated(seat) if self.wish is not None:
-                # The *seat* is the number of this node's replica group. It is kept in the wish, so
-                # that the next hello reports it to a lighthouse that may have restarted.
-                self.wish = SeatWish(self.wish.preferred, seat)
+            case Seated(assignment) if self.wish is not None:
+                # The *group assignment* is the number of this node's replica group. It is kept in
+                # the wish, so that the next hello reports it to a lighthouse that may have
+                # restarted.
+                self.wish = SeatWish(self.wish.preferred, assignment)
             case RendezvousClosed(is_regrouped=True) if self.wish is not None:
                 # The rendezvous is closed only so that each node becomes a replica group of its
                 # own. This node has asked for just that with its SeatWish, so it carries on.

@@ -11,10 +11,10 @@ The nodes of a job are organised in one of three ways:
 - Without replica groups, all nodes meet in one rendezvous, the "world".
 - With a fixed set of replica groups, the nodes of each group meet in a rendezvous of their own.
 - Under `--replica-groups auto`, each node is a replica group by itself. The lighthouse gives each
-  node a "seat", which is the number of its group (seats.py).
+  node a group assignment, which is the number of its group (group_assignments.py).
 
-A job that began as a world switches to seats if its script asks for replica groups. That switch is
-called "regrouping".
+A job that began as a world switches to group assignments if its script asks for replica groups.
+That switch is called "regrouping".
 """
 
 import enum
@@ -129,8 +129,8 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     groups_to_choose_from: int = 0
     # How `everstep run` has started the group. Custom agents leave this None.
     launched: Launched | None = None
-    # The node runs a replica group, or asks for a seat to do so. Such a node keeps its place when
-    # contact to it is lost (restoration.py), and it understands NodeMissed.
+    # The node runs a replica group, or asks for a group assignment to do so. Such a node keeps its
+    # place when contact to it is lost (restoration.py), and it understands NodeMissed.
     is_of_replica_group: bool = False
 
     @property
@@ -160,18 +160,21 @@ class ExcludedNode(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Seat(msgspec.Struct, frozen=True, array_like=True):
-    """The number of a node's own replica group, and how many groups the job began with."""
+    """A group assignment: the number of a node's group, and how many groups the job began with.
+
+    The messages call it a seat, because their names are those of earlier releases.
+    """
 
     number: int
     groups: int
 
 
 class SeatWish(msgspec.Struct, frozen=True, array_like=True):
-    """A node asks for a seat, to be a replica group by itself. It joins no round of the world."""
+    """A node asks to be assigned a replica group of its own. It joins no round of the world."""
 
     # The node gets this number, such as its --node-rank, unless another node has it.
     preferred: int | None = None
-    # The node holds this seat, as far as it knows.
+    # The node holds this assignment, as far as it knows.
     seat: Seat | None = None
 
 
@@ -398,17 +401,17 @@ class RendezvousClosed(msgspec.Struct, frozen=True, tag="rendezvous_closed"):
     is_regrouped: bool = False
     # This is the code that CloseRendezvous gave.
     exit_code: int | None = None
-    # An operator has stopped the job, whose training is not complete. No seat is given any more.
+    # An operator has stopped the job, whose training is not complete. No more groups are assigned.
     is_stopped: bool = False
 
 
 class Seated(msgspec.Struct, frozen=True, tag="seated"):
-    """The lighthouse answers a SeatWish: it gives the node a seat, or denies it its old seat.
+    """The lighthouse answers a SeatWish: it assigns the node a group, or denies it its old one.
 
-    A node that was given up for dead may get another seat than it had.
+    A node that was given up for dead may get another assignment than it had.
     """
 
-    # This is None if the seat in the wish is taken. The node then waits for a free seat.
+    # This is None if the group in the wish is taken. The node then waits for a free group.
     seat: Seat | None
 
 

@@ -17,8 +17,9 @@ A job without replica groups is one *world*: all its nodes meet in one rendezvou
 Its script may then ask for replica groups. In that case the world is *regrouped*:
 
 1. The world's rendezvous is closed. It stays closed while nodes keep their links to it.
-2. Each node asks for a *seat*, which is a group number (seats.py), and becomes that group.
-3. A node that comes later and asks to join the world is told to ask for a seat instead.
+2. Each node asks for a *group assignment*, which is a group number (group_assignments.py), and
+   becomes that group.
+3. A node that comes later and asks to join the world is told to ask for an assignment instead.
 """
 
 import itertools
@@ -32,6 +33,7 @@ from everstep.core.rendezvous.closure import Closure
 from everstep.core.rendezvous.contenders import Contenders
 from everstep.core.rendezvous.current_round import CurrentRound, Stage
 from everstep.core.rendezvous.exclusions import Exclusions
+from everstep.core.rendezvous.group_assignments import GroupAssignments
 from everstep.core.rendezvous.group_exclusions import GroupExclusions
 from everstep.core.rendezvous.node_messages import (
     CloseRendezvous,
@@ -54,7 +56,7 @@ from everstep.core.rendezvous.rendezvous_events import (
     AdmitNode,
     NodeMessage,
     RendezvousEvent,
-    StopSeating,
+    StopAssigning,
 )
 from everstep.core.rendezvous.rendezvous_nodes import (
     REASON_CHARS_MAX,
@@ -65,7 +67,6 @@ from everstep.core.rendezvous.rendezvous_nodes import (
 )
 from everstep.core.rendezvous.restoration import Restoration, ReturnWindow
 from everstep.core.rendezvous.rounds import Rounds
-from everstep.core.rendezvous.seats import Seats
 from everstep.core.rendezvous.vacancies import Vacancies
 from everstep.core.types import Cause, Log, RendezvousRound
 
@@ -110,8 +111,8 @@ class RendezvousMachine:
         self._return_window = ReturnWindow()
         # `_closure.message` tells nodes why the rendezvous is closed. It is None while it is open.
         self._closure = Closure(self._roster, config.closed_kept_s)
-        # Only a world that was regrouped has seats.
-        self._seats: Seats | None = None
+        # Only a world that was regrouped has assignments.
+        self._assignments: GroupAssignments | None = None
         self._own_pauses = OwnPauses()
 
     def start(self, now: float) -> list[Effect]:
@@ -125,12 +126,12 @@ class RendezvousMachine:
             out += self._on_message(event.link, event.message, now)
         elif isinstance(event, AdmitNode):
             out += self._group_exclusions.admit(event.node)
-        elif isinstance(event, StopSeating):
-            # The operator stops the job. Pass the stop on to the seats only while nodes are here.
-            # Otherwise the seats would remember it, and apply it to the job's next run.
-            if self.is_seating:
-                assert self._seats is not None
-                out += self._seats.end(event.why, is_stopped=True)
+        elif isinstance(event, StopAssigning):
+            # The operator stops the job. Pass the stop on to the assignments only while nodes are
+            # here. Otherwise the assignments would remember it, and apply it to the job's next run.
+            if self.is_assigning:
+                assert self._assignments is not None
+                out += self._assignments.end(event.why, is_stopped=True)
         else:
             self._roster.link_closed(event.link, event.detail or "its link closed", now)
         return out + self._group_exclusions.announce() + self.tick(now)
@@ -149,8 +150,8 @@ class RendezvousMachine:
         if self._may_change_rounds:
             out += self._rounds.form(now)
             out += self._redirect_waiting_node(now)
-        if not self._awaits_returns and self._seats is not None:
-            out += self._seats.assign(now)
+        if not self._awaits_returns and self._assignments is not None:
+            out += self._assignments.assign(now)
         self._vacancies.set_in_use(self._config.group, not self.is_idle)
         return out + self._rounds.announce_waiting()
 
@@ -163,8 +164,8 @@ class RendezvousMachine:
         ]
         if self._may_change_rounds:
             deadlines.append(self._rounds.next_forming_deadline())
-        if not self._awaits_returns and self._seats is not None:
-            deadlines.append(self._seats.next_deadline())
+        if not self._awaits_returns and self._assignments is not None:
+            deadlines.append(self._assignments.next_deadline())
         earliest = min((at for at in deadlines if at is not None), default=None)
         # If the next `tick` or `receive` comes well after this deadline, the lighthouse itself was
         # paused.
@@ -177,9 +178,9 @@ class RendezvousMachine:
         return not self._roster.nodes and self._may_change_rounds
 
     @property
-    def is_seating(self) -> bool:
-        """Whether nodes are here that hold a seat, wait for one, or are about to ask for one."""
-        return self._seats is not None and bool(self._roster.nodes)
+    def is_assigning(self) -> bool:
+        """Whether a node here has a group assignment, waits for one, or is about to ask."""
+        return self._assignments is not None and bool(self._roster.nodes)
 
     def status(self) -> dict[str, object]:
         """Return this rendezvous' entry in the job's status, as plain JSON values."""
@@ -212,8 +213,8 @@ class RendezvousMachine:
         if not extension_s:
             return
         self._rounds.barrier.extend_deadlines(extension_s)
-        if self._seats is not None:
-            self._seats.extend_deadlines(extension_s)
+        if self._assignments is not None:
+            self._assignments.extend_deadlines(extension_s)
         if self._round.host_deadline is not None:
             self._round.host_deadline += extension_s
         if self._return_window.deadline is not None:
@@ -295,9 +296,10 @@ class RendezvousMachine:
         if close.regroups:
             return self._regroup()
         reason = close.reason[:REASON_CHARS_MAX]
-        if self._seats is not None and self._seats.has(node_id):
-            # The node holds or awaits a seat, so the world is closed already. End the whole job.
-            return self._seats.end(reason)
+        if self._assignments is not None and self._assignments.has(node_id):
+            # The node holds or awaits an assignment, so the world is closed already. End the whole
+            # job.
+            return self._assignments.end(reason)
         return self._close(RendezvousClosed(f"node {node_id}: {reason}", exit_code=close.exit_code))
 
     def _join(
@@ -312,15 +314,16 @@ class RendezvousMachine:
     def _on_hello(self, link: int, hello: NodeHello, now: float) -> list[Effect]:
         """Refuse the node, or welcome it and restore the state that it reports."""
         spec = hello.node
-        # Only a node that wants a seat sends a `wish`. `wish.seat` is the seat that it holds
-        # already, if any.
-        wants_new_seat = hello.wish is not None and hello.wish.seat is None
+        # Only a node that wants an assignment sends a `wish`. `wish.seat` is the assignment that it
+        # holds already, if any.
+        wants_new_assignment = hello.wish is not None and hello.wish.seat is None
         out = self._group_exclusions.on_hello(
             hello, now, is_from_before_restart=self._is_from_before_restart(hello)
         )
         why_excluded = self._exclusions.why_excluded(spec.machine_name)
-        # An excluded node may reconnect to the round or seat that it has, but gets no new one.
-        if why_excluded and (hello.is_joining or wants_new_seat):
+        # An excluded node may reconnect to the round or assignment that it has, but gets no new
+        # one.
+        if why_excluded and (hello.is_joining or wants_new_assignment):
             return [*out, _refusal(link, NodeRefusal.EXCLUDED, why_excluded)]
 
         old = self._roster.nodes.get(spec.node_id)
@@ -336,7 +339,7 @@ class RendezvousMachine:
         if why_invalid := self._roster.why_invalid(hello):
             return [*out, _refusal(link, NodeRefusal.BAD_CONFIG, why_invalid)]
         is_world_running = self._closure.message is None and self._round.stage is Stage.COMPLETE
-        if wants_new_seat and is_world_running:
+        if wants_new_assignment and is_world_running:
             return [*out, _refusal(link, NodeRefusal.BAD_CONFIG, _WORLD_RUNS)]
         return out + self._welcome(link, hello, now)
 
@@ -364,10 +367,10 @@ class RendezvousMachine:
             self._return_window.note_restart(now)
         if hello.wish is None:
             return out + self._restore_node(node, hello, now)
-        # The node wants a seat. The first such node turns the world into replica groups.
+        # The node wants an assignment. The first such node turns the world into replica groups.
         out += self._regroup()
-        assert self._seats is not None
-        return out + self._seats.come(spec, hello.wish)
+        assert self._assignments is not None
+        return out + self._assignments.come(spec, hello.wish)
 
     def _wait_for_the_others(self, returned: Node, hello: NodeHello, now: float) -> None:
         """Keep the places of lost nodes, now that one is back. An outage may just have ended."""
@@ -375,8 +378,8 @@ class RendezvousMachine:
         # If the node is a spare, the groups that seem to lack a node may be about to return too.
         returned.stays_until = until
         is_first_back = len(self._roster.nodes) == 1
-        may_seated_nodes_return = hello.wish is not None and is_first_back
-        if may_seated_nodes_return or self._restoration.may_nodes_return:
+        may_assigned_nodes_return = hello.wish is not None and is_first_back
+        if may_assigned_nodes_return or self._restoration.may_nodes_return:
             self._return_window.wait_until(until)
 
     def _restore_node(self, node: Node, hello: NodeHello, now: float) -> list[Effect]:
@@ -412,8 +415,8 @@ class RendezvousMachine:
     def _is_nobody_left_to_await(self) -> bool:
         if self._return_window.is_after_restart:
             return self._restoration.are_all_back
-        # Nobody knows how many seated nodes are still to come, so their window runs to its end.
-        return self._seats is None and not self._restoration.may_nodes_return
+        # Nobody knows how many assigned nodes are still to come, so their window runs to its end.
+        return self._assignments is None and not self._restoration.may_nodes_return
 
     # ---- a node goes
 
@@ -439,7 +442,7 @@ class RendezvousMachine:
             out.append(Close(node.link, lost.detail))
         keeps_place = self._keeps_place(node, lost.cause, now)
         # A wait that is under way is not extended. Otherwise one node whose link closes again and
-        # again would keep every spare from getting a seat.
+        # again would keep every spare from getting an assignment.
         if keeps_place and not self._awaits_returns:
             self._return_window.wait_until(now + self._config.heartbeat_timeout_s)
         why = f"{lost.cause.value}, {lost.detail}"
@@ -450,12 +453,12 @@ class RendezvousMachine:
         return out
 
     def _keeps_place(self, node: Node, cause: Cause, now: float) -> bool:
-        """Return whether a lost node's rank or seat is kept for a while, in case the node lives."""
+        """Return whether a lost node's rank or group is kept for a while, in case it lives."""
         node_id = node.spec.node_id
         is_running = self._round.stage is Stage.COMPLETE and self._closure.message is None
         has_rank = is_running and node_id in self._round.ranks
-        has_seat = self._seats is not None and self._seats.is_seated(node_id)
-        if not node.spec.is_of_replica_group or not (has_rank or has_seat):
+        has_assignment = self._assignments is not None and self._assignments.is_assigned(node_id)
+        if not node.spec.is_of_replica_group or not (has_rank or has_assignment):
             return False
         if len(self._roster.nodes) == 1:
             # No other node is here to be restarted, or to take the place. So a replacement need
@@ -475,8 +478,8 @@ class RendezvousMachine:
         ]
         out += self._rounds.remove(node_id, why, now, keeps_place=keeps_place)
         out += self._check_round(f"node {node_id} is gone: {why}")
-        if self._seats is not None and self._seats.has(node_id):
-            self._seats.go(node_id)
+        if self._assignments is not None and self._assignments.has(node_id):
+            self._assignments.go(node_id)
             if not self._roster.nodes:
                 # The last node is gone. Undo the regrouping, since the next job with this id may
                 # want to run as a world.
@@ -535,19 +538,19 @@ class RendezvousMachine:
         return self._rounds.close(closed)
 
     def _regroup(self) -> list[Effect]:
-        """Set up the seats and close the world's rendezvous, unless it is regrouped already."""
+        """Begin to assign groups and close the world's rendezvous, unless that is done already."""
         # A node is here, so cancel any planned reopening.
         self._closure.reopen_at = None
-        if self._seats is not None:
+        if self._assignments is not None:
             return []
-        self._seats = self._make_seats()
+        self._assignments = self._make_assignments()
         # If the rendezvous was closed for another reason, this message replaces the earlier one.
         self._closure.message = _REGROUPED
         return self._rounds.close(_REGROUPED)
 
-    def _make_seats(self) -> Seats:
-        """Return new seats. This is a method so that tests can override it."""
-        return Seats(self._roster)
+    def _make_assignments(self) -> GroupAssignments:
+        """Return new assignments. This is a method so that tests can override it."""
+        return GroupAssignments(self._roster)
 
     def _send_closed(self, node: Node) -> Effect:
         assert self._closure.message is not None
@@ -556,7 +559,7 @@ class RendezvousMachine:
     def _reopen(self) -> None:
         self._closure.reopen()
         self._rounds.is_closed = False
-        self._seats = None
+        self._assignments = None
 
 
 def _refusal(link: int, code: NodeRefusal, detail: str) -> SendToNodes:

@@ -23,13 +23,14 @@ class AdmitNode(msgspec.Struct, frozen=True):
     node: str
 
 
-class StopSeating(msgspec.Struct, frozen=True):
-    """The operator stops the job, so all nodes are told, and none gets a seat.
+class StopAssigning(msgspec.Struct, frozen=True):
+    """The operator stops the job, so all nodes are told, and none gets a group assignment.
 
-    Under `--replica-groups auto`, a node's *seat* is the number of its replica group (seats.py).
+    Under `--replica-groups auto`, a node's *group assignment* is the number of its replica group
+    (group_assignments.py).
     """
 
     why: str
 
 
-RendezvousEvent = NodeMessage | LinkClosed | AdmitNode | StopSeating
+RendezvousEvent = NodeMessage | LinkClosed | AdmitNode | StopAssigning

@@ -2,6 +2,6 @@
 
 Begin with settings.py. option_table.py defines each option, and options.py finds its value.
 
-A *meeting* says where the nodes of a job find each other. Groups are *named* if the command line
+`Endpoints` says where the nodes of a job find each other. Groups are *named* if the command line
 says which this node runs, and *automatic* if the lighthouse assigns them.
 """

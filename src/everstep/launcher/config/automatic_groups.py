@@ -4,7 +4,8 @@ The command line is torchrun's, so the settings first describe one *world*: all 
 as under torchrun. This module converts them into settings for replica groups. The agent also uses
 this module when a script that was started as a world asks for replica groups.
 
-With several nodes, the lighthouse gives each node a *seat*: the number of its replica group.
+With several nodes, the lighthouse gives each node a *group assignment*: the number of its replica
+group.
 """
 
 import contextlib
@@ -21,7 +22,7 @@ from everstep.core.rendezvous.node_messages import RankPolicy, Seat
 from everstep.core.restarts.restart_config import RestartPolicyName
 from everstep.exit_codes import ExitCode
 from everstep.launcher.config.settings import JobSettings
-from everstep.link.seat import SeatClient
+from everstep.link.group_assignment import AssignmentClient
 from everstep.link.websocket.dial import LinkTarget
 
 
@@ -44,10 +45,10 @@ def groups_of_workers(world: JobSettings) -> JobSettings:
     return _as_groups(world, tuple(map(str, range(workers))), ranks=1, total=workers)
 
 
-def group_of_node(world: JobSettings, seat: Seat) -> JobSettings:
+def group_of_node(world: JobSettings, assignment: Seat) -> JobSettings:
     """Return the settings for a node whose workers together form one replica group."""
     ranks = world.node.local_world_size
-    return _as_groups(world, (str(seat.number),), ranks=ranks, total=seat.groups)
+    return _as_groups(world, (str(assignment.number),), ranks=ranks, total=assignment.groups)
 
 
 def _as_groups(
@@ -77,19 +78,19 @@ def _as_groups(
         has_automatic_groups=True,
         has_automatic_restarts=world.has_automatic_restarts or not options.is_given("max_restarts"),
         restart_policy=RestartPolicyName.ANY_FAILED if restarts_all else RestartPolicyName.GROUP,
-        meeting=dataclasses.replace(world.meeting, store=None),
+        endpoints=dataclasses.replace(world.endpoints, store=None),
     )
 
 
-def seat_client(world: JobSettings, target: LinkTarget) -> SeatClient:
-    """Return the client that asks the lighthouse for this node's seat. It is not started yet."""
-    # A node whose rank is fixed, as by `--node-rank` or SLURM_PROCID, asks for that seat.
+def assignment_client(world: JobSettings, target: LinkTarget) -> AssignmentClient:
+    """Return the client that asks for this node's group assignment. It is not started yet."""
+    # A node whose rank is fixed, as by `--node-rank` or SLURM_PROCID, asks for that group.
     preferred = world.node.infrastructure_rank
-    if preferred is None and world.meeting.hosts_lighthouse:
+    if preferred is None and world.endpoints.hosts_lighthouse:
         preferred = 0
     # The nonce is a random id by which the lighthouse knows this process. `world.node` has none.
     spec = msgspec.structs.replace(world.node, nonce=secrets.token_hex(8), is_of_replica_group=True)
-    return SeatClient(target, world.rendezvous.group, spec, preferred)
+    return AssignmentClient(target, world.rendezvous.group, spec, preferred)
 
 
 @contextlib.contextmanager

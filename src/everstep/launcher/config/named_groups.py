@@ -19,7 +19,7 @@ import dataclasses
 from everstep.core.rendezvous.node_messages import RankPolicy
 from everstep.core.types import REPLICA_ID_CHARS_MAX
 from everstep.errors import ConfigError
-from everstep.launcher.config.meeting import Meeting
+from everstep.launcher.config.endpoints import Endpoints
 from everstep.launcher.config.option_kinds import AUTO
 from everstep.launcher.config.options import ParsedOptions
 from everstep.settings.checks import check_name
@@ -27,7 +27,7 @@ from everstep.settings.rendezvous_conf import NodePlacement
 
 
 def group_ids(
-    options: ParsedOptions, node: NodePlacement, meeting: Meeting, hostname: str
+    options: ParsedOptions, node: NodePlacement, endpoints: Endpoints, hostname: str
 ) -> tuple[str, ...]:
     """Return the names of this node's replica groups, or () for a job without replica groups.
 
@@ -51,7 +51,7 @@ def group_ids(
     name = options.replica_group_id
     first_group = 0
     # Case 1 (`is_alone`) skips this block, and `first_group` stays 0.
-    if not name and not meeting.is_alone:
+    if not name and not endpoints.is_alone:
         if _is_group_a_slurm_job(options, node, groups_on_node):
             # Case 2. If SLURM_JOB_ID is unset, the host's name serves instead.
             name = f"job-{node.slurm_job_id}" if node.slurm_job_id else hostname
@@ -140,14 +140,14 @@ def _groups_on_node(options: ParsedOptions) -> int:
     return count
 
 
-def groups_in_total(options: ParsedOptions, meeting: Meeting, groups: int) -> int:
+def groups_in_total(options: ParsedOptions, endpoints: Endpoints, groups: int) -> int:
     """Return how many groups the first step waits for, or 0 if that is not known.
 
     `groups` is the number of replica groups on this node.
     """
     given = options.num_replica_groups
     if given is None:
-        return groups if meeting.is_alone else 0
+        return groups if endpoints.is_alone else 0
     if 0 < given < groups:
         raise ConfigError(
             f"{options.named('num_replica_groups')}={given} is less than the {groups} replica "

@@ -113,7 +113,7 @@ class EverstepOptions:
         metavar="HOST:PORT",
         default_in_words="a node of the job runs one",
     )
-    # If the user gives neither --failover nor --no-failover, meeting.py decides. For example, it
+    # If the user gives neither --failover nor --no-failover, endpoints.py decides. For example, it
     # turns failover on for a job that has `--replica-groups auto` and three or more nodes.
     # `default="0"` is here only because a FLAG without a default would need a value after it.
     failover: bool = option(

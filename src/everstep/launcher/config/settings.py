@@ -22,8 +22,8 @@ from everstep.core.restarts.restart_config import RestartPolicyName
 from everstep.core.types import WORKERS_MAX
 from everstep.errors import ConfigError
 from everstep.launcher.config.command_line import completion, make_parser
+from everstep.launcher.config.endpoints import Endpoints, where_to_meet
 from everstep.launcher.config.machine import Machine, this_machine
-from everstep.launcher.config.meeting import Meeting, where_to_meet
 from everstep.launcher.config.named_groups import (
     group_ids,
     groups_in_total,
@@ -100,7 +100,7 @@ class JobSettings:
     # The job's name (--rdzv-id) at the lighthouse. Workers get it as TORCHELASTIC_RUN_ID.
     job_id: str
     # Where the lighthouse and the workers' TCPStore are, and whether this node hosts them.
-    meeting: Meeting
+    endpoints: Endpoints
     # The values of --rdzv-conf.
     rendezvous: RendezvousConf
     # The job token: the secret that the lighthouse and its clients share.
@@ -163,8 +163,8 @@ def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
     placement = scheduled(machine.environ)
     if options.is_given("node_rank"):
         placement = NodePlacement(number=options.node_rank, is_meant_as_rank=True)
-    meeting = where_to_meet(options, placement.number, machine)
-    groups = group_ids(options, placement, meeting, machine.hostname)
+    endpoints = where_to_meet(options, placement.number, machine)
+    groups = group_ids(options, placement, endpoints, machine.hostname)
     node = _node_spec(options, conf, placement, groups, machine)
     policy = _restart_policy(options, groups)
     run_as = _run_as(options)
@@ -183,15 +183,15 @@ def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
         use_standbys=can_use_standbys and not options.no_standby,
         node=node,
         replica_groups=groups,
-        replica_groups_total=groups_in_total(options, meeting, len(groups)),
+        replica_groups_total=groups_in_total(options, endpoints, len(groups)),
         devices=split_devices(options, len(groups), machine.devices),
         has_automatic_groups=options.replica_groups == AUTO,
         restart_policy=policy,
         has_automatic_restarts=options.max_restarts == AUTO,
-        job_id=_job_id(options, meeting, groups, machine.environ),
-        meeting=meeting,
+        job_id=_job_id(options, endpoints, groups, machine.environ),
+        endpoints=endpoints,
         rendezvous=conf,
-        token=_token(conf, meeting, machine.environ),
+        token=_token(conf, endpoints, machine.environ),
         log_dir=Path(options.log_dir) if options.log_dir else None,
         log_line_prefix=(
             options.log_line_prefix_template
@@ -306,16 +306,16 @@ def _rendezvous_conf(options: ParsedOptions) -> RendezvousConf:
     )
 
 
-def _token(conf: RendezvousConf, meeting: Meeting, environ: Mapping[str, str]) -> bytes | None:
+def _token(conf: RendezvousConf, endpoints: Endpoints, environ: Mapping[str, str]) -> bytes | None:
     """Return the job token (the job's shared secret), or None if there is none.
 
     Raises ConfigError if an agent would open its lighthouse to the network without a token.
     """
     token = job_token(None, conf.token_file or None, environ)
     # `has_agreed_port` means that an agent runs the lighthouse, at a port that all nodes know.
-    if token is None and meeting.has_agreed_port and not is_loopback(meeting.lighthouse_bind):
+    if token is None and endpoints.has_agreed_port and not is_loopback(endpoints.lighthouse_bind):
         raise ConfigError(
-            f"the lighthouse of this job, in a node's agent at {meeting.lighthouse}, is open to "
+            f"the lighthouse of this job, in a node's agent at {endpoints.lighthouse}, is open to "
             "the network, and there is no job token: put one into a file with mode 0600 and set "
             "EVERSTEP_TOKEN_FILE (or --token-file) on every node: (umask 077; head -c 32 "
             "/dev/urandom | base64 > token)"
@@ -336,7 +336,10 @@ def _restart_policy(options: ParsedOptions, groups: tuple[str, ...]) -> RestartP
 
 
 def _job_id(
-    options: ParsedOptions, meeting: Meeting, groups: tuple[str, ...], environ: Mapping[str, str]
+    options: ParsedOptions,
+    endpoints: Endpoints,
+    groups: tuple[str, ...],
+    environ: Mapping[str, str],
 ) -> str:
     is_given = options.is_given("rdzv_id")
     job_id = options.rdzv_id if is_given else name_in(environ, "EVERSTEP_JOB_ID")
@@ -344,7 +347,7 @@ def _job_id(
         check_job_id(options.named("rdzv_id"), job_id)
         return job_id
     # With replica groups, `max_nodes` limits only one group. Other nodes may bring more groups.
-    may_other_groups_join = bool(groups) and not meeting.is_alone
+    may_other_groups_join = bool(groups) and not endpoints.is_alone
     # A job that no other node will join can have a random name.
     is_private = options.max_nodes == 1 and not may_other_groups_join
     return secrets.token_hex(8) if is_private else "default"

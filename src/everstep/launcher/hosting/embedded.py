@@ -17,7 +17,7 @@ from urllib.parse import quote, urlsplit
 
 from everstep.core.types import joined
 from everstep.errors import ConfigError, LighthouseUnreachable
-from everstep.launcher.config.meeting import Failover
+from everstep.launcher.config.endpoints import Failover
 from everstep.launcher.config.settings import JobSettings
 from everstep.lighthouse.app import Lighthouse
 from everstep.lighthouse.failover import FailoverNode
@@ -53,11 +53,11 @@ def with_token(settings: JobSettings) -> JobSettings:
     only this user can read (link/discovery/local_lighthouses.py). So a group that the user starts
     by hand finds the token too, and can join the job. Raises ConfigError.
     """
-    meeting = settings.meeting
-    if meeting.is_lighthouse_in_an_agent:
-        is_local = is_loopback(meeting.lighthouse_bind)
+    endpoints = settings.endpoints
+    if endpoints.is_lighthouse_in_an_agent:
+        is_local = is_loopback(endpoints.lighthouse_bind)
     else:
-        is_local = local_lighthouses.find(meeting.lighthouse or "") is not None
+        is_local = local_lighthouses.find(endpoints.lighthouse or "") is not None
     if settings.token is not None or not is_local:
         return settings
     return dataclasses.replace(settings, token=local_lighthouses.own_token().encode())
@@ -69,36 +69,36 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
 
     Raises ConfigError if this agent must host the lighthouse, but cannot listen on its port.
     """
-    meeting = settings.meeting
-    if not meeting.hosts_lighthouse:
-        assert meeting.lighthouse is not None
-        yield meeting.lighthouse, None
+    endpoints = settings.endpoints
+    if not endpoints.hosts_lighthouse:
+        assert endpoints.lighthouse is not None
+        yield endpoints.lighthouse, None
         return
     with contextlib.ExitStack() as stack:
         try:
             lighthouse = stack.enter_context(Lighthouse.in_thread(lighthouse_settings(settings)))
         except CannotListen as error:
-            if not meeting.hosts_only_if_free or meeting.lighthouse is None:
+            if not endpoints.hosts_only_if_free or endpoints.lighthouse is None:
                 raise ConfigError(
                     f"{error.problem}: give another --master-port or --rdzv-endpoint"
                 ) from error
             # `hosts_only_if_free` means that another agent on this machine may have started the
             # lighthouse first. Assume that the port belongs to that lighthouse, and connect to it.
             log.info(
-                "another process already listens on the lighthouse's port: %s", meeting.lighthouse
+                "another process already listens on the lighthouse's port: %s", endpoints.lighthouse
             )
-            yield meeting.lighthouse, None
+            yield endpoints.lighthouse, None
             return
         stack.enter_context(announced(settings, lighthouse.url))
-        yield meeting.lighthouse or lighthouse.url, lighthouse
+        yield endpoints.lighthouse or lighthouse.url, lighthouse
         finish_hosting(lighthouse, target_of(settings, lighthouse.url))
 
 
 def lighthouse_settings(settings: JobSettings) -> LighthouseSettings:
     """Return the settings of a lighthouse in this agent."""
     return LighthouseSettings(
-        bind=settings.meeting.lighthouse_bind,
-        port=settings.meeting.lighthouse_port,
+        bind=settings.endpoints.lighthouse_bind,
+        port=settings.endpoints.lighthouse_port,
         token=settings.token,
         jobs=(settings.job_id,),
         # If the token is this user's default one, the user's processes on this machine may read
@@ -116,19 +116,19 @@ def target_of(settings: JobSettings, url: str) -> LinkTarget:
 @contextlib.contextmanager
 def announced(settings: JobSettings, url: str, *, is_logged: bool = True) -> Iterator[None]:
     """Register `url` for this user's other `everstep` commands, and log how to watch the job."""
-    meeting = settings.meeting
-    is_private = is_loopback(meeting.lighthouse_bind)
-    # Under failover, `url` is this agent's *door*: the port that leads to the job's lighthouse.
-    is_door = meeting.failover is not Failover.OFF
+    endpoints = settings.endpoints
+    is_private = is_loopback(endpoints.lighthouse_bind)
+    # Under failover, `url` is this agent's *proxy*: the port that leads to the job's lighthouse.
+    is_proxy = endpoints.failover is not Failover.OFF
     with contextlib.ExitStack() as stack:
         # Registering writes an entry into a folder that only this user can open. From that entry,
         # other commands find the lighthouse and its token (link/discovery/local_lighthouses.py).
-        if settings.token is not None and (is_private or is_door):
+        if settings.token is not None and (is_private or is_proxy):
             local = LocalLighthouse(
                 url=url,
                 job_id=settings.job_id,
                 is_private=is_private,
-                endpoints=meeting.endpoints,
+                endpoints=endpoints.given,
                 token_file=str(settings.token_file.absolute()) if settings.token_file else "",
             )
             local_lighthouses.announce(local)
@@ -140,8 +140,8 @@ def announced(settings: JobSettings, url: str, *, is_logged: bool = True) -> Ite
 
 def _log_how_to_watch(settings: JobSettings, url: str) -> None:
     # Printed commands use the addresses that also work from other machines.
-    public = ",".join(f"http://{endpoint}" for endpoint in settings.meeting.endpoints)
-    shown = target_of(settings, public or settings.meeting.lighthouse or url)
+    public = ",".join(f"http://{endpoint}" for endpoint in settings.endpoints.given)
+    shown = target_of(settings, public or settings.endpoints.lighthouse or url)
     log.info("to see this job's status, run: %s", shown.command("status"))
     # With a token the page needs a key, which `everstep page` prints.
     if settings.token is None:

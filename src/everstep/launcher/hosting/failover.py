@@ -4,17 +4,17 @@ The lighthouse is the server that coordinates a job. An agent is a node's `evers
 *endpoint* is an address in `--rdzv-endpoint`. `Failover` has three modes:
 
 - OFF: The command line says where the lighthouse is (embedded.py).
-- ON: Each agent joins the job's *council*. Agents look for the council at the endpoints, and an
-  agent that listens at an endpoint creates the council if there is none. The council elects the
+- ON: Each agent joins the job's *Raft cluster*. Agents look for the cluster at the endpoints, and
+  an agent that listens at an endpoint creates the cluster if there is none. The cluster elects the
   agent that runs the lighthouse, and elects another if that agent's node is lost. Workers connect
-  to a port of their own agent, its *door*, which leads to the current lighthouse.
+  to a port of their own agent, its *proxy*, which leads to the current lighthouse.
 - IF_REGROUPED: The job begins as a *plain world*, which has no replica groups, as under torchrun.
-  Only the agent at the endpoint is in the council. The other agents ask the council where the
+  Only the agent at the endpoint is in the cluster. The other agents ask the cluster where the
   lighthouse is, and connect to the lighthouse directly. The script may later ask to be restarted
-  as replica groups. Then all agents join the council (`Access.regroup`).
+  as replica groups. Then all agents join the cluster (`Access.regroup`).
 
-An agent talks to the council through a `FailoverNode`. A `Standing` is what the agent knows of the
-council at one moment.
+An agent talks to the Raft cluster through a `FailoverNode`. A `ClusterView` is what the agent knows
+of the cluster at one moment.
 """
 
 import contextlib
@@ -24,27 +24,28 @@ import math
 import time
 from collections.abc import Iterator
 
-from everstep.core.failover.council_inputs import CouncilConfig
-from everstep.core.failover.letters import JobPhase, Peer
+from everstep.core.failover.cluster_inputs import ClusterConfig
+from everstep.core.failover.messages import JobPhase, Peer
 from everstep.core.types import host_and_port, joined
 from everstep.errors import LighthouseUnreachable
 from everstep.launcher.config.automatic_groups import leaving_on_signals
+from everstep.launcher.config.endpoints import Endpoints, Failover
 from everstep.launcher.config.machine import is_this_host
-from everstep.launcher.config.meeting import Failover, Meeting
 from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.hosting import embedded
-from everstep.launcher.hosting.failover_news import CouncilNews
+from everstep.launcher.hosting.failover_news import ClusterNews
 from everstep.launcher.hosting.failover_port import Port, open_port, own_address
-from everstep.lighthouse.failover import FailoverNode, Standing, new_agent_id
+from everstep.lighthouse.failover import ClusterView, FailoverNode, new_agent_id
 from everstep.link.discovery import known_nodes, local_lighthouses
 from everstep.link.discovery.known_nodes import KnownNodes
 from everstep.link.websocket.outage_log import WARN_AFTER_S
 from everstep.settings.host_lists import scheduled_hosts
 from everstep.settings.hosts import is_loopback
 
-# The agents at several endpoints must not each create a council. So the one at the first endpoint
-# may do so at once, the second after this delay, the third after twice the delay, and so on.
-NEW_COUNCIL_DELAY_S = 10.0
+# The agents at several endpoints must not each create a Raft cluster. So the one at the first
+# endpoint may do so at once, the second after this delay, the third after twice the delay, and so
+# on.
+NEW_CLUSTER_DELAY_S = 10.0
 POLL_S = 0.02
 RESOLVE_RETRY_S = 0.5
 
@@ -64,23 +65,23 @@ class Access:
         # True if this agent listens at an endpoint or, without failover, runs the lighthouse.
         self.is_at_endpoint = False
         # The caller sets this when the training is complete. This machine then remembers the
-        # council as finished. If the same command is run again while other agents are still
+        # Raft cluster as finished. If the same command is run again while other agents are still
         # exiting, it begins a new job instead of joining them.
         self.is_complete = False
-        # Logs the council's changes, and saves the voters' addresses in a file, so that a restarted
-        # agent can find the job. It is None unless this agent is in the council.
-        self._news: CouncilNews | None = None
-        # If this agent has found the council without joining it, this is the council's address.
-        self._council_address = ""
+        # Logs the cluster's changes, and saves the voters' addresses in a file, so that a restarted
+        # agent can find the job. It is None unless this agent is in the cluster.
+        self._news: ClusterNews | None = None
+        # If this agent has found the cluster without joining it, this is the cluster's address.
+        self._cluster_address = ""
 
     @property
-    def meeting(self) -> Meeting:
-        """Return the settings' Meeting, updated with what this agent has found out in `open`.
+    def endpoints(self) -> Endpoints:
+        """Return the settings' Endpoints, updated with what this agent has found out in `open`.
 
-        A Meeting says where the lighthouse and the workers' store are, and if this node hosts them.
+        They say where the lighthouse and the workers' store are, and if this node hosts them.
         """
-        meeting = dataclasses.replace(
-            self._settings.meeting,
+        endpoints = dataclasses.replace(
+            self._settings.endpoints,
             # With failover the lighthouse can move between agents. This field stays True for an
             # agent at an endpoint, wherever the lighthouse runs at the moment.
             hosts_lighthouse=self.is_at_endpoint,
@@ -89,20 +90,20 @@ class Access:
         )
         # `store` is a fixed address, from the command line, at which this node is to open the
         # workers' store. Only node 0 has one. With None, the store gets a free port of its host.
-        store = meeting.store
-        if meeting.failover is not Failover.ON or store is None:
-            return meeting
+        store = endpoints.store
+        if endpoints.failover is not Failover.ON or store is None:
+            return endpoints
         store_host, _ = store
         if is_this_host(store_host):
-            return meeting
+            return endpoints
         # The machine that began as node 0 has died, and this machine has taken its place with the
         # same command line. So `store` still names the dead machine. Drop that address, or the
         # workers would get it as their MASTER_ADDR.
-        return dataclasses.replace(meeting, store=None)
+        return dataclasses.replace(endpoints, store=None)
 
     def open(self) -> None:
         """Wait until there is a lighthouse to connect to. Raises EverstepError."""
-        failover = self._settings.meeting.failover
+        failover = self._settings.endpoints.failover
         if failover is Failover.OFF:
             self.url, self.hosted = self._stack.enter_context(
                 embedded.lighthouse_of(self._settings)
@@ -114,26 +115,26 @@ class Access:
     def regroup(self) -> None:
         """Switch failover on, if the job allows it, when a plain world restarts as groups."""
         if self._news is not None:
-            # This agent is in the council already, but its CouncilNews has been idle so far.
+            # This agent is in the Raft cluster already, but its ClusterNews has been idle so far.
             self._news.is_quiet = False
-        elif self._council_address:
+        elif self._cluster_address:
             self._join(has_failover=True)
 
     def _join(self, *, has_failover: bool) -> None:
-        """Find the council, wait for its *leader*, the agent with the lighthouse, and set `url`.
+        """Find the cluster, wait for its *leader*, the agent with the lighthouse, and set `url`.
 
-        If `has_failover` is False, only an agent at an endpoint stays in the council. Any other
-        agent runs its FailoverNode just until it has found the lighthouse.
+        If `has_failover` is False, only an agent at an endpoint stays in the Raft cluster. Any
+        other agent runs its FailoverNode just until it has found the lighthouse.
         """
         settings = self._settings
         with contextlib.ExitStack() as stack:
             port = open_port(settings)
             stack.enter_context(port.listener)
-            stays_in_council = has_failover or port.endpoint is not None
+            stays_in_cluster = has_failover or port.endpoint is not None
             # This machine may have stored the addresses of the job's nodes in an earlier run.
-            known = known_nodes.recall(settings.job_id, settings.meeting.endpoints)
+            known = known_nodes.recall(settings.job_id, settings.endpoints.given)
             with leaving_on_signals(settings):
-                config = self._config(port, known, volunteers=stays_in_council)
+                config = self._config(port, known, volunteers=stays_in_cluster)
                 url = f"http://{config.me.address}"
                 lighthouse_settings = embedded.lighthouse_settings(settings)
                 node = FailoverNode(
@@ -141,13 +142,13 @@ class Access:
                 )
                 stack.enter_context(node.running())
                 news = self._watch(stack, node, config, is_quiet=not has_failover)
-                standing = _wait_for_leader(node, settings)
-            if standing.leader is None:
-                # There is no council, but a server without failover answers at an endpoint.
-                self._connect_to_server_without_failover(standing)
+                view = _wait_for_leader(node, settings)
+            if view.leader is None:
+                # There is no cluster, but a server without failover answers at an endpoint.
+                self._connect_to_server_without_failover(view)
                 return
-            if not stays_in_council:
-                self._connect_to_leader(standing.leader, standing)
+            if not stays_in_cluster:
+                self._connect_to_leader(view.leader, view)
                 return
             self.url = url
             self.hosted = node
@@ -160,17 +161,17 @@ class Access:
                     self._end(node)
 
             stack.push(end_unless_raised)
-            # The agent stays in the council, so all that was opened here must outlive this block.
+            # The agent stays in the cluster, so all that was opened here must outlive this block.
             self._stack.enter_context(stack.pop_all())
 
-    def _config(self, port: Port, known: KnownNodes, *, volunteers: bool) -> CouncilConfig:
+    def _config(self, port: Port, known: KnownNodes, *, volunteers: bool) -> ClusterConfig:
         """Find this agent's own address, and the peers to contact. Raises LighthouseUnreachable.
 
         `volunteers` says whether this agent offers to be a voter, one of those who elect a leader.
         """
         settings = self._settings
-        endpoints = settings.meeting.endpoints
-        found = (self._council_address,) if self._council_address else ()
+        endpoints = settings.endpoints.given
+        found = (self._cluster_address,) if self._cluster_address else ()
         scheduled = _scheduler_addresses(settings)
         # Other agents may be at these addresses. `own_address` takes the first one to which a route
         # leads, and returns this machine's address on that route. So the order matters.
@@ -187,20 +188,20 @@ class Access:
                 _warn_of_waiting(settings, why, deadline)
             time.sleep(RESOLVE_RETRY_S)
         endpoint_index = endpoints.index(port.endpoint) if port.endpoint is not None else None
-        return CouncilConfig(
+        return ClusterConfig(
             me=Peer(new_agent_id(), address),
             endpoints=endpoints,
             listed=(*found, *scheduled),
             remembered=known.voters,
-            founds_after_s=None if endpoint_index is None else endpoint_index * NEW_COUNCIL_DELAY_S,
+            founds_after_s=None if endpoint_index is None else endpoint_index * NEW_CLUSTER_DELAY_S,
             volunteers=volunteers,
             finished_with=known.finished_with,
         )
 
     def _watch(
-        self, stack: contextlib.ExitStack, node: FailoverNode, config: CouncilConfig, is_quiet: bool
-    ) -> CouncilNews:
-        """Log changes in the council, and save its voters' addresses, until `stack` closes.
+        self, stack: contextlib.ExitStack, node: FailoverNode, config: ClusterConfig, is_quiet: bool
+    ) -> ClusterNews:
+        """Log changes in the Raft cluster, and save its voters' addresses, until `stack` closes.
 
         If the job has ended by then, drop the saved addresses. With `is_quiet`, logging and saving
         begin only at `regroup`.
@@ -211,39 +212,39 @@ class Access:
             endpoints=config.endpoints,
             has_own_token=settings.token is not None and local_lighthouses.is_own(settings.token),
         )
-        news = CouncilNews(node, embedded.target_of(settings, node.url), known)
+        news = ClusterNews(node, embedded.target_of(settings, node.url), known)
         news.is_quiet = is_quiet
 
         def forget_if_ended() -> None:
-            standing = node.standing()
-            if self.is_complete or standing.phase is JobPhase.ENDED:
-                news.forget_job(finished_with=standing.council if self.is_complete else "")
+            view = node.cluster_view()
+            if self.is_complete or view.phase is JobPhase.ENDED:
+                news.forget_job(finished_with=view.cluster if self.is_complete else "")
 
         stack.callback(forget_if_ended)
         stack.enter_context(news.watching())
         return news
 
-    def _connect_to_server_without_failover(self, standing: Standing) -> None:
-        endpoints = self._settings.meeting.endpoints
-        # `standing.foreign` has the addresses that answer, but not as this job's council.
-        address = next(endpoint for endpoint in endpoints if endpoint in standing.foreign)
-        if self._settings.meeting.failover is Failover.ON:
-            log.info("no failover: at %s, %s", address, standing.reasons[address])
+    def _connect_to_server_without_failover(self, view: ClusterView) -> None:
+        endpoints = self._settings.endpoints.given
+        # `view.foreign` has the addresses that answer, but not as this job's Raft cluster.
+        address = next(endpoint for endpoint in endpoints if endpoint in view.foreign)
+        if self._settings.endpoints.failover is Failover.ON:
+            log.info("no failover: at %s, %s", address, view.reasons[address])
         self.url = f"http://{address}"
 
-    def _connect_to_leader(self, leader: Peer, standing: Standing) -> None:
-        """Connect straight to the council's leader, if possible at the address that the user gave.
+    def _connect_to_leader(self, leader: Peer, view: ClusterView) -> None:
+        """Connect straight to the cluster's leader, if possible at the address that the user gave.
 
-        This agent stays outside the council, and may join it later (`regroup`).
+        This agent stays outside the Raft cluster, and may join it later (`regroup`).
         """
-        first_endpoint = self._settings.meeting.endpoints[0]
-        # `standing.reasons` has an entry for each address at which the job was not found.
-        is_job_at_endpoint = first_endpoint not in standing.reasons
+        first_endpoint = self._settings.endpoints.given[0]
+        # `view.reasons` has an entry for each address at which the job was not found.
+        is_job_at_endpoint = first_endpoint not in view.reasons
         # The leader is one of the voters, and an agent at an endpoint always offers to be a voter.
-        # If the council has just one voter, the agent at the endpoint is presumably the leader.
-        is_leader_at_endpoint = is_job_at_endpoint and len(standing.voters) == 1
+        # If the cluster has just one voter, the agent at the endpoint is presumably the leader.
+        is_leader_at_endpoint = is_job_at_endpoint and len(view.voters) == 1
         address = first_endpoint if is_leader_at_endpoint else leader.address
-        self._council_address = address
+        self._cluster_address = address
         self.url = f"http://{address}"
 
     def _end(self, node: FailoverNode) -> None:
@@ -266,63 +267,63 @@ def access_to_lighthouse(settings: JobSettings) -> Iterator[Access]:
 
 def _scheduler_addresses(settings: JobSettings) -> list[str]:
     """Return the addresses of the job's first few nodes, as Slurm or Kubernetes names them."""
-    meeting = settings.meeting
-    if is_loopback(meeting.lighthouse_bind):
+    endpoints = settings.endpoints
+    if is_loopback(endpoints.lighthouse_bind):
         return []
-    host, port = host_and_port(meeting.endpoints[0])
+    host, port = host_and_port(endpoints.given[0])
     nodes = max(settings.node.max_nodes, settings.replica_groups_total)
     return [joined((name, port)) for name in scheduled_hosts(settings.environment, host, nodes)]
 
 
-def _wait_for_leader(node: FailoverNode, settings: JobSettings) -> Standing:
-    """Wait until the council has a leader, or until an endpoint turns out to have no failover.
+def _wait_for_leader(node: FailoverNode, settings: JobSettings) -> ClusterView:
+    """Wait until the Raft cluster has a leader, or until an endpoint turns out to have no failover.
 
-    A node that has found its job's council waits as long as the council's other nodes do, unless
-    the user has given a join timeout. One that only remembers a council waits for the join timeout,
-    and one that knows of none for the connect timeout. Raises LighthouseUnreachable.
+    A node that has found its job's Raft cluster waits as long as the cluster's other nodes do,
+    unless the user has given a join timeout. One that only remembers a cluster waits for the join
+    timeout, and one that knows of none for the connect timeout. Raises LighthouseUnreachable.
     """
     began_at = time.monotonic()
-    endpoints = settings.meeting.endpoints
+    endpoints = settings.endpoints.given
     has_warned = False
-    while (standing := node.standing()).leader is None:
-        # An endpoint is *foreign* if something other than this job's council answers there, such as
-        # an `everstep lighthouse`. Use that server only if the search has found no council.
-        is_foreign = any(endpoint in standing.foreign for endpoint in endpoints)
-        if is_foreign and standing.has_searched and not standing.council:
+    while (view := node.cluster_view()).leader is None:
+        # An endpoint is *foreign* if something other than this job's cluster answers there, such as
+        # an `everstep lighthouse`. Use that server only if the search has found no cluster.
+        is_foreign = any(endpoint in view.foreign for endpoint in endpoints)
+        if is_foreign and view.has_searched and not view.cluster:
             break
-        has_found_job = bool(standing.council) and standing.phase is not JobPhase.ENDED
+        has_found_job = bool(view.cluster) and view.phase is not JobPhase.ENDED
         if has_found_job and not settings.rendezvous.is_join_timeout_given:
             # The missing voters may be in repair, and the survivors need this node's vote then.
-            why = standing.why_nobody_leads
+            why = view.why_nobody_leads
             deadline = math.inf
-        elif standing.why_nobody_leads:
-            why = standing.why_nobody_leads
+        elif view.why_nobody_leads:
+            why = view.why_nobody_leads
             deadline = began_at + settings.node.join_timeout_s
         else:
             # Nothing is known of the job yet.
-            reasons = (standing.reasons.get(endpoint, "no job yet") for endpoint in endpoints)
+            reasons = (view.reasons.get(endpoint, "no job yet") for endpoint in endpoints)
             why = "; ".join(dict.fromkeys(reasons))
             deadline = began_at + settings.rendezvous.connect_timeout
         if time.monotonic() >= deadline:
             raise _unreachable(settings, why)
-        is_warning_due = not standing.council and time.monotonic() >= began_at + WARN_AFTER_S
+        is_warning_due = not view.cluster and time.monotonic() >= began_at + WARN_AFTER_S
         # The warning is held back until every known address has been tried.
-        if is_warning_due and standing.has_searched and not has_warned:
+        if is_warning_due and view.has_searched and not has_warned:
             has_warned = True
             _warn_of_waiting(settings, why, deadline)
         time.sleep(POLL_S)
-    return standing
+    return view
 
 
 def _warn_of_waiting(settings: JobSettings, why: str, deadline: float) -> None:
-    where = ",".join(settings.meeting.endpoints)
+    where = ",".join(settings.endpoints.given)
     left_s = deadline - time.monotonic()
     log.warning("no lighthouse at %s yet (%s); it is tried for %.0f s more", where, why, left_s)
 
 
 def _unreachable(settings: JobSettings, why: str) -> LighthouseUnreachable:
     return LighthouseUnreachable(
-        f"no lighthouse at {','.join(settings.meeting.endpoints)} ({why}): start the job's node "
+        f"no lighthouse at {','.join(settings.endpoints.given)} ({why}): start the job's node "
         "there, or correct --rdzv-endpoint. If that node is dead but the job is still running, "
         "add a living node to --rdzv-endpoint, after a comma"
     )

@@ -1,8 +1,9 @@
 """Logs whether a job depends on a single node, and stores the addresses of the job's voters.
 
 The *lighthouse* is the server that coordinates a job. Under failover, the job's agents (its
-`everstep run` processes) form a *council*, whose *voters* elect the agent that runs the lighthouse.
-Their addresses are stored on this machine, so that a restarted agent can find the job again.
+`everstep run` processes) form a *Raft cluster*, whose *voters* elect the agent that runs the
+lighthouse. Their addresses are stored on this machine, so that a restarted agent can find the job
+again.
 """
 
 import contextlib
@@ -13,12 +14,12 @@ from collections.abc import Iterator
 
 import msgspec
 
-from everstep.core.failover.letters import JobPhase, Peer
+from everstep.core.failover.messages import JobPhase, Peer
 from everstep.core.types import host_and_port
 from everstep.errors import ConfigError
-from everstep.launcher.config.meeting import FAILOVER_NODES_MIN, Failover
+from everstep.launcher.config.endpoints import FAILOVER_NODES_MIN, Failover
 from everstep.launcher.config.settings import JobSettings
-from everstep.lighthouse.failover import FailoverNode, Standing
+from everstep.lighthouse.failover import ClusterView, FailoverNode
 from everstep.link.discovery import known_nodes
 from everstep.link.discovery.known_nodes import KnownNodes
 from everstep.link.websocket.dial import LinkTarget
@@ -26,7 +27,7 @@ from everstep.link.websocket.dial import LinkTarget
 POLL_S = 0.25
 # Voters change one at a time, so they are logged only after this many polls without a change.
 STEADY_POLLS = 4
-# A warning is logged once the council has had no leader for this long. An election takes less.
+# A warning is logged once the Raft cluster has had no leader for this long. An election takes less.
 WARN_LEADERLESS_AFTER_S = 4.0
 
 log = logging.getLogger("everstep.launcher")
@@ -34,16 +35,16 @@ log = logging.getLogger("everstep.launcher")
 
 def log_which_node_is_needed(settings: JobSettings) -> None:
     """Log whether a job of replica groups depends on one node. Call this when the job starts."""
-    meeting = settings.meeting
-    # `endpoints` has the addresses at which an agent runs the lighthouse for other nodes.
-    if not meeting.endpoints:
+    endpoints = settings.endpoints
+    # `given` has the addresses at which an agent runs the lighthouse for other nodes.
+    if not endpoints.given:
         # Either the lighthouse runs outside of the agents, or this is the job's only node.
-        if settings.options.failover and meeting.lighthouse is not None:
+        if settings.options.failover and endpoints.lighthouse is not None:
             log.info("failover is off, since this job has a lighthouse of its own")
         return
     # The message below is for a job of several nodes without failover. With failover, the answer
-    # depends on the current voters, so CouncilNews logs it.
-    if meeting.is_alone or meeting.failover is not Failover.OFF:
+    # depends on the current voters, so ClusterNews logs it.
+    if endpoints.is_alone or endpoints.failover is not Failover.OFF:
         return
     remedy = "give --failover on three or more nodes"
     # At this point, automatic groups are not yet listed in `settings.replica_groups`.
@@ -51,7 +52,7 @@ def log_which_node_is_needed(settings: JobSettings) -> None:
     # With automatic groups, failover is the default from three nodes on, and needs no option.
     if are_groups_automatic and settings.node.max_nodes == 2:
         remedy = "use three or more nodes"
-    host, _ = host_and_port(meeting.endpoints[0])
+    host, _ = host_and_port(endpoints.given[0])
     log.info(
         "this job needs the node %s: if that dies, the others wait until it is back. To avoid "
         "that, %s, or run `everstep lighthouse` elsewhere and give --lighthouse",
@@ -60,8 +61,8 @@ def log_which_node_is_needed(settings: JobSettings) -> None:
     )
 
 
-class CouncilNews:
-    """Watches this agent's council from a thread, logs what changes, and stores its addresses."""
+class ClusterNews:
+    """Watches this agent's Raft cluster from a thread, logs changes, and stores its addresses."""
 
     def __init__(self, node: FailoverNode, target: LinkTarget, known: KnownNodes) -> None:
         self._node = node
@@ -86,9 +87,9 @@ class CouncilNews:
 
         def watch() -> None:
             while not stop.wait(POLL_S):
-                self._poll(self._node.standing())
+                self._poll(self._node.cluster_view())
 
-        thread = threading.Thread(target=watch, name="everstep-council-news", daemon=True)
+        thread = threading.Thread(target=watch, name="everstep-cluster-news", daemon=True)
         thread.start()
         try:
             yield
@@ -99,42 +100,41 @@ class CouncilNews:
     def forget_job(self, *, finished_with: str) -> None:
         """Drop the stored voters, since the job has ended. Call this after the `watching` block.
 
-        `finished_with` is the council's id if the training is complete, and "" otherwise. The id is
-        stored, so that the next agent on this machine stays out of the finished council.
+        `finished_with` is the Raft cluster's id if the training is complete, and "" otherwise. The
+        id is stored, so that the next agent on this machine stays out of the finished cluster.
         """
         self._store(msgspec.structs.replace(self._known, voters=(), finished_with=finished_with))
 
-    def _poll(self, standing: Standing) -> None:
-        if standing.voters == self._voters:
+    def _poll(self, view: ClusterView) -> None:
+        if view.voters == self._voters:
             self._polls_without_change += 1
         else:
             self._polls_without_change = 0
-        self._voters = standing.voters
-        if self.is_quiet or standing.phase is JobPhase.ENDED:
+        self._voters = view.voters
+        if self.is_quiet or view.phase is JobPhase.ENDED:
             return
-        voters = tuple(voter.address for voter in standing.voters)
+        voters = tuple(voter.address for voter in view.voters)
         if voters and voters != self._known.voters:
             self._store(msgspec.structs.replace(self._known, voters=voters))
-        if standing.leader is None:
-            self._warn_if_leaderless(standing)
+        if view.leader is None:
+            self._warn_if_leaderless(view)
             return
-        has_leader_changed = self._leader not in (None, standing.leader)
+        has_leader_changed = self._leader not in (None, view.leader)
         has_warned_of_no_leader = bool(self._logged_why_leaderless)
         if has_leader_changed or has_warned_of_no_leader:
-            log.info("the lighthouse runs on %s now", standing.leader.address)
-        self._leader = standing.leader
+            log.info("the lighthouse runs on %s now", view.leader.address)
+        self._leader = view.leader
         self._logged_why_leaderless = ""
         if self._polls_without_change >= STEADY_POLLS:
-            self._log_voters(standing.leader, voters)
+            self._log_voters(view.leader, voters)
 
-    def _warn_if_leaderless(self, standing: Standing) -> None:
-        why = standing.why_nobody_leads
+    def _warn_if_leaderless(self, view: ClusterView) -> None:
+        why = view.why_nobody_leads
         is_news = (
-            standing.without_leader_s >= WARN_LEADERLESS_AFTER_S
-            and why != self._logged_why_leaderless
+            view.without_leader_s >= WARN_LEADERLESS_AFTER_S and why != self._logged_why_leaderless
         )
-        has_found_council = bool(standing.council)
-        if is_news and has_found_council:
+        has_found_cluster = bool(view.cluster)
+        if is_news and has_found_cluster:
             self._logged_why_leaderless = why
             log.warning("no lighthouse leads: %s", why)
 

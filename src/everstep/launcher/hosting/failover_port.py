@@ -1,6 +1,6 @@
 """Works out where an agent listens under failover, and by which address the others reach it.
 
-Every agent (a node's `everstep run` process) listens on a port, its door. Suppose that the job has
+Every agent (a node's `everstep run` process) listens on a port, its proxy. Suppose that the job has
 `--rdzv-endpoint node0:29400`. Then there are three cases:
 
 - An agent on node0 takes port 29400, and so *serves* the endpoint. The others look for it there.
@@ -36,10 +36,10 @@ class Port:
 
 def open_port(settings: JobSettings) -> Port:
     """Listen for the job's other nodes. Raises ConfigError."""
-    meeting = settings.meeting
-    bind = meeting.lighthouse_bind
+    endpoints = settings.endpoints
+    bind = endpoints.lighthouse_bind
     # First try the endpoints that name this machine, and that this agent may serve.
-    for endpoint in meeting.own_endpoints:
+    for endpoint in endpoints.own:
         host, number = host_and_port(endpoint)
         # `bind` is either the wildcard address, or a loopback address. In the second case listen
         # on the endpoint's host, which may be another loopback address, such as 127.0.0.2.
@@ -48,13 +48,13 @@ def open_port(settings: JobSettings) -> Port:
             return Port(_listener(listen_on, number), endpoint)
         except OSError as error:
             # This is an error only if this node must host the lighthouse.
-            if meeting.hosts_lighthouse and not meeting.hosts_only_if_free:
+            if endpoints.hosts_lighthouse and not endpoints.hosts_only_if_free:
                 raise _cannot_listen(bind, number, error) from error
-    hosts = [_host_of(endpoint) for endpoint in meeting.endpoints]
+    hosts = [_host_of(endpoint) for endpoint in endpoints.given]
     # On an endpoint's machine, leave the usual port to the agent that serves the endpoint.
     if not any(map(is_this_host, hosts)):
         try:
-            return Port(_listener(bind, meeting.lighthouse_port), endpoint=None)
+            return Port(_listener(bind, endpoints.lighthouse_port), endpoint=None)
         except OSError:
             # Another job uses that port here. Any port will do, since the agent announces its port.
             pass
@@ -85,7 +85,7 @@ def own_address(settings: JobSettings, port: Port, others: Iterable[str]) -> str
     # machine, use that name.
     if port.endpoint:
         return joined((_host_of(port.endpoint), port.number))
-    for endpoint in settings.meeting.endpoints:
+    for endpoint in settings.endpoints.given:
         if is_this_host(_host_of(endpoint)):
             return joined((_host_of(endpoint), port.number))
     return None

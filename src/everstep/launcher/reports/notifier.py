@@ -148,7 +148,7 @@ class Notifier:
 
     def _is_voter(self) -> bool:
         hosted = self._hosted()
-        return isinstance(hosted, FailoverNode) and hosted.standing().is_voter
+        return isinstance(hosted, FailoverNode) and hosted.cluster_view().is_voter
 
     def _note_failed_poll(self, error: EverstepError) -> None:
         if not isinstance(error, LighthouseUnreachable):
@@ -197,7 +197,7 @@ class Notifier:
         )
         if isinstance(self._hosted(), FailoverNode):
             # Under failover, `_last_error` already names the missing nodes and the remedy. That
-            # text comes from this agent's door (lighthouse/door.py), through which the polls go.
+            # text comes from this agent's proxy (lighthouse/proxy.py), through which the polls go.
             advice = ""
         self._send(
             Alarm(AlarmCause.LIGHTHOUSE_GONE, title), self._compose_body(self._last_error, advice)

@@ -12,7 +12,7 @@ const dialog = document.getElementById("dialog");
 let mayOperate = false;
 let lastMessageAt = 0;
 // Under failover, these addresses lead to the job's lighthouse too.
-let doors = [];
+let proxies = [];
 
 // ---- building what is shown. Every text becomes a text node: names and errors are never read as HTML.
 
@@ -369,7 +369,7 @@ function onMessage(message) {
   if (data === undefined) return;
   const value = JSON.parse(data);
   lastMessageAt = Date.now();
-  doors = value?.doors ?? doors;
+  proxies = value?.doors ?? proxies;
   if (kind === "access") mayOperate = value.may_operate;
   else if (job) showJob(value);
   else showJobs(value);
@@ -403,8 +403,8 @@ function showStaleness() {
   // The key goes along only if the reader follows a link.
   const key = sessionStorage.getItem("key");
   const place = location.pathname + (key ? `#key=${encodeURIComponent(key)}` : "");
-  for (const door of isStale ? doors.filter((each) => each !== location.host) : [])
-    link.append("; try ", h("a", { href: `//${door}${place}` }, door));
+  for (const proxy of isStale ? proxies.filter((each) => each !== location.host) : [])
+    link.append("; try ", h("a", { href: `//${proxy}${place}` }, proxy));
 }
 
 const given = /^#key=(.+)$/.exec(location.hash);

@@ -21,7 +21,7 @@ from everstep.link.websocket.dial import (
 # This is aiohttp's answer to a path that it does not know.
 NO_SUCH_ROUTE = "404: Not Found"
 # Under failover, an agent sets this header when it answers a request itself, because it has no
-# lighthouse to forward the request to (lighthouse/door.py).
+# lighthouse to forward the request to (lighthouse/proxy.py).
 NOBODY_LEADS = "Everstep-Nobody-Leads"
 # With several lighthouses, the connect timeout after which the next one is tried.
 TRY_NEXT_AFTER_S = 1.5

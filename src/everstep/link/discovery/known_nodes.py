@@ -2,7 +2,7 @@
 
 The file lets a restarted agent (`everstep run`), or `everstep status`, find the job even if the
 node at `--rdzv-endpoint` is dead. An agent can do without the file: the agent that leads keeps
-polling the addresses of lost nodes, and so finds a new agent there (core/failover/council.py).
+polling the addresses of lost nodes, and so finds a new agent there (core/failover/raft_cluster.py).
 """
 
 import contextlib
@@ -27,8 +27,8 @@ class KnownNodes(msgspec.Struct, frozen=True, kw_only=True):
     voters: tuple[str, ...] = ()
     # True if the job uses the token from `local_lighthouses.own_token`.
     has_own_token: bool = False
-    # If the training is complete, this is the id of the council that ran it, and otherwise "". The
-    # next agent here does not join that council, whose last agents may still be ending.
+    # If the training is complete, this is the id of the Raft cluster that ran it, and otherwise "".
+    # The next agent here does not join that cluster, whose last agents may still be ending.
     finished_with: str = ""
 
 

@@ -36,7 +36,7 @@ class LocalLighthouse(msgspec.Struct, frozen=True, kw_only=True):
     # The process in which the lighthouse runs.
     pid: int = msgspec.field(default_factory=os.getpid)
     # True if the lighthouse listens on loopback only. Otherwise `url` is an agent's failover port
-    # (lighthouse/door.py), and the token is one that the user gave.
+    # (lighthouse/proxy.py), and the token is one that the user gave.
     is_private: bool = True
     # The job's `--rdzv-endpoint` addresses under failover, where each agent has its own entry.
     # Entries with the same job id and endpoints belong to one job.

@@ -35,7 +35,7 @@ from everstep.link.websocket.dial import (
     dial,
 )
 from everstep.link.websocket.outage_log import OutageLog
-from everstep.link.websocket.retries import STABLE_LINK_S, Backoff, FirstLinkWait, with_doors
+from everstep.link.websocket.retries import STABLE_LINK_S, Backoff, FirstLinkWait, with_proxies
 from everstep.link.websocket.traffic import Traffic
 from everstep.net import fork_guard
 from everstep.net.tcp_options import set_tcp_options
@@ -110,9 +110,9 @@ class LinkClient(Generic[MessageT]):
         self._fd = -1
         # This host's address on the link that was opened last.
         self.local_host = ""
-        # Under failover, the addresses of the agents' ports (*doors*), which forward to the
+        # Under failover, the addresses of the agents' ports (*proxies*), which forward to the
         # lighthouse. The lighthouse sends this list in the handshake.
-        self._doors: tuple[str, ...] = ()
+        self._proxies: tuple[str, ...] = ()
 
     def __enter__(self) -> "LinkClient[MessageT]":
         self.start()
@@ -260,8 +260,8 @@ class LinkClient(Generic[MessageT]):
                 error, aiohttp.ClientConnectorError | aiohttp.ServerTimeoutError
             )
             if could_not_connect:
-                # Under failover, the next tries also dial the doors that we know of.
-                self._target = with_doors(self._target, self._doors)
+                # Under failover, the next tries also dial the proxies that we know of.
+                self._target = with_proxies(self._target, self._proxies)
 
     def _warn_or_give_up(self, first_wait: FirstLinkWait, now: float) -> None:
         """Warn or give up if the wait for the first link has lasted too long."""
@@ -277,8 +277,8 @@ class LinkClient(Generic[MessageT]):
                 first_wait.give_up_at - now,
             )
 
-    def _note_doors(self, doors: tuple[str, ...]) -> None:
-        self._doors = doors
+    def _note_proxies(self, proxies: tuple[str, ...]) -> None:
+        self._proxies = proxies
 
     async def _connect_once(
         self, session: aiohttp.ClientSession, soft_deadline: float | None
@@ -290,7 +290,9 @@ class LinkClient(Generic[MessageT]):
         timeout_s = CONNECT_TIMEOUT_S + auth.HANDSHAKE_S
         if soft_deadline is not None:
             timeout_s = min(timeout_s, max(DIAL_TIMEOUT_MIN_S, soft_deadline - time.monotonic()))
-        websocket = await asyncio.wait_for(dial(session, self._target, self._note_doors), timeout_s)
+        websocket = await asyncio.wait_for(
+            dial(session, self._target, self._note_proxies), timeout_s
+        )
         # `set_tcp_options` also returns the socket's descriptor.
         self._fd = set_tcp_options(websocket.get_extra_info("socket"))
         self.local_host, *_ = websocket.get_extra_info("sockname") or ("",)

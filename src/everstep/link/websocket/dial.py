@@ -39,7 +39,7 @@ class LinkTarget:
     list is one of two things:
 
     - Several lighthouses that share one `--state`. Only the one that leads accepts links.
-    - Under failover, agents' ports (*doors*), which all forward to the same lighthouse.
+    - Under failover, agents' ports (*proxies*), which all forward to the same lighthouse.
     """
 
     url: str
@@ -92,14 +92,14 @@ def not_a_lighthouse_message(url: str) -> str:
 async def dial(
     session: aiohttp.ClientSession,
     target: LinkTarget,
-    on_doors: Callable[[tuple[str, ...]], None] = lambda _: None,
+    on_proxies: Callable[[tuple[str, ...]], None] = lambda _: None,
 ) -> aiohttp.ClientWebSocketResponse:
     """Connect to the lighthouse that leads, and return once both sides are authenticated.
 
     All of the target's URLs are tried at once. If two different lighthouses accept us, the groups
     of one job could end up at different ones, so this raises LighthouseRefused.
 
-    Under failover, `on_doors` gets the addresses of the agents that forward to this lighthouse.
+    Under failover, `on_proxies` gets the addresses of the agents that forward to this lighthouse.
 
     Raises LighthouseRefused, RemoteProtocolError, and aiohttp's and the system's errors.
     """
@@ -120,8 +120,8 @@ async def dial(
         await asyncio.wait(url_of_task.keys(), timeout=SECOND_ANSWER_WAIT_S)
         connected = [task for task in url_of_task if task.done() and task.exception() is None]
         websockets, answers = zip(*(task.result() for task in connected), strict=True)
-        # Several answers are fine if they come from one lighthouse, through different doors.
-        # `doors[0]` is the door of the agent that runs the lighthouse, and so identifies it.
+        # Several answers are fine if they come from one lighthouse, through different proxies.
+        # `doors[0]` is the proxy of the agent that runs the lighthouse, and so identifies it.
         is_one_lighthouse = len(connected) == 1 or all(
             answer.doors and answer.doors[0] == answers[0].doors[0] for answer in answers
         )
@@ -136,7 +136,7 @@ async def dial(
                 "share, or name only one of them"
             )
             raise LighthouseRefused(RefusalCode.BAD_CONFIG, detail)
-        on_doors(answers[0].doors)
+        on_proxies(answers[0].doors)
         first: aiohttp.ClientWebSocketResponse = websockets[0]
         return first
     finally:

@@ -61,13 +61,13 @@ class Backoff:
         return pause_s
 
 
-def with_doors(target: LinkTarget, doors: tuple[str, ...]) -> LinkTarget:
-    """Return `target` with `doors` put in front of its addresses.
+def with_proxies(target: LinkTarget, proxies: tuple[str, ...]) -> LinkTarget:
+    """Return `target` with `proxies` put in front of its addresses.
 
-    Under failover, a *door* is the HOST:PORT of a node's agent, which forwards to the lighthouse.
+    Under failover, a *proxy* is the HOST:PORT of a node's agent, which forwards to the lighthouse.
     """
-    if not doors:
+    if not proxies:
         return target
-    door_urls = [f"http://{door}" for door in doors]
-    urls = list(dict.fromkeys([*door_urls, *target.urls]))
+    proxy_urls = [f"http://{proxy}" for proxy in proxies]
+    urls = list(dict.fromkeys([*proxy_urls, *target.urls]))
     return dataclasses.replace(target, url=",".join(urls[:URLS_MAX]))

@@ -79,8 +79,8 @@ class LinkServer:
     - `on_authenticated` is called with the HTTP request of each client that is accepted.
     - `is_leading` returns False when another lighthouse may have taken over from this one. `send`
       then drops every message, and new clients are refused.
-    - `doors` returns the addresses that forward to this lighthouse under failover. Clients get them
-      in the handshake.
+    - `proxies` returns the addresses that forward to this lighthouse under failover. Clients get
+      them in the handshake.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class LinkServer:
         first_message_timeout_s: float = FIRST_MESSAGE_TIMEOUT_S,
         on_authenticated: Callable[[web.Request], None] = lambda _: None,
         is_leading: Callable[[], bool] = lambda: True,
-        doors: Callable[[], tuple[str, ...]] = tuple,
+        proxies: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
         # Each role has a listener, and a decoder for its messages.
         self._roles: dict[str, tuple[Any, Callable[[bytes], Any]]] = {
@@ -106,7 +106,7 @@ class LinkServer:
         self._first_message_timeout_s = first_message_timeout_s
         self._on_authenticated = on_authenticated
         self._is_leading = is_leading
-        self._doors = doors
+        self._proxies = proxies
         # The authenticated links, by number.
         self._links: dict[int, _Link] = {}
         # All connections, including those that are not authenticated yet or are closing.
@@ -254,7 +254,7 @@ class LinkServer:
         refusal: Refused | None = listener.admit(answer.job_id)
         if refusal is not None:
             return refusal
-        accepted = auth.Accepted(verdict.mac, self._doors())
+        accepted = auth.Accepted(verdict.mac, self._proxies())
         link.write(_frame(_BINARY, auth.encode(accepted)))
         return answer
 

@@ -20,7 +20,7 @@ from everstep.core.lighthouse.failures.decision import Lost, Pending, RoundView,
 from everstep.core.lighthouse.failures.grant import abandon_founding, close_round
 from everstep.core.lighthouse.membership.founding import SIGNS_OF_DEATH
 from everstep.core.lighthouse.membership.proposals import Proposer
-from everstep.core.lighthouse.state import way_out
+from everstep.core.lighthouse.state import operator_advice
 from everstep.core.lighthouse.state.eviction import evict
 from everstep.core.lighthouse.state.failed_builds import FailedBuild, FailedBuilds
 from everstep.core.lighthouse.state.lighthouse_state import KNOWN_DEAD, JobState, OpenRound
@@ -316,10 +316,10 @@ class FailureRounds:
             case Lost():
                 # An absent group that may hold the weights is *missed*. The text names such groups,
                 # and advises the operator how to give them up. It is "" if no group is missed.
-                if about_missed := way_out.describe_missed(state, now):
+                if about_missed := operator_advice.describe_missed(state, now):
                     # Just after the lighthouse's start, the groups may yet connect. The text then
                     # says only that the lighthouse waits for them, and gives no advice.
-                    is_early = way_out.has_just_begun(state, now)
+                    is_early = operator_advice.has_just_begun(state, now)
                     return self._tell_why_undecided(about_missed, is_advice_withheld=is_early)
                 return self._tell_why_undecided(NOBODY_HOLDS)
             case Won(survivors) if self._risks_evicting_last_holder(survivors):

@@ -15,7 +15,7 @@ does, the process is a *stranger*, and the group stays in `JobState.missed`.
 from collections.abc import Sequence
 
 from everstep.core.events import EventKind, JobEvent, Publish, of_quorum
-from everstep.core.lighthouse.state import releases, way_out
+from everstep.core.lighthouse.state import operator_advice, releases
 from everstep.core.lighthouse.state.lighthouse_state import KNOWN_DEAD, JobState
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.messages import Close, Effect, Refused, Send, Switch, Waiting
@@ -91,7 +91,7 @@ class Founding:
         if self._joiners and self._may_anybody_hold_state():
             self._deadline = None
             why = self.why_nothing_begins(now)
-            is_early = way_out.has_just_begun(state, now)
+            is_early = operator_advice.has_just_begun(state, now)
             return self._tell_why_waiting(why, now, is_advice_withheld=is_early)
         if not self._joiners:
             self._deadline = None
@@ -146,16 +146,16 @@ class Founding:
         state = self._state
         if state.current is not None or not self._may_anybody_hold_state():
             return ""
-        if way_out.has_just_begun(state, now):
-            return way_out.JUST_BEGUN
-        if text_about_missed := way_out.describe_missed(state, now):
+        if operator_advice.has_just_begun(state, now):
+            return operator_advice.JUST_BEGUN
+        if text_about_missed := operator_advice.describe_missed(state, now):
             return f"{text_about_missed}. Nothing begins beside them"
         if state.strangers:
             return "the lighthouse is learning about the job from the groups that hold its state"
         return (
             "the lighthouse's journal could not be read, so nobody knows which groups hold the "
             "job's state. Nothing begins beside them until all groups are here. "
-            f"{way_out.how_to_begin_anew(state.config)}"
+            f"{operator_advice.how_to_begin_anew(state.config)}"
         )
 
     def abandon_lost_history(self) -> list[Effect]:

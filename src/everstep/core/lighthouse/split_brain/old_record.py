@@ -6,7 +6,7 @@ calls these functions for each Hello that it judges.
 
 `state` is always the lighthouse's JobState. A process's state is its training state: the weights.
 
-Each record has an id, in fields that are named `lighthouse`. `state.lighthouse` is the id of this
+Each record has an id, which messages call `lighthouse`. `state.record_id` is the id of this
 record. `hello.lighthouse` is the id of the record under which the process was last welcomed. An old
 copy has the same id as its original, but a lighthouse that has lost its record makes a new id.
 
@@ -38,7 +38,7 @@ def is_outdated(state: JobState, hello: Hello, branch: Branch | None) -> bool:
     job now has two training states, and the operator chooses between them (rivals.py).
     """
     served = state.served
-    if served is None or hello.lighthouse != state.lighthouse:
+    if served is None or hello.lighthouse != state.record_id:
         return False
     # The process's weights descend from the current quorum, and have reached a quorum that is
     # missing from the record. `has_issued` is True for the quorum ids that the record knows.
@@ -87,7 +87,7 @@ def _brings_news(state: JobState, hello: Hello) -> bool:
     newest = hello.report.newest
     if newest is None or state.has_issued(hello.lighthouse, newest):
         return False
-    is_from_other_record = hello.lighthouse != state.lighthouse
+    is_from_other_record = hello.lighthouse != state.record_id
     # `highest_id_seen` is the highest quorum id of this record that the lighthouse has read, in the
     # journal or in an earlier Hello. The comparison keeps a repeated Hello from being news again.
     return is_from_other_record or newest > state.highest_id_seen
@@ -118,7 +118,7 @@ def advance_ids_past(state: JobState, hello: Hello) -> None:
     This function also keeps `state.highest_id_seen` up to date.
     """
     newest = hello.report.newest or QuorumId(0, 0)
-    if hello.lighthouse == state.lighthouse:
+    if hello.lighthouse == state.record_id:
         state.highest_id_seen = max(state.highest_id_seen, newest)
         # The process's ids come from this record. A new epoch is needed only if they exceed the
         # most recent ids that the lighthouse has issued.

@@ -16,9 +16,9 @@ States are compared by their *branch*, the sequence of quorums that they have go
 import msgspec
 
 from everstep.core.lighthouse.split_brain import strangers_quorum
-from everstep.core.lighthouse.state import way_out
+from everstep.core.lighthouse.state import operator_advice
 from everstep.core.lighthouse.state.lighthouse_state import JobState
-from everstep.core.lighthouse.state.way_out import Rival
+from everstep.core.lighthouse.state.operator_advice import Rival
 from everstep.core.messages import Effect, Waiting
 from everstep.core.types import Log
 
@@ -73,7 +73,7 @@ class Rivals:
         groups = [rival.groups for rival in rivals]
         if groups != self._rival_groups:
             self._rival_groups = groups
-            self._choice_text = way_out.choice(self._state.config, rivals)
+            self._choice_text = operator_advice.choice(self._state.config, rivals)
             self._has_warned = False
         return self._choice_text
 

@@ -13,7 +13,7 @@ In the comments, "state" means training state. The variable `state` is the light
 
 from everstep.core.branches import Branch
 from everstep.core.lighthouse.split_brain import old_record
-from everstep.core.lighthouse.state import way_out
+from everstep.core.lighthouse.state import operator_advice
 from everstep.core.lighthouse.state.eviction import evict_without_event
 from everstep.core.lighthouse.state.lighthouse_state import JobState, Stranger
 from everstep.core.messages import Effect, Persist
@@ -90,7 +90,7 @@ def quorum_of(state: JobState, branch: Branch) -> Quorum | None:
 
 def _explain_wait(state: JobState, now: float, general_reason: str) -> str:
     """Return a text about the groups that the job waits for, or else `general_reason`."""
-    return way_out.describe_missed(state, now) or general_reason
+    return operator_advice.describe_missed(state, now) or general_reason
 
 
 def _may_newer_state_come(state: JobState, quorum: Quorum, now: float) -> bool:

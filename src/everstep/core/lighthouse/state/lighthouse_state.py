@@ -61,8 +61,9 @@ class OpenRound(msgspec.Struct):
     reports: dict[MemberId, Report] = {}
     # Why the round cannot be decided, as last sent to the members.
     why_undecided: str = ""
-    # `why_undecided` usually includes advice on how the operator can end the wait (way_out.py).
-    # Just after the lighthouse's start the advice is withheld, since groups may yet connect.
+    # `why_undecided` usually includes advice on how the operator can end the wait
+    # (operator_advice.py). Just after the lighthouse's start the advice is withheld, since groups
+    # may yet connect.
     is_advice_withheld: bool = False
     # This is set if the round was opened because a process group could not be built.
     failed_build: FailedBuild | None = None
@@ -144,8 +145,8 @@ class JobState:
         # A training state is *obsolete* if the job has finished with it, or has given it up.
         self.obsolete_branches = record.closed
         self.start_step = record.start_step  # the step at which the history began
-        # Despite its name, this is the id of the record. It survives a restart of the lighthouse.
-        self.lighthouse = record.lighthouse
+        # The id of the record. It survives a restart of the lighthouse.
+        self.record_id = record.lighthouse
         self.epoch = record.epoch + 1
         self.seq = 0
         # An upper bound on the quorum ids issued under this record, usually the most recent one.
@@ -251,19 +252,19 @@ class JobState:
     @property
     def issued(self) -> Branch:
         """The branch of all quorums that were issued under this record, proposals included."""
-        return Branch(self.lighthouse, self.history, self.newest, self.gaps)
+        return Branch(self.record_id, self.history, self.newest, self.gaps)
 
     @property
     def served(self) -> Branch | None:
         """The part of `issued` that ends with the current quorum, without later proposals."""
         return self.issued.up_to(self.current.id) if self.current is not None else None
 
-    def has_issued(self, lighthouse: str, quorum_id: QuorumId) -> bool:
+    def has_issued(self, record_id: str, quorum_id: QuorumId) -> bool:
         """Return whether the quorum id was issued under this record, in any of the job's histories.
 
-        `lighthouse` is the id of the record that `quorum_id` comes from.
+        `record_id` is the id of the record that `quorum_id` comes from.
         """
-        return lighthouse == self.lighthouse and self.issued.has_passed(quorum_id)
+        return record_id == self.record_id and self.issued.has_passed(quorum_id)
 
     def holders(self) -> Iterator[Peer]:
         """Yield the members of the current quorum that are connected and hold its state."""
@@ -384,7 +385,7 @@ class JobState:
         continues `branch` instead, with `quorum` as the current quorum.
         """
         self.forget_quorums()
-        self.lighthouse = branch.lighthouse
+        self.record_id = branch.lighthouse
         self.history = branch.history
         self.current = quorum
         # Take over the branch's ids first, so that `begin_epoch` notes the gap that follows them.
@@ -465,7 +466,7 @@ class JobState:
                 named_workers.append((member, workers))
         record = JournalRecord(
             job_id=self.config.job_id,
-            lighthouse=self.lighthouse,
+            lighthouse=self.record_id,
             epoch=self.epoch,
             incarnation_limit=self.incarnation_limit,
             history=self.history,

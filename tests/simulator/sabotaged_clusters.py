@@ -1,11 +1,11 @@
-"""Councils that each lack one rule. The checks of councils.py and failovers.py must catch them."""
+"""Raft clusters that each lack one rule. raft_clusters.py and failovers.py must catch them."""
 
-from everstep.core.failover.council import Council
 from everstep.core.failover.job_endpoints import JobEndpoints
 from everstep.core.failover.raft import Raft
+from everstep.core.failover.raft_cluster import RaftCluster
 from everstep.core.lighthouse.successor import Successor
-from tests.simulator.councils import Cluster
 from tests.simulator.failovers import Life
+from tests.simulator.raft_clusters import Fleet
 
 
 class VotesForAnOlderLog(Raft):
@@ -46,7 +46,7 @@ class StandsWithoutTrial(Raft):
         )
 
 
-class DropsSilentVotersAtOnce(Council):
+class DropsSilentVotersAtOnce(RaftCluster):
     """The leader makes those that answer the voters, without waiting for any commit."""
 
     def _change_voters(self, now, just_heard):
@@ -58,9 +58,9 @@ class DropsSilentVotersAtOnce(Council):
         return super()._change_voters(now, just_heard)
 
 
-class NeverGivesWay(Council):
-    def _gives_way_to(self, council, view):
-        return not self.id and super()._gives_way_to(council, view)
+class NeverGivesWay(RaftCluster):
+    def _gives_way_to(self, cluster, view):
+        return not self.id and super()._gives_way_to(cluster, view)
 
 
 class _EndpointsOfAnyJob(JobEndpoints):
@@ -68,7 +68,7 @@ class _EndpointsOfAnyJob(JobEndpoints):
         return True
 
 
-class TakesAnyJobForItsOwn(Council):
+class TakesAnyJobForItsOwn(RaftCluster):
     def __init__(self, config, now, raft_type=Raft):
         super().__init__(config, now, raft_type)
         self._endpoints = _EndpointsOfAnyJob(config)
@@ -79,13 +79,13 @@ class _OwnEndpointsOnly(JobEndpoints):
         pass
 
 
-class KnowsOnlyItsOwnEndpoints(Council):
+class KnowsOnlyItsOwnEndpoints(RaftCluster):
     def __init__(self, config, now, raft_type=Raft):
         super().__init__(config, now, raft_type)
         self._endpoints = _OwnEndpointsOnly(config)
 
 
-class KeepsIdsOverRestarts(Cluster):
+class KeepsIdsOverRestarts(Fleet):
     """An agent that has lost its memory counts as the voter that it was."""
 
     def agent_id(self, name, start):

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from everstep.core.messages import Close, SendToNodes
+from everstep.core.rendezvous.group_assignments import GroupAssignments
 from everstep.core.rendezvous.node import NodeMachine
 from everstep.core.rendezvous.node_messages import (
     NodeHeartbeat,
@@ -21,8 +22,7 @@ from everstep.core.rendezvous.node_messages import (
     SeatWish,
 )
 from everstep.core.rendezvous.rendezvous import LinkClosed, RendezvousConfig, RendezvousMachine
-from everstep.core.rendezvous.rendezvous_events import NodeMessage, StopSeating
-from everstep.core.rendezvous.seats import Seats
+from everstep.core.rendezvous.rendezvous_events import NodeMessage, StopAssigning
 
 TICK_S = 0.25
 RECONNECT_S = 2.0
@@ -33,12 +33,12 @@ class Node:
     machine: NodeMachine
     link: int = 0
     connects_at: float = 0.0
-    # It was away for so long that the lighthouse may have given its seat to another.
+    # It was away for so long that the lighthouse may have given its group to another.
     was_given_up: bool = False
-    first_seat: Seat | None = None
+    first_assignment: Seat | None = None
 
     @property
-    def seat(self):
+    def assignment(self):
         return self.machine.wish.seat if self.machine.wish else None
 
 
@@ -87,7 +87,7 @@ class World:
             node.connects_at = max(node.connects_at, soonest)
 
     def stop(self):
-        self._perform(self._lighthouse.receive(StopSeating("stopped"), self.now))
+        self._perform(self._lighthouse.receive(StopAssigning("stopped"), self.now))
 
     def leave(self, node):
         self.say(node, node.machine.leave(""))
@@ -127,15 +127,15 @@ class World:
                     self.cut(node, TICK_S)
 
     def _check(self):
-        sure = [node for node in self.nodes if node.seat and not node.was_given_up]
-        numbers = [node.seat.number for node in sure]
+        sure = [node for node in self.nodes if node.assignment and not node.was_given_up]
+        numbers = [node.assignment.number for node in sure]
         assert len(set(numbers)) == len(numbers), "two living nodes are one group"
         for node in sure:
-            node.first_seat = node.first_seat or node.seat
-            assert node.seat == node.first_seat, "a living node has lost its group"
+            node.first_assignment = node.first_assignment or node.assignment
+            assert node.assignment == node.first_assignment, "a living node has lost its group"
 
-    def seated(self):
-        return sorted({node.seat.number for node in self.nodes if node.seat})
+    def assigned(self):
+        return sorted({node.assignment.number for node in self.nodes if node.assignment})
 
 
 def run(seed, lighthouse=RendezvousMachine):
@@ -156,9 +156,9 @@ def run(seed, lighthouse=RendezvousMachine):
         if fault == "cut":
             world.cut(victim, world.random.choice([TICK_S, 10.0]))
         world.wait(12.0)
-        assert world.seated() == list(range(most)), "a group has no node, and a node waits"
+        assert world.assigned() == list(range(most)), "a group has no node, and a node waits"
         if victim.was_given_up:
-            victim.was_given_up, victim.first_seat = False, None
+            victim.was_given_up, victim.first_assignment = False, None
 
 
 def test_through_any_faults_each_group_has_one_node_and_the_living_keep_theirs():
@@ -166,24 +166,24 @@ def test_through_any_faults_each_group_has_one_node_and_the_living_keep_theirs()
         run(seed)
 
 
-class ForgetsWhatNodesHold(Seats):
+class ForgetsWhatNodesHold(GroupAssignments):
     def come(self, spec, wish):
         return super().come(spec, SeatWish(wish.preferred))
 
 
-class NeverFreesASeat(Seats):
+class NeverFreesAGroup(GroupAssignments):
     def go(self, node_id):
         self._barrier.remove(node_id)
 
 
 class ForgetsAtARestart(RendezvousMachine):
-    def _make_seats(self):
+    def _make_assignments(self):
         return ForgetsWhatNodesHold(self._roster)
 
 
-class KeepsTheSeatsOfTheDead(RendezvousMachine):
-    def _make_seats(self):
-        return NeverFreesASeat(self._roster)
+class KeepsTheGroupsOfTheDead(RendezvousMachine):
+    def _make_assignments(self):
+        return NeverFreesAGroup(self._roster)
 
 
 class DoesNotWaitForTheLiving(RendezvousMachine):
@@ -196,7 +196,7 @@ class DoesNotWaitForTheLiving(RendezvousMachine):
     ("sabotaged", "found"),
     [
         (ForgetsAtARestart, "has lost its group|are one group"),
-        (KeepsTheSeatsOfTheDead, "a group has no node"),
+        (KeepsTheGroupsOfTheDead, "a group has no node"),
         (DoesNotWaitForTheLiving, "has lost its group|are one group"),
     ],
 )
@@ -210,21 +210,23 @@ def run_through_outages(seed, lighthouse=RendezvousMachine):
     for _ in range(4):
         world.start()
     world.wait(1.0)
-    seats = [node.seat for node in world.nodes]
+    assignments = [node.assignment for node in world.nodes]
     for length_s in (1.0, 5.0, 30.0):
         for node in world.random.sample(world.nodes, 4):
             world.cut(node, length_s + world.random.uniform(0.0, RECONNECT_S))
             world.wait(TICK_S)
         world.wait(length_s + 12.0)
-        assert [node.seat for node in world.nodes] == seats, "a living node has lost its group"
+        assert [node.assignment for node in world.nodes] == assignments, (
+            "a living node has lost its group"
+        )
 
 
-def test_a_spare_takes_no_seat_when_all_nodes_were_cut_off():
+def test_a_spare_takes_no_group_when_all_nodes_were_cut_off():
     for seed in range(10):
         run_through_outages(seed)
 
 
-def test_a_lighthouse_that_gives_seats_away_in_an_outage_is_caught():
+def test_a_lighthouse_that_gives_groups_away_in_an_outage_is_caught():
     with pytest.raises(AssertionError, match="has lost its group"):
         [run_through_outages(seed, DoesNotWaitForTheLiving) for seed in range(10)]
 
@@ -238,10 +240,10 @@ def run_and_stop(seed, lighthouse=RendezvousMachine):
     world.cut(world.random.choice(world.nodes), world.random.choice([TICK_S, 1.0]))
     world.stop()
     world.start(as_world=world.random.random() < 0.5)
-    unseated = [node for node in world.nodes if not node.seat]
+    unassigned = [node for node in world.nodes if not node.assignment]
     world.wait(2.0)
     while world.nodes:
-        assert not any(node.seat for node in unseated), "a stopped job gives a seat"
+        assert not any(node.assignment for node in unassigned), "a stopped job assigns a group"
         told = [node.machine.closed for node in world.nodes]
         assert all(closed and closed.is_stopped for closed in told), "a node is not told"
         world.leave(world.random.choice(world.nodes))
@@ -249,15 +251,15 @@ def run_and_stop(seed, lighthouse=RendezvousMachine):
     for _ in range(3):
         world.start()
     world.wait(1.0)
-    assert world.seated() == [0, 1, 2], "the stop holds for the next run"
+    assert world.assigned() == [0, 1, 2], "the stop holds for the next run"
 
 
-def test_a_stop_reaches_every_node_and_no_seat_is_given_until_all_have_gone():
+def test_a_stop_reaches_every_node_and_no_group_is_assigned_until_all_have_gone():
     for seed in range(24):
         run_and_stop(seed)
 
 
-class ForgetsTheEnd(Seats):
+class ForgetsTheEnd(GroupAssignments):
     def end(self, why, *, is_stopped=False):
         out = super().end(why, is_stopped=is_stopped)
         self._end = None
@@ -265,12 +267,12 @@ class ForgetsTheEnd(Seats):
 
 
 class StopsOnlyWhoIsConnected(RendezvousMachine):
-    def _make_seats(self):
+    def _make_assignments(self):
         return ForgetsTheEnd(self._roster)
 
 
 def test_a_lighthouse_that_forgets_a_stop_is_caught():
-    with pytest.raises(AssertionError, match=r"gives a seat|is not told"):
+    with pytest.raises(AssertionError, match=r"assigns a group|is not told"):
         [run_and_stop(seed, StopsOnlyWhoIsConnected) for seed in range(24)]
 
 
@@ -279,10 +281,10 @@ def test_no_node_begins_before_as_many_are_here_as_torchrun_would_wait_for():
     world.start(preferred=2)
     world.start(preferred=0)
     world.wait(60.0)
-    assert world.seated() == []
+    assert world.assigned() == []
     world.start(preferred=1)
     world.wait(TICK_S)
-    assert [node.seat for node in world.nodes] == [Seat(2, 3), Seat(0, 3), Seat(1, 3)]
+    assert [node.assignment for node in world.nodes] == [Seat(2, 3), Seat(0, 3), Seat(1, 3)]
 
 
 def test_nodes_that_stay_too_few_are_told_so():
@@ -299,7 +301,7 @@ def test_an_elastic_job_takes_later_nodes_up_to_its_most_and_keeps_the_rest_as_s
     world.wait(6.0)
     third, spare = world.start(), world.start()
     world.wait(1.0)
-    assert (third.seat, spare.seat) == (Seat(2, 2), None)
+    assert (third.assignment, spare.assignment) == (Seat(2, 2), None)
     world.say(third, third.machine.close("the training is complete"))
     assert spare.machine.closed.was_spare
 

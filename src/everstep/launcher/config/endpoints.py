@@ -48,7 +48,7 @@ class Failover(enum.Enum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Meeting:
+class Endpoints:
     """Says where the lighthouse and the workers' store are, and whether this node hosts them."""
 
     # The URL to connect to. None stands for this agent's own lighthouse, wherever that listens.
@@ -67,12 +67,12 @@ class Meeting:
     # No other node can ever join.
     is_alone: bool = False
     # Each HOST:PORT that the command line gives for a lighthouse that runs in an agent.
-    endpoints: tuple[str, ...] = ()
-    # Those of the `endpoints` on which this agent may listen. The others belong to other nodes.
-    own_endpoints: tuple[str, ...] = ()
+    given: tuple[str, ...] = ()
+    # The `given` addresses on which this agent may listen. The others belong to other nodes.
+    own: tuple[str, ...] = ()
     failover: Failover = Failover.OFF
     # A function that lists this machine's addresses to which other nodes have connected so far.
-    # The default returns []. `Access.meeting` (failover.py) supplies the real function.
+    # The default returns []. `Access.endpoints` (failover.py) supplies the real function.
     reached_at: Callable[[], list[str]] = field(default=list, compare=False, repr=False)
 
     @property
@@ -86,10 +86,10 @@ class Meeting:
         return self.lighthouse_port != 0
 
 
-ALONE = Meeting(hosts_lighthouse=True, is_alone=True)
+ALONE = Endpoints(hosts_lighthouse=True, is_alone=True)
 
 
-def where_to_meet(options: ParsedOptions, node_rank: int | None, machine: Machine) -> Meeting:
+def where_to_meet(options: ParsedOptions, node_rank: int | None, machine: Machine) -> Endpoints:
     """Return where this node meets the others.
 
     Raises ConfigError if the options contradict each other, or name no place.
@@ -99,28 +99,28 @@ def where_to_meet(options: ParsedOptions, node_rank: int | None, machine: Machin
             f"{options.named('failover')} and {options.named('no_failover')} contradict each "
             "other; give one"
         )
-    first, *others = _endpoints(options)
-    meeting = _meeting_at(options, first, node_rank, machine)
+    first, *others = _rdzv_endpoints(options)
+    endpoints = _endpoints_at(options, first, node_rank, machine)
     # The rest of this function is about failover. Failover does not apply to a lone node, or to a
     # lighthouse that runs outside of the agents.
-    if not meeting.has_agreed_port or meeting.is_alone:
+    if not endpoints.has_agreed_port or endpoints.is_alone:
         if others:
             raise ConfigError(
                 f"{options.named('rdzv_endpoint')} names several nodes, and this job has only one: "
                 "give --nnodes, or one address"
             )
-        return meeting
-    assert meeting.lighthouse is not None
-    endpoints = (meeting.lighthouse.removeprefix("http://"), *others)
+        return endpoints
+    assert endpoints.lighthouse is not None
+    given = (endpoints.lighthouse.removeprefix("http://"), *others)
     # `--rdzv-conf is_host=0` forbids this node to listen on any of the endpoints.
     may_host = FLAG.parse(options.rdzv_conf.get("is_host") or "1", "--rdzv-conf is_host")
-    own_endpoints = [endpoints[0]] if meeting.hosts_lighthouse else []
+    own_endpoints = [given[0]] if endpoints.hosts_lighthouse else []
     if may_host:
         own_endpoints += [other for other in others if machine.is_here(host_and_port(other)[0])]
     return replace(
-        meeting,
-        endpoints=endpoints,
-        own_endpoints=tuple(own_endpoints),
+        endpoints,
+        given=given,
+        own=tuple(own_endpoints),
         failover=_failover(options, has_several_endpoints=bool(others)),
     )
 
@@ -157,7 +157,7 @@ def _failover(options: ParsedOptions, *, has_several_endpoints: bool) -> Failove
     return Failover.ON if options.replica_groups == AUTO else Failover.IF_REGROUPED
 
 
-def _endpoints(options: ParsedOptions) -> list[str]:
+def _rdzv_endpoints(options: ParsedOptions) -> list[str]:
     """Return each HOST:PORT of an `--rdzv-endpoint` that names several nodes.
 
     Any other value, even "", is returned unparsed, as the list's only entry.
@@ -193,10 +193,10 @@ def _endpoints(options: ParsedOptions) -> list[str]:
     return list(dict.fromkeys(endpoints))
 
 
-def _meeting_at(
+def _endpoints_at(
     options: ParsedOptions, endpoint: str, node_rank: int | None, machine: Machine
-) -> Meeting:
-    """Return the Meeting, except for its fields about failover and endpoints.
+) -> Endpoints:
+    """Return the Endpoints, except for `failover`, `given` and `own`.
 
     `endpoint` is the first address in `--rdzv-endpoint`, or "" if there is none.
     """
@@ -220,14 +220,14 @@ def _meeting_at(
             )
         return ALONE
     if endpoint.lower().startswith(("http://", "https://")):
-        return Meeting(lighthouse=lighthouse_url(endpoint, options.named("rdzv_endpoint")))
+        return Endpoints(lighthouse=lighthouse_url(endpoint, options.named("rdzv_endpoint")))
     if not is_static and not endpoint and nodes_max > 1:
         raise ConfigError(
             f"--rdzv-backend={backend} needs --rdzv-endpoint=HOST:PORT, the same on every node"
         )
     host, port = _address(options, endpoint)
     if is_static:
-        return _static_meeting(options, node_rank, machine, host, port)
+        return _static_endpoints(options, node_rank, machine, host, port)
     # As under torchrun, `--rdzv-conf is_host=...` says whether this node is the host. Without it,
     # this node is the host if the endpoint names its machine.
     if is_host_text := options.rdzv_conf.get("is_host"):
@@ -236,12 +236,14 @@ def _meeting_at(
     return _at_an_agent(options, host, port, is_host=machine.is_here(host), only_if_free=True)
 
 
-def _at_given_lighthouse(options: ParsedOptions, endpoint: str, node_rank: int | None) -> Meeting:
-    """Return the meeting at the lighthouse that `--lighthouse` names."""
+def _at_given_lighthouse(options: ParsedOptions, endpoint: str, node_rank: int | None) -> Endpoints:
+    """Return the endpoints at the lighthouse that `--lighthouse` names."""
     backend = options.rdzv_backend
     assert options.lighthouse is not None
-    meeting = Meeting(lighthouse=lighthouse_url(options.lighthouse, options.named("lighthouse")))
-    if backend == "everstep" and endpoint and lighthouse_url(endpoint) != meeting.lighthouse:
+    endpoints = Endpoints(
+        lighthouse=lighthouse_url(options.lighthouse, options.named("lighthouse"))
+    )
+    if backend == "everstep" and endpoint and lighthouse_url(endpoint) != endpoints.lighthouse:
         raise ConfigError(
             f"{options.named('lighthouse')} and --rdzv-endpoint are two lighthouses; give one "
             "of them"
@@ -253,24 +255,24 @@ def _at_given_lighthouse(options: ParsedOptions, endpoint: str, node_rank: int |
     can_host_store = is_only_node or (node_rank == 0 and options.is_given("master_addr"))
     has_store_port = backend == "static" and options.is_given("master_port")
     if can_host_store and has_store_port and not options.has_explicit_groups:
-        return replace(meeting, store=_address(options, endpoint=""))
-    return meeting
+        return replace(endpoints, store=_address(options, endpoint=""))
+    return endpoints
 
 
-def _static_meeting(
+def _static_endpoints(
     options: ParsedOptions, node_rank: int | None, machine: Machine, host: str, port: int
-) -> Meeting:
-    """Return the meeting of the static backend. `port` is the port of the workers' store."""
+) -> Endpoints:
+    """Return the endpoints of the static backend. `port` is the port of the workers' store."""
     is_one_node = options.max_nodes == 1
     if is_one_node and not options.has_explicit_groups:
         return replace(ALONE, store=(host, port))
     is_host = machine.is_here(host) if node_rank is None else node_rank == 0
     lighthouse_port = port - PORT_DISTANCE if port > LOW_PORT_MAX else port + PORT_DISTANCE
-    meeting = _at_an_agent(
+    endpoints = _at_an_agent(
         options, host, lighthouse_port, is_host=is_host, only_if_free=node_rank is None
     )
     return replace(
-        meeting,
+        endpoints,
         is_alone=is_host and is_one_node and is_loopback(host),
         # Each replica group needs a store of its own, so groups cannot use the one given port.
         store=(host, port) if is_host and not options.has_explicit_groups else None,
@@ -279,8 +281,8 @@ def _static_meeting(
 
 def _at_an_agent(
     options: ParsedOptions, host: str, port: int, *, is_host: bool, only_if_free: bool
-) -> Meeting:
-    """Return the Meeting for a lighthouse that runs in one of the job's agents."""
+) -> Endpoints:
+    """Return the Endpoints for a lighthouse that runs in one of the job's agents."""
     is_alone = is_host and options.max_nodes == 1 and not options.has_explicit_groups
     if port == 0 and is_alone:
         return ALONE
@@ -289,7 +291,7 @@ def _at_an_agent(
     # A single-node job without replica groups needs no port that is open to the network.
     if is_alone or host == "localhost":
         host = "127.0.0.1"
-    return Meeting(
+    return Endpoints(
         lighthouse=lighthouse_url(joined((host, port))),
         hosts_lighthouse=is_host,
         hosts_only_if_free=is_host and only_if_free,

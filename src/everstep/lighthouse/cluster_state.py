@@ -4,7 +4,7 @@ A *record* is the stored state of the job. It counts as written once a majority 
 agents that run Raft, see core/failover/) holds it. A message that depends on a new record is sent
 only after that is written. So a leader that is cut off from the majority sends no such message.
 
-A CouncilState lasts for one Raft term of one leader. It is used like a StateDir or an EtcdState,
+A ClusterState lasts for one Raft term of one leader. It is used like a StateDir or an EtcdState,
 which store the records in a directory or in etcd.
 """
 
@@ -15,10 +15,10 @@ from everstep.core.failover.raft import Raft
 from everstep.core.messages import JournalRecord
 
 
-class CouncilState:
-    """Stores the job's record while `raft` leads this term. Create it on the council's event loop.
+class ClusterState:
+    """Stores the job's record while `raft` leads this term. Create it on the cluster's event loop.
 
-    `propose` adds a record to Raft's log. Call `settle_writes` after each event that the council
+    `propose` adds a record to Raft's log. Call `settle_writes` after each event that the cluster
     has handled, since any of them may commit a write or end the lead.
     """
 
@@ -35,11 +35,11 @@ class CouncilState:
     def leads(self) -> bool:
         return not self._is_closed and self._raft.leads and self._raft.term == self._term
 
-    def journal(self, job_id: str) -> "CouncilJournal":  # noqa: ARG002 - a council has one job
+    def journal(self, job_id: str) -> "ClusterJournal":  # noqa: ARG002 - a cluster has one job
         # Each entry of Raft's log holds the whole record, so Raft keeps only the newest entry.
         entry = self._raft.entry
         why_lost = "it was lost with most of the voters" if entry.is_record_lost else ""
-        return CouncilJournal(self, entry.record, why_lost)
+        return ClusterJournal(self, entry.record, why_lost)
 
     def settle_writes(self) -> None:
         """Complete the writes that Raft has committed. If the lead is lost, fail all writes."""
@@ -71,13 +71,13 @@ class CouncilState:
         await written
 
 
-class CouncilJournal:
+class ClusterJournal:
     """The job's journal, as the voters replicate it. It is used like a `journal.Journal`."""
 
     # The advice for the operator if a write fails.
     remedy = "check the other nodes"
 
-    def __init__(self, state: CouncilState, record: JournalRecord | None, why_lost: str) -> None:
+    def __init__(self, state: ClusterState, record: JournalRecord | None, why_lost: str) -> None:
         self._state = state
         self._record = record
         # This is "" unless the job's record was lost.

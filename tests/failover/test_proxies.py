@@ -51,7 +51,7 @@ class Agents:
         """End it as after an error, so that it does not wait for its clients to leave."""
         self.running.pop(access).__exit__(RuntimeError, RuntimeError(), None)
 
-    def doors(self, access):
+    def proxies(self, access):
         """Return what the lighthouse says of its voters, asked at this agent."""
         with contextlib.suppress(ConfigError, LighthouseUnreachable):
             return job_status(target_of(self.settings(), access.url))["doors"]
@@ -59,7 +59,7 @@ class Agents:
 
     def until_voters(self, asked, wanted):
         addresses = {access.url.removeprefix("http://") for access in wanted}
-        wait_until(lambda: set(self.doors(asked)) == addresses, DEADLINE_S)
+        wait_until(lambda: set(self.proxies(asked)) == addresses, DEADLINE_S)
 
 
 @pytest.fixture
@@ -77,13 +77,13 @@ def party(url):
     return Party(url, job_id="job", token=SECRET)
 
 
-def test_every_door_leads_to_the_lighthouse_before_and_after_its_agent_has_ended(agents):
+def test_every_proxy_leads_to_the_lighthouse_before_and_after_its_agent_has_ended(agents):
     first, second, third = agents.start(), agents.start(), agents.start()
     with party(first.url) as outsider, party(f"{second.url},{third.url}") as of_two:
         of_two.events.expect("open")
         for asked in (first, second, third):
             agents.until_voters(asked, [first, second, third])
-        # It learns the other doors when it connects.
+        # It learns the other proxies when it connects.
         with party(first.url) as latecomer:
             latecomer.events.expect("open")
             agents.end(first)
@@ -154,7 +154,7 @@ def test_a_relay_does_not_serve_its_users_right_to_read_without_the_token(agents
     wait_until(lambda: status_at(second) == 401, DEADLINE_S)
 
 
-def test_the_metrics_and_the_status_name_the_voters_at_any_door(agents):
+def test_the_metrics_and_the_status_name_the_voters_at_any_proxy(agents):
     first, second = agents.start(), agents.start()
     target = target_of(agents.settings(), second.url)
 
@@ -167,7 +167,7 @@ def test_the_metrics_and_the_status_name_the_voters_at_any_door(agents):
         wait_until(lambda: f'address="{agents.endpoint}"}} 1' in metrics(), DEADLINE_S)
 
 
-def test_bytes_that_are_no_request_disturb_no_door(agents):
+def test_bytes_that_are_no_request_disturb_no_proxy(agents):
     first, second = agents.start(), agents.start()
     for access in (first, second):
         for junk in (b"", b"\0" * 100, b"RELAYED ", b"GET /voters HTTP/1.1\r\nHos" + b"x" * 999):

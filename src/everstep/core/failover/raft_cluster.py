@@ -1,24 +1,25 @@
 """The state machine by which a job's agents find each other, and elect who runs the lighthouse.
 
-A *council* is the agents that have agreed on one lighthouse. Up to five of them are voters, and run
-Raft (raft.py). The others only ask who leads. An *endpoint* is an address in `--rdzv-endpoint`. The
-rules are V1 to V11 of docs/protocol.md. This file adds what Raft leaves to its user:
+A *Raft cluster* is the agents that have agreed on one lighthouse. Up to five of them are voters,
+and run Raft (raft.py). The others only ask who leads. An *endpoint* is an address in
+`--rdzv-endpoint`. The rules are V1 to V11 of docs/protocol.md. This file adds what Raft leaves to
+its user:
 
-    finding       A new agent asks every address that it knows, and joins the council that answers.
-    founding      If none answers, the agent at the endpoint creates a council (search.py).
+    finding       A new agent asks every address that it knows, and joins the cluster that answers.
+    founding      If none answers, the agent at the endpoint creates a cluster (search.py).
     inviting      A leader polls the endpoints and lost nodes, so that a new agent there finds it.
-    giving way    If two councils meet, one whose job holds no state yet merges into the other.
+    giving way    If two clusters meet, one whose job holds no state yet merges into the other.
     other jobs    Jobs with the same token and id are told apart (job_endpoints.py).
     the voters    A leader replaces voters that are gone or leaving (voters.py).
-    forcing       One agent takes the lead of a council that has lost its majority (forcing.py).
+    forcing       One agent takes the lead of a cluster that has lost its majority (forcing.py).
 
-Agents send each other *letters* (letters.py). To poll an agent is to send it a `View`, which says
-what the sender knows of its council. The answer is a `View` too. In both, `asked_at` is the address
-that was polled.
+Agents send each other the messages of messages.py. To poll an agent is to send it a `View`, which
+says what the sender knows of its cluster. The answer is a `View` too. In both, `asked_at` is the
+address that was polled.
 
 Each *entry* of Raft's log holds the voters, and the lighthouse's journal *record* of the job.
 
-lighthouse/failover.py feeds the machine its events (council_inputs.py), and sends the letters.
+lighthouse/failover.py feeds the machine its events (cluster_inputs.py), and sends the messages.
 """
 
 from typing import NamedTuple
@@ -26,13 +27,13 @@ from typing import NamedTuple
 import msgspec
 
 from everstep.core.failover.attendance import Attendance
-from everstep.core.failover.council_inputs import CouncilConfig, Event, ForceLead, Leave, NoAnswer
+from everstep.core.failover.cluster_inputs import ClusterConfig, Event, ForceLead, Leave, NoAnswer
 from everstep.core.failover.forcing import RollCall, forced_term
 from everstep.core.failover.job_endpoints import JobEndpoints
-from everstep.core.failover.letters import (
+from everstep.core.failover.messages import (
+    ClusterMessage,
     Entry,
     JobPhase,
-    Letter,
     NotHere,
     Peer,
     Position,
@@ -53,7 +54,7 @@ POLL_S = 0.5
 INVITE_S = 1.0
 # An agent must have been without a leader for this long before it forces the lead, unless the
 # operator orders it. The voters that the agent finds dead may have been replaced long ago, and the
-# council may still have a leader. The wait gives that leader time to invite the agent.
+# cluster may still have a leader. The wait gives that leader time to invite the agent.
 FORCE_AFTER_S = 3.0
 # An agent remembers at most this many addresses of each kind.
 HINTS_MAX = 16
@@ -61,19 +62,19 @@ OTHER_JOBS_MAX = 16
 
 
 class _Precedence(NamedTuple):
-    """Decides which of two councils stays when they meet: the one whose tuple is greater."""
+    """Decides which of two clusters stays when they meet: the one whose tuple is greater."""
 
     trains: bool
     has_leader: bool
     term: int
     voters: int
-    council: str
+    cluster: str
 
 
-class Council:
+class RaftCluster:
     """The state machine of one agent. After each call, check whether `raft.leader` changed."""
 
-    def __init__(self, config: CouncilConfig, now: float, raft_type: type[Raft] = Raft) -> None:
+    def __init__(self, config: ClusterConfig, now: float, raft_type: type[Raft] = Raft) -> None:
         self._config = config
         # The simulator passes subclasses of Raft here.
         self._raft_type = raft_type
@@ -90,19 +91,19 @@ class Council:
         self._endpoints = JobEndpoints(config)
         # For each address at which another job has answered, the endpoints of that job.
         self.other_jobs: dict[str, tuple[str, ...]] = BoundedDict(OTHER_JOBS_MAX)
-        # The search for a council begins at these addresses. `listed` are the job's nodes, as the
+        # The search for a cluster begins at these addresses. `listed` are the job's nodes, as the
         # scheduler lists them. `remembered` are the voters that this node knew before its restart.
         known = dict.fromkeys((*config.endpoints, *config.remembered, *config.listed))
         self._contacts = [address for address in known if address != config.me.address]
-        # The Search decides whether this agent may found a new council. It needs the remembered
-        # voters, since one that does not answer may be cut off, and still be in a council.
+        # The Search decides whether this agent may found a new cluster. It needs the remembered
+        # voters, since one that does not answer may be cut off, and still be in a cluster.
         remembered = [address for address in config.remembered if address in self._contacts]
         self.search = Search(self._contacts, remembered)
         self._enter("", config.me, now)
 
-    def _enter(self, council: str, me: Peer, now: float) -> None:
-        """Reset all state, and enter the council with this id. "" means no council."""
-        self.id = council
+    def _enter(self, cluster: str, me: Peer, now: float) -> None:
+        """Reset all state, and enter the cluster with this id. "" means no cluster."""
+        self.id = cluster
         self.raft = self._raft_type(me, now)
         # `voters` and `phase` are from the newest entry that this agent has heard of, through Raft
         # or in a View. `_position` is that entry's term and index.
@@ -132,7 +133,7 @@ class Council:
         if self.raft.leads:
             # A leader stays until it has handed over, unless nobody is left to hand over to.
             return self.voters == (self.me,) and not self._successors(now)
-        # A voter stays until the leader has removed it from the voters. The exception is a council
+        # A voter stays until the leader has removed it from the voters. The exception is a cluster
         # that has had no leader for a while: nobody can remove the voter, so waiting is in vain.
         is_in_vain = self.raft.leader is None and now >= self.leader_known_at + 2 * POLL_S
         return is_in_vain or self.me not in self.voters
@@ -140,8 +141,8 @@ class Council:
     def receive(self, event: Event, now: float) -> list[Post]:
         out: list[Post] = []
         match event:
-            case Letter():
-                out += self._on_letter(event, now)
+            case ClusterMessage():
+                out += self._on_message(event, now)
             case NoAnswer(address, is_certain=True):
                 self.search.note_empty(address)
             case NoAnswer(address):
@@ -178,7 +179,7 @@ class Council:
         return min(self.raft.next_deadline(), self._poll_at)
 
     def _sync_with_raft(self, now: float) -> None:
-        """Update this council's fields from Raft's newest entry and its leader."""
+        """Update this cluster's fields from Raft's newest entry and its leader."""
         raft = self.raft
         if raft.entry.position > self._position:
             self._note_voters(raft.entry.position, raft.entry.voters, _phase_of(raft.entry))
@@ -199,25 +200,25 @@ class Council:
             self._voter_addresses, tuple(voter.address for voter in voters)
         )
 
-    # ---- letters
+    # ---- messages
 
-    def _on_letter(self, letter: Letter, now: float) -> list[Post]:
-        sender = letter.sender
-        body = letter.body
+    def _on_message(self, message: ClusterMessage, now: float) -> list[Post]:
+        sender = message.sender
+        body = message.body
         if isinstance(body, NotHere):
-            # The agent `body.id` is dead: our letter to it has reached a new agent at its address.
+            # The agent `body.id` is dead: our message to it has reached a new agent at its address.
             self._attendance.forget(body.id)
             if any(voter.id == body.id for voter in self.voters):
                 self._roll_call.note_dead(body.id)
             return []
         out = []
-        is_for_another = letter.to not in ("", self.me.id)
+        is_for_another = message.to not in ("", self.me.id)
         if is_for_another:
-            out.append(self._post(sender.address, to="", body=NotHere(letter.to)))
+            out.append(self._post(sender.address, to="", body=NotHere(message.to)))
         if isinstance(body, View):
-            return out + self._on_view(letter, body, now)
-        if is_for_another or letter.council != self.id:
-            # This Raft message is not for our Raft. But its sender may know a council to join.
+            return out + self._on_view(message, body, now)
+        if is_for_another or message.cluster != self.id:
+            # This Raft message is not for our Raft. But its sender may know a cluster to join.
             self._hinted_addresses.add(sender.address)
             return out
         self._attendance.heard(sender, now)
@@ -229,29 +230,29 @@ class Council:
             self._poll_at = now
         return out
 
-    def _on_view(self, letter: Letter, view: View, now: float) -> list[Post]:
-        sender = letter.sender
+    def _on_view(self, message: ClusterMessage, view: View, now: float) -> list[Post]:
+        sender = message.sender
         if sender.id == self.me.id:
             # This agent has polled itself, under another of its addresses.
             self.search.note_own_address(address=view.asked_at)
             return []
         if view.is_answer:
             self._track_other_jobs(view)
-        if letter.council != self.id and self._gives_way_to(letter.council, view):
-            # An agent that leaves a council forgets how it has voted there. Should the agent ever
-            # return, the old council must not take it for the same voter. So it takes a new id.
+        if message.cluster != self.id and self._gives_way_to(message.cluster, view):
+            # An agent that leaves a cluster forgets how it has voted there. Should the agent ever
+            # return, the old cluster must not take it for the same voter. So it takes a new id.
             me = Peer(f"{self.me.id}+", self.me.address) if self.id else self.me
-            self._enter(letter.council, me, now)
+            self._enter(message.cluster, me, now)
             self._poll_at = now
         out: list[Post] = []
-        if self.id and letter.council == self.id:
+        if self.id and message.cluster == self.id:
             self._merge_view(sender, view, now)
             self._attendance.heard(sender, now, view.volunteers)
             if view.is_answer:
                 out += self._change_voters(now, just_heard=sender)
         elif not self.id:
-            # We have no council, and the sender has none that we would join. The Search counts the
-            # sender's address as one without a council.
+            # We have no cluster, and the sender has none that we would join. The Search counts the
+            # sender's address as one without a cluster.
             address = view.asked_at if view.is_answer else sender.address
             self.search.note_empty(address)
         if not view.is_answer:
@@ -260,7 +261,7 @@ class Council:
         return out
 
     def _merge_view(self, sender: Peer, view: View, now: float) -> None:
-        """Take over what is newer in the View of another agent of this council."""
+        """Take over what is newer in the View of another agent of this cluster."""
         self._endpoints.learn_from(view)
         self.raft.see_term(view.term, now)
         if view.position > self._position and not self.raft.leads:
@@ -278,32 +279,32 @@ class Council:
         else:
             self.other_jobs[view.asked_at] = view.endpoints
 
-    def _gives_way_to(self, council: str, view: View) -> bool:
-        """Return whether this agent is to join `council`, and leave its own if it has one."""
+    def _gives_way_to(self, cluster: str, view: View) -> bool:
+        """Return whether this agent is to join `cluster`, and leave its own if it has one."""
         trains = view.phase is JobPhase.TRAINS
         has_leader = view.leader is not None
         is_worth_joining = trains or has_leader
-        # `finished_with` is the id of a council with which this node has already finished the job.
-        if council in ("", self._config.finished_with) or not is_worth_joining:
+        # `finished_with` is the id of a cluster with which this node has already finished the job.
+        if cluster in ("", self._config.finished_with) or not is_worth_joining:
             return False
         if not self._endpoints.is_of_this_job(view):
             return False
         if not self.id:
             return True
         # We give way only while our job is NEW, which means that no group holds training state yet.
-        # And we never give way to a council whose job has ended.
+        # And we never give way to a cluster whose job has ended.
         if self.phase is not JobPhase.NEW or view.phase is JobPhase.ENDED:
             return False
-        # The agents of both councils make this same comparison, so only one council gives way.
-        # The council with the greater _Precedence stays, which is usually the older one.
+        # The agents of both clusters make this same comparison, so only one cluster gives way.
+        # The cluster with the greater _Precedence stays, which is usually the older one.
         ours = _Precedence(
             trains=False,
             has_leader=self.raft.leader is not None,
             term=self.raft.term,
             voters=len(self.voters),
-            council=self.id,
+            cluster=self.id,
         )
-        return _Precedence(trains, has_leader, view.term, len(view.voters), council) > ours
+        return _Precedence(trains, has_leader, view.term, len(view.voters), cluster) > ours
 
     def _view(self, asked_at: str, *, is_answer: bool = False) -> View:
         return View(
@@ -323,7 +324,7 @@ class Council:
         return self._post(address, to, self._view(address))
 
     def _post(self, address: str, to: str, body: RaftMessage | View | NotHere) -> Post:
-        return Post(address, Letter(self.me, self.id, to, body))
+        return Post(address, ClusterMessage(self.me, self.id, to, body))
 
     def _posts(self, out: Outgoing) -> list[Post]:
         return [self._post(peer.address, peer.id, message) for peer, message in out]
@@ -338,8 +339,8 @@ class Council:
             self._hinted_addresses.clear()
             return [self._poll(leader.address, leader.id)]
         self._poll_at = now + POLL_S / 2
-        # A letter to a voter names its id. If a new agent has that address now, it answers NotHere,
-        # which proves the voter dead.
+        # A message to a voter names its id. If a new agent has that address now, it answers
+        # NotHere, which proves the voter dead.
         id_by_address = dict.fromkeys(
             (*self._contacts, *self._voter_addresses, *self._hinted_addresses), ""
         )
@@ -348,13 +349,13 @@ class Council:
         return [self._poll(address, to) for address, to in id_by_address.items()]
 
     def _found_if_due(self, now: float) -> None:
-        # `founds_after_s` is how long this agent waits before it may found a council. It is None
-        # if the agent listens at no endpoint. Such an agent never founds a council by itself.
+        # `founds_after_s` is how long this agent waits before it may found a cluster. It is None
+        # if the agent listens at no endpoint. Such an agent never founds a cluster by itself.
         after_s = self._config.founds_after_s
         if self.id or after_s is None or now < self._started_at + after_s:
             return
         if self.search.allows_founding:
-            # A council takes the id of its founder.
+            # A cluster takes the id of its founder.
             self.id = self.me.id
             self.raft.lead_alone(term=1, entry=Entry(), now=now)
 
@@ -373,7 +374,7 @@ class Council:
         return self._roll_call.proves_majority_lost(self.voters, self.me)
 
     def _force_lead(self, now: float, *, is_ordered: bool) -> None:
-        """Become the only voter, in a term that every agent of the old council will follow.
+        """Become the only voter, in a term that every agent of the old cluster will follow.
 
         The dead voters may have committed a newer journal record than the one that this agent has.
         So this agent normally drops its record, and the lighthouse waits to hear from every group.
@@ -392,7 +393,7 @@ class Council:
             entry, absent=self._endpoints.add_stable_addresses(entry.absent, lost)
         )
         term = forced_term(self.raft.term, self.me.id)
-        # The operator may give the order to an agent that has no council. That agent founds one.
+        # The operator may give the order to an agent that has no cluster. That agent founds one.
         self.id = self.id or self.me.id
         self.raft.lead_alone(term, entry, now)
 

@@ -1,18 +1,18 @@
-"""The settings and the events that an agent gives to its Council (council.py).
+"""The settings and the events that an agent gives to its RaftCluster (raft_cluster.py).
 
-A *council* is the agents that have agreed on one lighthouse. Its *voters* elect the *leader*, which
-runs that lighthouse. An *endpoint* is an address in `--rdzv-endpoint`.
+A *Raft cluster* is the agents that have agreed on one lighthouse. Its *voters* elect the *leader*,
+which runs that lighthouse. An *endpoint* is an address in `--rdzv-endpoint`.
 """
 
 import dataclasses
 
 import msgspec
 
-from everstep.core.failover.letters import Letter, Peer
+from everstep.core.failover.messages import ClusterMessage, Peer
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class CouncilConfig:
+class ClusterConfig:
     """This agent's identity, and the addresses (host:port) where it looks for the others."""
 
     me: Peer
@@ -22,13 +22,13 @@ class CouncilConfig:
     listed: tuple[str, ...] = ()
     # This node has seen the job's voters at these addresses.
     remembered: tuple[str, ...] = ()
-    # How long this agent waits before it may found a new council. It is None if the agent listens
-    # at no endpoint. Such an agent never founds a council, and needs the operator's ForceLead to
+    # How long this agent waits before it may found a new cluster. It is None if the agent listens
+    # at no endpoint. Such an agent never founds a cluster, and needs the operator's ForceLead to
     # take the lead without an election.
     founds_after_s: float | None = None
     # Whether this agent is willing to be a voter.
     volunteers: bool = True
-    # The id of a council with which this node has already finished the job. Its last agents may
+    # The id of a cluster with which this node has already finished the job. Its last agents may
     # still be ending, and this agent does not join it again.
     finished_with: str = ""
 
@@ -47,11 +47,11 @@ class NoAnswer(msgspec.Struct, frozen=True):
 
 
 class Leave(msgspec.Struct, frozen=True):
-    """This agent is about to exit. It should first wait until `Council.may_exit` is true."""
+    """This agent is about to exit. It should first wait until `RaftCluster.may_exit` is true."""
 
 
 class ForceLead(msgspec.Struct, frozen=True):
     """The operator says that the other voters are gone for good. Ignored while somebody leads."""
 
 
-Event = Letter | NoAnswer | Leave | ForceLead
+Event = ClusterMessage | NoAnswer | Leave | ForceLead

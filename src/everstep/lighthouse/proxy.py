@@ -1,18 +1,18 @@
-"""The *door*: under failover, a port on each node that forwards to the job's lighthouse.
+"""The *proxy*: under failover, a port on each node that forwards to the job's lighthouse.
 
 An *agent* is a node's `everstep run`. The agents elect a *leader*, which runs the lighthouse
-(core/failover/council.py). The first bytes of a connection decide where it goes:
+(core/failover/raft_cluster.py). The first bytes of a connection decide where it goes:
 
-    a connection between agents         to this agent's election traffic (lighthouse/letters.py)
+    a connection between agents         to this agent's election traffic (cluster_links.py)
     the operator's `force-lead`         to this agent's own HTTP handlers (failover.py)
     anything else                       to the lighthouse: directly if it runs here, and otherwise
-                                        through a relay to the leader's door
+                                        through a relay to the leader's proxy
 
-A *relay* is a second connection, from this door to the leader's, and all bytes are copied between
+A *relay* is a second connection, from this proxy to the leader's, and all bytes are copied between
 the two. So workers, agents, `everstep status`, browsers and Prometheus may use any node's address.
 
 Suppose that the leader's node loses power. It closes no connection, so the relays' clients would
-wait for TCP's timeouts. The door therefore cuts its relays as soon as another agent leads, and
+wait for TCP's timeouts. The proxy therefore cuts its relays as soon as another agent leads, and
 their clients connect again.
 
 While nobody leads, a new connection waits for a few seconds. After that a link (the WebSocket of a
@@ -26,15 +26,15 @@ import socket
 from collections.abc import Callable
 from typing import Any, cast
 
-from everstep.core.failover.letters import Peer
+from everstep.core.failover.messages import Peer
 from everstep.core.types import OrderedSet, host_and_port
-from everstep.lighthouse import letters
+from everstep.lighthouse import cluster_links
 from everstep.lighthouse.listener import BACKLOG, KEEPALIVE_TIMEOUT_S, Connection
 from everstep.net.tcp_options import set_tcp_options
 
 FORCE_LEAD_PATH = "/api/v1/force-lead"
-# A relay sends this before the client's bytes. A door that gets it does not relay the connection
-# further. Otherwise two doors that each take the other for the leader would form a loop.
+# A relay sends this before the client's bytes. A proxy that gets it does not relay the connection
+# further. Otherwise two proxies that each take the other for the leader would form a loop.
 RELAYED = b"RELAYED "
 # How long an HTTP request and a link wait for a leader. Both times suffice for an election.
 REQUEST_WAIT_S = 3.0
@@ -55,7 +55,7 @@ class Here:
     serve: ProtocolFactory
 
 
-class Door:
+class Proxy:
     """Accepts connections on a listening socket, and routes them. Use it on one event loop."""
 
     def __init__(
@@ -125,7 +125,7 @@ class Door:
         await asyncio.wait({connection.head_received}, timeout=KEEPALIVE_TIMEOUT_S)
         if not connection.head_received.done() or connection.transport.is_closing():
             return
-        if connection.begins_like(letters.REQUEST):
+        if connection.begins_like(cluster_links.REQUEST):
             connection.pass_to(self._election_protocol())
             return
         if connection.begins_like(f"POST {FORCE_LEAD_PATH}".encode()):
@@ -156,7 +156,7 @@ class Door:
                 await self._relay(connection, destination)
 
     async def _relay(self, connection: "_NewConnection", leader: Peer) -> None:
-        """Try once to connect the client with the leader's door.
+        """Try once to connect the client with the leader's proxy.
 
         If that fails, pause before returning, since the caller tries again at once. A change of
         the destination ends both the attempt and the pause.

@@ -1,11 +1,11 @@
 """Numbers the nodes of a job in which each node is a replica group (`--replica-groups auto`).
 
-A node's *seat* is the number of its group. The first seats are assigned once enough nodes are here
-for a rendezvous round (barrier.py). A node keeps its seat while it lives. A node that comes later,
-or comes back, gets a free seat, so the job has the same groups whichever machines run them. If all
-`max_nodes` seats are taken, it waits as a spare.
+A node's *group assignment* is the number of its group. The first groups are assigned once enough
+nodes are here for a rendezvous round (barrier.py). A node keeps its assignment while it lives. A
+node that comes later, or comes back, gets a free group, so the job has the same groups whichever
+machines run them. If all `max_nodes` groups are taken, it waits as a spare.
 
-Nothing is written to disk: after a restart of the lighthouse, the nodes report their seats.
+Nothing is written to disk: after a restart of the lighthouse, the nodes report their assignments.
 """
 
 from everstep.core.messages import Effect, SendToNodes
@@ -22,16 +22,16 @@ from everstep.core.rendezvous.node_messages import (
 from everstep.core.rendezvous.rendezvous_nodes import NodeRoster
 
 
-class Seats:
-    """The seats of one job. Nodes are known by their ids here; `roster` has their connections."""
+class GroupAssignments:
+    """The assignments of one job. Nodes are known by their ids; `roster` has their links."""
 
     def __init__(self, roster: NodeRoster) -> None:
         self._roster = roster
-        # The barrier has the nodes that wait for a seat, in the order in which they came.
+        # The barrier has the nodes that wait for an assignment, in the order in which they came.
         self._barrier = Barrier()
-        # For each node that has a seat or waits for one: the number that it prefers, if any.
+        # For each node that has an assignment or waits for one: the number that it prefers, if any.
         self._preferred: dict[str, int | None] = {}
-        self._seat_of: dict[str, int] = {}
+        self._group_of: dict[str, int] = {}
         self._taken: set[int] = set()
         # The job has begun with this many groups. It is 0 until the job begins.
         self._initial_groups = 0
@@ -39,40 +39,40 @@ class Seats:
         self._end: RendezvousClosed | None = None
 
     def has(self, node_id: str) -> bool:
-        """Return whether this node has a seat, or waits for one."""
+        """Return whether this node has an assignment, or waits for one."""
         return node_id in self._preferred
 
-    def is_seated(self, node_id: str) -> bool:
-        return node_id in self._seat_of
+    def is_assigned(self, node_id: str) -> bool:
+        return node_id in self._group_of
 
     def come(self, spec: NodeSpec, wish: SeatWish) -> list[Effect]:
-        """Handle a node that connects: it keeps its earlier seat if that is free, or else waits."""
+        """Handle a node that connects: it keeps its earlier group if that is free, or waits."""
         node_id = spec.node_id
         self._preferred[node_id] = wish.preferred
         if self._end is not None:
             return [SendToNodes(self._end, self._roster.links([node_id]))]
-        if node_id in self._seat_of:
-            return [self._assign_seat(node_id, self._seat_of[node_id])]
-        # `wish.seat` is the seat that the node believes it holds. It also tells a restarted
+        if node_id in self._group_of:
+            return [self._assign_group(node_id, self._group_of[node_id])]
+        # `wish.seat` is the assignment that the node believes it holds. It also tells a restarted
         # lighthouse that the job has begun, and with how many groups.
         if wish.seat is not None:
             self._initial_groups = self._initial_groups or wish.seat.groups
             if self._is_free(wish.seat.number, spec):
                 self._barrier.remove(node_id)
-                return [self._assign_seat(node_id, wish.seat.number)]
+                return [self._assign_group(node_id, wish.seat.number)]
         self._barrier.arrive(node_id)
         if wish.seat is None:
             return []
-        # The node's old seat is not free. Tell the node, so that it forgets that seat. Otherwise it
-        # would claim the seat again after a restart of the lighthouse.
+        # The node's old group is not free. Tell the node, so that it forgets that group. Otherwise
+        # it would claim the group again after a restart of the lighthouse.
         return [SendToNodes(Seated(None), self._roster.links([node_id]))]
 
     def go(self, node_id: str) -> None:
-        """Free the seat of a node that is dead or has left."""
+        """Free the group of a node that is dead or has left."""
         self._barrier.remove(node_id)
         self._preferred.pop(node_id, None)
-        if node_id in self._seat_of:
-            self._taken.remove(self._seat_of.pop(node_id))
+        if node_id in self._group_of:
+            self._taken.remove(self._group_of.pop(node_id))
 
     def end(self, why: str, *, is_stopped: bool = False) -> list[Effect]:
         """Tell all nodes that the job is over, so that none starts a group any more.
@@ -80,20 +80,20 @@ class Seats:
         The training is complete, unless `is_stopped` says that an operator has ended it.
         """
         # With `was_spare`, an agent that still waits to start its workers exits with 0. A node with
-        # a seat may be waiting too, so the flag is set for all nodes.
+        # an assignment may be waiting too, so the flag is set for all nodes.
         self._end = self._end or RendezvousClosed(why, was_spare=True, is_stopped=is_stopped)
-        links = self._roster.links([*self._seat_of, *self._barrier.clear()])
+        links = self._roster.links([*self._group_of, *self._barrier.clear()])
         return [SendToNodes(self._end, links)]
 
     def assign(self, now: float) -> list[Effect]:
-        """Give free seats to the nodes that wait, once the job has enough nodes to begin."""
+        """Give free groups to the nodes that wait, once the job has enough nodes to begin."""
         if not self._barrier.arrived:
             self._barrier.stop_waiting()
             return []
         # The node that has waited longest provides `min_nodes`, `max_nodes` and the timeouts.
         spec = self._roster.nodes[next(iter(self._barrier.arrived))].spec
         # The job has not begun, so `min_nodes` must come together first. Once it has begun, a
-        # single node gets a free seat at once.
+        # single node gets a free group at once.
         if not self._initial_groups:
             verdict = self._barrier.verdict(spec, now)
             if verdict is Verdict.WAIT:
@@ -103,7 +103,8 @@ class Seats:
                 refusal = NodeRefused(NodeRefusal.TIMEOUT, too_few(len(arrived), spec))
                 return [SendToNodes(refusal, self._roster.links(arrived))]
             self._initial_groups = min(len(self._barrier.arrived), spec.max_nodes)
-        # No deadline applies from here on. The nodes stay in `arrived` until they get a seat.
+        # No deadline applies from here on. The nodes stay in `arrived` until they get an
+        # assignment.
         self._barrier.stop_waiting()
         if len(self._taken) >= spec.max_nodes:
             return []
@@ -121,7 +122,7 @@ class Seats:
             number = self._preferred[node_id]
             if number is not None and self._is_free(number, spec):
                 self._barrier.remove(node_id)
-                out.append(self._assign_seat(node_id, number))
+                out.append(self._assign_group(node_id, number))
         return out
 
     def _assign_lowest(self, spec: NodeSpec) -> list[Effect]:
@@ -129,14 +130,14 @@ class Seats:
         free = (number for number in range(spec.max_nodes) if self._is_free(number, spec))
         for node_id, number in zip(list(self._barrier.arrived), free, strict=False):
             self._barrier.remove(node_id)
-            out.append(self._assign_seat(node_id, number))
+            out.append(self._assign_group(node_id, number))
         return out
 
     def _is_free(self, number: int, spec: NodeSpec) -> bool:
         return 0 <= number < spec.max_nodes and number not in self._taken
 
-    def _assign_seat(self, node_id: str, number: int) -> Effect:
-        self._seat_of[node_id] = number
+    def _assign_group(self, node_id: str, number: int) -> Effect:
+        self._group_of[node_id] = number
         self._taken.add(number)
         return SendToNodes(
             Seated(Seat(number, self._initial_groups)), self._roster.links([node_id])

@@ -1,11 +1,11 @@
-"""Agents that elect a lighthouse, on a network that loses, delays, repeats and cuts off letters.
+"""Agents that elect a lighthouse, on a network that loses, delays, repeats and cuts off messages.
 
-C1: no two agents lead one council in one term.
+C1: no two agents lead one cluster in one term.
 C2: an entry that was committed is part of every later leader's log, and of every later commit.
 C3: there are five voters at most.
 C4: when the faults end, all agents follow one leader, with as many voters as the nodes allow. The
     operator is needed only if a majority of the voters is dead.
-C5: no agent is in the council of another job.
+C5: no agent is in the cluster of another job.
 
 A forced lead gives C2 up, so the entries that come of each are checked by themselves.
 """
@@ -13,10 +13,10 @@ A forced lead gives C2 up, so the entries that come of each are checked by thems
 import dataclasses
 import random
 
-from everstep.core.failover.council import Council
-from everstep.core.failover.council_inputs import CouncilConfig, ForceLead, Leave, NoAnswer
-from everstep.core.failover.letters import JobPhase, Peer
+from everstep.core.failover.cluster_inputs import ClusterConfig, ForceLead, Leave, NoAnswer
+from everstep.core.failover.messages import JobPhase, Peer
 from everstep.core.failover.raft import Raft
+from everstep.core.failover.raft_cluster import RaftCluster
 from everstep.core.failover.voters import VOTERS_MAX
 from everstep.core.messages import JournalRecord
 from tests.simulator.checkers import Violation
@@ -30,12 +30,12 @@ SETTLE_S = 30.0
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Weather:
-    """What the network does to each letter."""
+    """What the network does to each message."""
 
     delay_s: tuple[float, float] = (0.0001, 0.002)
     lost: float = 0.0
     repeated: float = 0.0
-    # So many letters are held up for seconds.
+    # So many messages are held up for seconds.
     late: float = 0.0
 
 
@@ -51,15 +51,15 @@ WEATHERS = (
 class Node:
     """One machine, on which one agent after another runs. Its clock has a speed of its own."""
 
-    def __init__(self, cluster, name, speed=1.0):
-        self._cluster = cluster
+    def __init__(self, fleet, name, speed=1.0):
+        self._fleet = fleet
         self._speed = speed
         self.name = name
         self.address = f"{name}:{PORT}"
         # What the user means this node's next agent for, and the `--rdzv-endpoint` that it gets.
         self.job = "first"
-        self.endpoints = cluster.endpoints
-        self.council = None
+        self.endpoints = fleet.endpoints
+        self.cluster = None
         self.has_power = True
         self.stopped_until = 0.0
         # The voters that this machine has on its disk.
@@ -71,114 +71,119 @@ class Node:
 
     @property
     def now(self):
-        return self._cluster.clock.now * self._speed
+        return self._fleet.clock.now * self._speed
 
     @property
     def leads(self):
-        return self.council is not None and self.council.raft.leads
+        return self.cluster is not None and self.cluster.raft.leads
 
     def start(self):
-        cluster = self._cluster
+        fleet = self._fleet
         self._starts += 1
         self.has_power = True
         self.stopped_until = 0.0
-        places = [n for n, each in enumerate(self.endpoints) if cluster.node_at(each) is self]
-        config = CouncilConfig(
-            me=Peer(cluster.agent_id(self.name, self._starts), self.address),
+        places = [n for n, each in enumerate(self.endpoints) if fleet.node_at(each) is self]
+        config = ClusterConfig(
+            me=Peer(fleet.agent_id(self.name, self._starts), self.address),
             endpoints=self.endpoints,
             remembered=self.remembered,
             founds_after_s=10.0 * places[0] if places else None,
         )
-        self.council = cluster.council_type(config, self.now, cluster.raft_type)
+        self.cluster = fleet.cluster_type(config, self.now, fleet.raft_type)
         self._perform([])
 
     def end(self, *, has_power):
-        self.council = None
+        self.cluster = None
         self._tick_at = None
         self.has_power = has_power
         self.on_change()
 
     def leave(self):
         """The agent ends in order: when it is released, or has waited long enough for that."""
-        council = self.council
-        clock = self._cluster.clock
+        cluster = self.cluster
+        clock = self._fleet.clock
         until = clock.now + LEAVE_S
 
         def look():
-            if self.council is council and (council.may_exit(self.now) or clock.now >= until):
+            if self.cluster is cluster and (cluster.may_exit(self.now) or clock.now >= until):
                 self.end(has_power=True)
-            elif self.council is council:
+            elif self.cluster is cluster:
                 clock.after(0.02, look)
 
         self.feed(Leave())
         clock.after(0.02, look)
 
     def feed(self, event):
-        council = self.council
-        if council is None:
+        cluster = self.cluster
+        if cluster is None:
             return
-        if self._cluster.clock.now < self.stopped_until:
-            self._cluster.clock.at(
-                self.stopped_until, lambda: self.feed(event) if self.council is council else None
+        if self._fleet.clock.now < self.stopped_until:
+            self._fleet.clock.at(
+                self.stopped_until, lambda: self.feed(event) if self.cluster is cluster else None
             )
             return
-        self._perform(council.receive(event, self.now))
+        self._perform(cluster.receive(event, self.now))
 
     def write(self, record):
         """Return the index of the new entry."""
-        posts = self.council.write(record, self.now)
-        index = self.council.raft.entry.index
-        self._cluster.clock.after(0.0, self.on_change)
+        posts = self.cluster.write(record, self.now)
+        index = self.cluster.raft.entry.index
+        self._fleet.clock.after(0.0, self.on_change)
         self._perform(posts, tells=False)
         return index
 
     def _perform(self, posts, tells=True):
-        self._cluster.check(self)
-        self.remembered = tuple(voter.address for voter in self.council.voters) or self.remembered
+        self._fleet.check(self)
+        self.remembered = tuple(voter.address for voter in self.cluster.voters) or self.remembered
         for post in posts:
-            self._cluster.send(self, post)
+            self._fleet.send(self, post)
         self._arm()
         if tells:
             self.on_change()
 
     def _arm(self):
-        clock = self._cluster.clock
-        at = max(self.council.next_deadline() / self._speed + 1e-9, self.stopped_until, clock.now)
+        clock = self._fleet.clock
+        at = max(self.cluster.next_deadline() / self._speed + 1e-9, self.stopped_until, clock.now)
         if self._tick_at is not None and self._tick_at <= at:
             return
         self._tick_at = at
-        council = self.council
+        cluster = self.cluster
 
         def tick():
-            if self.council is council and self._tick_at == at:
+            if self.cluster is cluster and self._tick_at == at:
                 self._tick_at = None
-                is_due = clock.now >= self.stopped_until and self.now >= council.next_deadline()
-                self._perform(council.tick(self.now) if is_due else [])
+                is_due = clock.now >= self.stopped_until and self.now >= cluster.next_deadline()
+                self._perform(cluster.tick(self.now) if is_due else [])
 
         clock.at(at, tick)
 
 
-class Cluster:
+def fleet_rng(seed):
+    # The seeds that tests name give their schedules only with this very text.
+    return random.Random(f"council {seed}")
+
+
+class Fleet:
     """The nodes, the network between them, and the checks C1 to C3 and C5."""
 
-    def __init__(self, clock, rng, endpoints, raft_type=Raft, council_type=Council):
+    def __init__(self, clock, rng, endpoints, raft_type=Raft, cluster_type=RaftCluster):
         self.clock = clock
         self.rng = rng
         self.endpoints = tuple(f"{name}:{PORT}" for name in endpoints)
         self.raft_type = self._watched(raft_type)
-        self.council_type = council_type
+        self.cluster_type = cluster_type
         self.weather = CALM
         self.nodes = {}
         # Nothing gets from the first of each pair of names to the second.
         self.cuts = set()
-        # By council and term.
+        # By cluster and term.
         self.leaders = {}
-        # By council and position. An entry's root is the founding or forced lead that it came of.
+        # By cluster and position. An entry's root is the founding or forced lead that it came of.
         self._parents = {}
         self._roots = {}
-        # The newest committed position, by council and root.
+        # The newest committed position, by cluster and root.
         self.committed = {}
-        # The job of each council's founder.
+        # The job of each cluster's founder.
         self._jobs = {}
 
     def agent_id(self, name, start):
@@ -193,12 +198,12 @@ class Cluster:
         return self.nodes.get(address.partition(":")[0].removesuffix(".example"))
 
     def living(self):
-        return [node for node in self.nodes.values() if node.council is not None]
+        return [node for node in self.nodes.values() if node.cluster is not None]
 
     def leader(self):
         """Return the node that leads in the highest term, or None."""
         leaders = [node for node in self.living() if node.leads]
-        return max(leaders, key=lambda node: node.council.raft.term, default=None)
+        return max(leaders, key=lambda node: node.cluster.raft.term, default=None)
 
     def cut(self, these, those):
         self.cuts |= {pair for a in these for b in those for pair in ((a, b), (b, a))}
@@ -211,17 +216,17 @@ class Cluster:
         is_reached = receiver is not None and receiver.has_power
         if not is_reached or (sender.name, receiver.name) in self.cuts:
             self._no_answer(sender, post.address, is_certain=False)
-        elif receiver.council is None:
+        elif receiver.cluster is None:
             self._no_answer(sender, post.address, is_certain=True)
         elif self.rng.random() >= self.weather.lost:
             for _ in range(2 if self.rng.random() < self.weather.repeated else 1):
                 is_late = self.rng.random() < self.weather.late
                 delay_s = self.rng.uniform(*((0.5, 6.0) if is_late else self.weather.delay_s))
-                self.clock.after(delay_s, lambda: receiver.feed(post.letter))
+                self.clock.after(delay_s, lambda: receiver.feed(post.message))
 
     def _no_answer(self, sender, address, *, is_certain):
-        # It matters only to an agent that has found no council.
-        if not sender.council.id:
+        # It matters only to an agent that has found no cluster.
+        if not sender.cluster.id:
             event = NoAnswer(address, is_certain)
             self.clock.after(0.001 if is_certain else CONNECT_S, lambda: sender.feed(event))
 
@@ -248,10 +253,10 @@ class Cluster:
         return Watched
 
     def check(self, node):
-        name = node.council.id
+        name = node.cluster.id
         if name and self._jobs.setdefault(name, node.job) != node.job:
-            raise Violation(f"C5 {node.name} of the {node.job} job is in the council {name}")
-        raft = node.council.raft
+            raise Violation(f"C5 {node.name} of the {node.job} job is in the cluster {name}")
+        raft = node.cluster.raft
         for position, parent in raft.added:
             self._parents[name, position] = parent
             self._roots[name, position] = self._roots[name, parent] if parent else position
@@ -274,31 +279,31 @@ class Cluster:
                 raise Violation(f"C2 entries {older} and {newer} are committed, and fork")
             self.committed[line] = newer
 
-    def _continues(self, council, newer, older):
+    def _continues(self, cluster, newer, older):
         while newer is not None and newer > older:
-            newer = self._parents[council, newer]
+            newer = self._parents[cluster, newer]
         return newer == older
 
 
-class CouncilWorld:
-    """One schedule: a council whose leaders write records, faults from the seed, and then peace."""
+class ClusterWorld:
+    """One schedule: a cluster whose leaders write records, faults from the seed, and then peace."""
 
     FAULTS = (
         *("power", "kill", "leave", "stop", "forget"),
         *("cut_off", "cut_off_leader", "cut_off_leader", "halves", "one_way", "heal", "heal"),
     )
 
-    def __init__(self, seed, *, nodes=0, endpoints=0, skew=None, cluster_type=Cluster, **types):
-        self.rng = rng = random.Random(f"council {seed}")
+    def __init__(self, seed, *, nodes=0, endpoints=0, skew=None, fleet_type=Fleet, **types):
+        self.rng = rng = fleet_rng(seed)
         self.clock = Clock()
         names = [f"n{number}" for number in range(nodes or rng.choice((3, 3, 4, 5, 5, 7)))]
         endpoints = names[: endpoints or rng.choice((1, 1, 3))]
-        self.cluster = cluster_type(self.clock, rng, endpoints, **types)
+        self.fleet = fleet_type(self.clock, rng, endpoints, **types)
         skew = rng.choice((1.0, 1.01, 3.0)) if skew is None else skew
         for name in names:
-            node = self.cluster.add(name, speed=skew ** rng.uniform(-1, 1))
+            node = self.fleet.add(name, speed=skew ** rng.uniform(-1, 1))
             self.clock.after(rng.uniform(0, 0.5), node.start)
-        self.nodes = self.cluster.nodes
+        self.nodes = self.fleet.nodes
         self.done = []
         self.writes = True
         self._records = 0
@@ -306,12 +311,12 @@ class CouncilWorld:
 
     def _write_again(self):
         """Leaders write whenever they like. A job begins only with most of its nodes."""
-        for node in self.cluster.living():
+        for node in self.fleet.living():
             if not self.writes or not node.leads or self.clock.now < node.stopped_until:
                 continue
-            with_it = [n for n in self.cluster.living() if n.council.id == node.council.id]
+            with_it = [n for n in self.fleet.living() if n.cluster.id == node.cluster.id]
             is_first = not self._records and 2 * len(with_it) > len(self.nodes)
-            if is_first or node.council.phase is JobPhase.TRAINS:
+            if is_first or node.cluster.phase is JobPhase.TRAINS:
                 self._records += 1
                 node.write(JournalRecord("sim", "lighthouse", self._records, 0, history="h"))
         self.clock.after(self.rng.expovariate(3.0), self._write_again)
@@ -327,38 +332,38 @@ class CouncilWorld:
         return True
 
     def is_settled(self):
-        living = self.cluster.living()
-        leader = self.cluster.leader()
-        if leader is None or leader.council.phase is not JobPhase.TRAINS:
+        living = self.fleet.living()
+        leader = self.fleet.leader()
+        if leader is None or leader.cluster.phase is not JobPhase.TRAINS:
             return False
-        raft = leader.council.raft
+        raft = leader.cluster.raft
         count = min(len(living), VOTERS_MAX)
-        agents = {node.council.me for node in living}
+        agents = {node.cluster.me for node in living}
         return (
             raft.may_change_voters
             and len(raft.entry.voters) == count - 1 + count % 2
             and set(raft.entry.voters) <= agents
-            and all(node.council.raft.leader == raft.me for node in living)
-            and all(node.council.voters == raft.entry.voters for node in living)
+            and all(node.cluster.raft.leader == raft.me for node in living)
+            and all(node.cluster.voters == raft.entry.voters for node in living)
         )
 
     def settle(self):
         if not self.run_until(self.is_settled, SETTLE_S):
             raise Violation(f"C4 not settled: {self.described()}")
-        return self.cluster.leader()
+        return self.fleet.leader()
 
     def described(self):
         return "; ".join(
             f"{c.me.id} in {c.id or 'none'}, term {c.raft.term}, {c.raft.role.name}, "
             f"voters {[voter.id for voter in c.voters]}"
-            for c in (node.council for node in self.cluster.living())
+            for c in (node.cluster for node in self.fleet.living())
         )
 
     def run(self, faults=12):
         """Return "ok", "forced", or what went wrong."""
         try:
             self.settle()
-            self.cluster.weather = self.rng.choice(WEATHERS)
+            self.fleet.weather = self.rng.choice(WEATHERS)
             for _ in range(faults):
                 self.run_for(self.rng.choice((0.01, 0.3, 1.5, 1.5, 3.0, 6.0)))
                 self._strike(self.rng.choice(self.FAULTS))
@@ -367,55 +372,55 @@ class CouncilWorld:
             return f"VIOLATION {error} at {self.clock.now:.3f} s, after {', '.join(self.done)}"
 
     def _strike(self, kind):
-        rng, cluster = self.rng, self.cluster
-        living = cluster.living()
+        rng, fleet = self.rng, self.fleet
+        living = fleet.living()
         if len(living) < 2:
             return
         node = rng.choice(living)
         if kind == "cut_off_leader" or rng.random() < 0.4:
-            node = cluster.leader() or node
+            node = fleet.leader() or node
         self.done.append(f"{kind} {node.name}")
         if kind in ("power", "forget", "kill", "leave"):
             node.leave() if kind == "leave" else node.end(has_power=kind == "kill")
             if kind == "forget":
                 node.remembered = ()
             away_s = rng.choice((0.01, 1.0, 4.0, 10.0))
-            self.clock.after(away_s, lambda: node.council or node.start())
+            self.clock.after(away_s, lambda: node.cluster or node.start())
         elif kind == "stop":
             node.stopped_until = self.clock.now + rng.choice((0.5, 2.0, 7.0))
         elif kind == "one_way":
-            cluster.cuts |= {(rng.choice(living).name, other.name) for other in living} - {
+            fleet.cuts |= {(rng.choice(living).name, other.name) for other in living} - {
                 (other.name, other.name) for other in living
             }
         else:
-            cluster.cuts.clear()
+            fleet.cuts.clear()
             if kind == "halves":
-                cluster.cut_off(*rng.sample(sorted(self.nodes), len(self.nodes) // 2))
+                fleet.cut_off(*rng.sample(sorted(self.nodes), len(self.nodes) // 2))
             elif kind != "heal":
-                cluster.cut_off(node.name)
+                fleet.cut_off(node.name)
 
     def _heal(self):
-        cluster = self.cluster
-        cluster.cuts.clear()
-        cluster.weather = CALM
+        fleet = self.fleet
+        fleet.cuts.clear()
+        fleet.weather = CALM
         self.run_for(11.0)
         for node in self.nodes.values():
-            if node.council is None:
+            if node.cluster is None:
                 node.start()
-        if not any(node.council.phase is JobPhase.TRAINS for node in cluster.living()):
+        if not any(node.cluster.phase is JobPhase.TRAINS for node in fleet.living()):
             # All that knew of the job have died, so it begins anew.
             self._records = 0
         if self.run_until(self.is_settled, SETTLE_S):
             return "ok"
-        waiting = [node for node in cluster.living() if node.council.phase is JobPhase.TRAINS]
-        if cluster.leader() is None and waiting and not self._has_majority():
+        waiting = [node for node in fleet.living() if node.cluster.phase is JobPhase.TRAINS]
+        if fleet.leader() is None and waiting and not self._has_majority():
             waiting[0].feed(ForceLead())
             self.settle()
             return "forced"
         raise Violation(f"C4 not settled: {self.described()}")
 
     def _has_majority(self):
-        councils = [node.council for node in self.cluster.living()]
-        newest = max((council.raft.entry for council in councils), key=lambda e: e.position)
-        alive = [council for council in councils if council.me in newest.voters]
+        clusters = [node.cluster for node in self.fleet.living()]
+        newest = max((cluster.raft.entry for cluster in clusters), key=lambda e: e.position)
+        alive = [cluster for cluster in clusters if cluster.me in newest.voters]
         return 2 * len(alive) > len(newest.voters)

@@ -1,6 +1,6 @@
 """The TCP connections between a job's agents, over which they elect who runs the lighthouse.
 
-Their messages are *letters* (core/failover/letters.py).
+Their messages are in core/failover/messages.py.
 
 The *caller* opens a connection, and the *listener* accepts it. The listener may turn out to be no
 agent, but a lighthouse that has no failover. So the caller begins with an HTTP request, which such
@@ -12,7 +12,7 @@ job token and the job id, as in net/peer_auth.py:
     caller     its nonce, its MAC
     listener   its MAC, or zeros if it refuses
 
-After that either end sends frames (net/frames.py). Nothing waits for a peer: a letter that cannot
+After that either end sends frames (net/frames.py). Nothing waits for a peer: a message that cannot
 be sent is dropped, and the state machine sends another.
 """
 
@@ -27,8 +27,8 @@ from collections.abc import Callable, Coroutine
 
 import msgspec
 
-from everstep.core.failover.council_inputs import NoAnswer
-from everstep.core.failover.letters import Letter
+from everstep.core.failover.cluster_inputs import NoAnswer
+from everstep.core.failover.messages import ClusterMessage
 from everstep.core.types import OrderedSet, host_and_port
 from everstep.link.websocket.dial import describe_error
 from everstep.net import frames
@@ -39,22 +39,22 @@ REQUEST = b"GET /voters HTTP/1.1\r\nHost: localhost\r\n\r\n"
 SWITCHING = b"HTTP/1.1 101 Switching Protocols\r\n\r\n"
 CONNECT_TIMEOUT_S = 2.0
 # At this interval, connections on which nothing has arrived since the last check are closed. The
-# next letter opens another.
+# next message opens another.
 IDLE_TIMEOUT_S = 5.0
-# A letter may carry a Raft entry with the journal's record, which grows with the job.
-LETTER_BYTES_MAX = 64 << 20
-# Letters to a peer are dropped while its write buffer holds this many bytes.
+# A message may carry a Raft entry with the journal's record, which grows with the job.
+MESSAGE_BYTES_MAX = 64 << 20
+# Messages to a peer are dropped while its write buffer holds this many bytes.
 UNSENT_BYTES_MAX = 1 << 20
 # One read from a connection returns at most this many bytes.
 READ_BYTES_MAX = 1 << 20
-# At most this many letters are queued while a connection is being made. Older ones are dropped.
+# At most this many messages are queued while a connection is being made. Older ones are dropped.
 QUEUED_MAX = 8
 # If more incoming connections than this are not authenticated yet, the oldest is aborted.
 HANDSHAKES_MAX = 1024
 
 _CALLER = b"everstep caller"
 _LISTENER = b"everstep listener"
-_decoder = msgspec.msgpack.Decoder(Letter)
+_decoder = msgspec.msgpack.Decoder(ClusterMessage)
 
 
 @dataclasses.dataclass(eq=False)
@@ -64,22 +64,22 @@ class _Connection:
     last_received_at: float = dataclasses.field(default_factory=time.monotonic)
 
 
-class Letters:
+class ClusterLinks:
     """One agent's connections to the other agents. Use and `close` it on one event loop.
 
-    `deliver` gets each letter that arrives, and each failure to connect.
+    `deliver` gets each message that arrives, and each failure to connect.
     """
 
     def __init__(
-        self, job_id: str, token: bytes | None, deliver: Callable[[Letter | NoAnswer], None]
+        self, job_id: str, token: bytes | None, deliver: Callable[[ClusterMessage | NoAnswer], None]
     ) -> None:
         self._badge = Badge(secret=token or b"", purpose="failover", about=job_id.encode())
         self._deliver = deliver
         self._authenticated: set[_Connection] = set()
         # The incoming connections that are not authenticated yet. The oldest comes first.
         self._handshaking: OrderedSet[_Connection] = OrderedSet()
-        # For each address, the connection on which its last letter arrived, whichever side opened
-        # it. Letters to that address are sent on it.
+        # For each address, the connection on which its last message arrived, whichever side opened
+        # it. Messages to that address are sent on it.
         self._routes: dict[str, _Connection] = {}
         # For each address that is being connected to, the frames to send once it is connected.
         self._queued_frames: dict[str, collections.deque[bytes]] = {}
@@ -99,18 +99,18 @@ class Letters:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def send(self, address: str, letter: Letter) -> None:
-        """Send a letter, and connect first if need be. This never blocks, and may drop it."""
+    def send(self, address: str, message: ClusterMessage) -> None:
+        """Send a message, and connect first if need be. This never blocks, and may drop it."""
         connection = self._routes.get(address)
         if connection is not None:
             transport = connection.writer.transport
             if not transport.is_closing() and transport.get_write_buffer_size() < UNSENT_BYTES_MAX:
-                transport.write(frames.frame(letter))
+                transport.write(frames.frame(message))
             return
         if address not in self._queued_frames:
             self._queued_frames[address] = collections.deque(maxlen=QUEUED_MAX)
             self._spawn(self._connect_and_read(address))
-        self._queued_frames[address].append(frames.frame(letter))
+        self._queued_frames[address].append(frames.frame(message))
 
     def protocol(self) -> asyncio.Protocol:
         """Return the protocol for an accepted connection that begins with REQUEST."""
@@ -208,7 +208,7 @@ class Letters:
         return self._badge.prove(side, self._badge.about, *nonces)
 
     async def _read(self, connection: _Connection) -> None:
-        """Deliver letters until the connection ends, or something arrives that is no letter."""
+        """Deliver messages until the connection ends, or something arrives that is no message."""
         set_tcp_options(connection.writer.get_extra_info("socket"))
         connection.last_received_at = time.monotonic()
         self._authenticated.add(connection)
@@ -219,12 +219,12 @@ class Letters:
             while data := await connection.reader.read(READ_BYTES_MAX):
                 connection.last_received_at = time.monotonic()
                 received += data
-                while letter := frames.take_message(received, _decoder, LETTER_BYTES_MAX):
+                while message := frames.take_message(received, _decoder, MESSAGE_BYTES_MAX):
                     # This is only a check: it raises ValueError for a malformed address.
-                    host_and_port(letter.sender.address)
-                    addresses.add(letter.sender.address)
-                    self._routes[letter.sender.address] = connection
-                    self._deliver(letter)
+                    host_and_port(message.sender.address)
+                    addresses.add(message.sender.address)
+                    self._routes[message.sender.address] = connection
+                    self._deliver(message)
         except (OSError, ValueError):
             # The peer is gone, or has sent garbage. The state machine notices both as silence.
             pass

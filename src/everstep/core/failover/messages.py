@@ -1,7 +1,8 @@
-"""The messages, called *letters*, with which a job's agents elect who runs the lighthouse.
+"""The messages with which a job's agents elect who runs the lighthouse.
 
-A *council* is the agents that have agreed on one lighthouse, and its *voters* run Raft. A letter
-may be lost, delayed or delivered twice. Releases stay compatible by the rules of core/messages.py.
+A *Raft cluster* is the agents that have agreed on one lighthouse, and its *voters* run Raft. A
+message may be lost, delayed or delivered twice. Releases stay compatible by the rules of
+core/messages.py.
 """
 
 import enum
@@ -31,7 +32,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     # True if the job may have had a record that was lost with the voters that held it.
     is_record_lost: bool = False
     # The addresses of lost nodes, oldest first. The leader keeps polling them, so that an agent
-    # which starts there again finds the council.
+    # which starts there again finds the cluster.
     absent: tuple[str, ...] = ()
 
     @property
@@ -40,7 +41,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobPhase(enum.Enum):
-    """The job's phase, according to the lighthouse's journal record that the council keeps."""
+    """The job's phase, according to the lighthouse's journal record that the cluster keeps."""
 
     # No group holds state yet.
     NEW = "new"
@@ -100,7 +101,7 @@ RaftMessage = AskVote | Vote | Append | Appended | TakeLead
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True, tag="view"):
-    """What the sender knows of its council. A View is a question, or the answer to one."""
+    """What the sender knows of its cluster. A View is a question, or the answer to one."""
 
     # The question was sent to this address. An answer repeats it.
     asked_at: str
@@ -120,24 +121,25 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag="view"):
 
 
 class NotHere(msgspec.Struct, frozen=True, tag="not_here"):
-    """The peer with this id is dead: a letter to it has reached a new agent at its address."""
+    """The peer with this id is dead: a message to it has reached a new agent at its address."""
 
     id: str
 
 
-class Letter(msgspec.Struct, frozen=True):
+class ClusterMessage(msgspec.Struct, frozen=True):
     """One message between two agents."""
 
     sender: Peer
-    # The id of the sender's council, or "" while the sender has found none.
-    council: str
+    # The id of the sender's cluster, or "" while the sender has found none. On the wire, the
+    # field keeps the name that earlier releases know.
+    cluster: str = msgspec.field(name="council")
     # The id of the receiver, or "" for whoever listens at the address.
     to: str
     body: AskVote | Vote | Append | Appended | TakeLead | View | NotHere
 
 
 class Post(msgspec.Struct, frozen=True):
-    """An order to send the letter to this address, if that can be done without blocking."""
+    """An order to send the message to this address, if that can be done without blocking."""
 
     address: str
-    letter: Letter
+    message: ClusterMessage

@@ -1,8 +1,8 @@
-"""Asks the lighthouse for this node's *seat*: the number of its replica group.
+"""Asks the lighthouse for this node's *group assignment*: the number of its replica group.
 
-This serves `--replica-groups auto`, where each node is a group. A node keeps its seat only while it
-is connected, so `everstep run` keeps this connection open until it exits. The lighthouse's side is
-core/rendezvous/seats.py.
+This serves `--replica-groups auto`, where each node is a group. A node keeps its assignment only
+while it is connected, so `everstep run` keeps this connection open until it exits. The lighthouse's
+side is core/rendezvous/group_assignments.py.
 """
 
 import logging
@@ -15,11 +15,11 @@ from everstep.link.websocket.dial import LinkTarget
 log = logging.getLogger("everstep.launcher")
 
 
-class SeatClient(NodeClient):
-    """Asks for a seat. Call `start`, and then `wait_for_seat`.
+class AssignmentClient(NodeClient):
+    """Asks for a group assignment. Call `start`, and then `wait_for_assignment`.
 
-    The seats are given out by one rendezvous in which all nodes of the job meet. `world` is the
-    name of that rendezvous. The node gets the seat `preferred` if it is free.
+    The groups are assigned by one rendezvous in which all nodes of the job meet. `world` is the
+    name of that rendezvous. The node gets the group `preferred` if it is free.
 
     The inherited `close` closes that rendezvous, which tells all nodes that training is complete.
     """
@@ -31,16 +31,16 @@ class SeatClient(NodeClient):
         self._machine.wish = SeatWish(preferred)
 
     @property
-    def seat(self) -> Seat | None:
-        """The seat that this node was given last, or None if it has not been given one."""
+    def assignment(self) -> Seat | None:
+        """The assignment that this node was given last, or None if it has not been given one."""
         wish = self._machine.wish
         return None if wish is None else wish.seat
 
-    def wait_for_seat(self) -> Seat:
-        """Block until this node has a seat. Raises as `next_round` does."""
+    def wait_for_assignment(self) -> Seat:
+        """Block until this node has a group assignment. Raises as `next_round` does."""
         has_warned = False
         with self._changed:
-            while (seat := self.seat) is None:
+            while (assignment := self.assignment) is None:
                 self._raise_if_ended_or_refused()
                 self._raise_if_closed()
                 # This returns False if nothing has changed for a while. That is warned of once.
@@ -53,4 +53,4 @@ class SeatClient(NodeClient):
                         WAITING_PREFIX,
                         self._machine.spec.min_nodes,
                     )
-        return seat
+        return assignment
