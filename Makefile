@@ -10,7 +10,7 @@ VENV := .venv
 PY := $(VENV)/bin/python
 TRAINERS := .venv-trainers
 OLDEST := .compat/oldest
-OLDEST_TESTS ?= tests/link tests/lighthouse tests/recovery tests/train/checkpoints tests/launcher/test_values.py tests/test_demo.py
+OLDEST_TESTS ?= tests/link tests/lighthouse tests/recovery tests/train/checkpoints tests/launcher/config/test_values.py tests/demo/test_demo.py
 # Written last, so a venv without it is half-made. Holds the checkout's path: a venv does not survive being moved.
 STAMP := $(VENV)/.installed
 SOAK_SEEDS ?= 0:60000
@@ -66,7 +66,7 @@ quick: $(STAMP) ## lint, the core's tests, and one job through a kill: below a m
 	+@$(MAKE) --no-print-directory --keep-going --jobs 2 lint quick-tests
 
 quick-tests: $(STAMP)
-	$(PY) -m pytest tests/core 'tests/train/test_kill.py::test_three_groups_lose_one_at_this_point_and_no_computed_step[reduction]'
+	$(PY) -m pytest tests/core 'tests/faults/test_kill.py::test_three_groups_lose_one_at_this_point_and_no_computed_step[reduction]'
 
 test: $(STAMP) ## lint, and every test but the soak
 	+@$(MAKE) --no-print-directory --keep-going --jobs 2 lint tests-alone

@@ -19,8 +19,8 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from tests.failover.moments import MOMENTS, bring_back, others
 from tests.failover.nodes import Nodes
+from tests.support.namespaces import why_not
 from tests.support.processes import Spawner
-from tests.train.namespaces import why_not
 
 
 def pause_s(nodes: Nodes, victim: str, moment: str) -> float:

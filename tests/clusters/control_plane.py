@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from tests.support.namespaces import inside
 from tests.support.waiting import wait_until
-from tests.train.namespaces import inside
 
 # `make test-clusters` installs conda-forge's kubernetes-server, kubernetes-client and helm there.
 TOOLS = Path(os.environ.get("KUBERNETES_TOOLS", Path(__file__).parents[2] / "build/kubernetes/bin"))

@@ -13,7 +13,7 @@ from everstep.collectives.store import HostedStore
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.types import QuorumId
 from everstep.errors import OperationsDiffer
-from tests.train.together import together
+from tests.engine.divergence.together import together
 
 HOST = "127.0.0.1"
 DEADLINE_S = 20.0

@@ -18,10 +18,10 @@ from everstep.link.operate import job_status
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
 from tests.failover.model import replay
-from tests.launcher.agents import QUIET, ROOT, stderr_of
+from tests.kit.agents import QUIET, ROOT, stderr_of
 from tests.support import proc
+from tests.support.namespaces import Hosts, inside
 from tests.support.waiting import wait_until
-from tests.train.namespaces import Hosts, inside
 
 DEADLINE_S = 400.0
 TOKEN = "the token of this test"

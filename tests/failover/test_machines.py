@@ -13,8 +13,8 @@ import pytest
 from everstep.exit_codes import ExitCode
 from tests.failover.moments import MOMENTS, bring_back, lose, others
 from tests.failover.nodes import DEADLINE_S, MEETING, Nodes
+from tests.support.namespaces import why_not
 from tests.support.waiting import wait_until
-from tests.train.namespaces import why_not
 
 pytestmark = [pytest.mark.soak, pytest.mark.skipif(bool(why_not()), reason=why_not())]
 

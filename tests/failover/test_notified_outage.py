@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.launcher.agents import run_command, script
-from tests.launcher.test_step_watch import PATIENCE_S, wait_for
+from tests.kit.agents import run_command, script
+from tests.launcher.workers.test_step_watch import PATIENCE_S, wait_for
 from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until
 from tests.support.webhook import webhook

@@ -10,7 +10,7 @@ from everstep.errors import ConfigError
 from everstep.launcher.config.endpoints import Failover
 from everstep.launcher.hosting.failover_news import log_which_node_is_needed
 from everstep.settings.host_lists import scheduled_hosts
-from tests.launcher.typed import TOKEN, settings
+from tests.launcher.config.typed import TOKEN, settings
 
 MEETING = "--rdzv-backend c10d --rdzv-endpoint first:29400"
 AUTO = f"--replica-groups auto {MEETING}"

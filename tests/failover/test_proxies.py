@@ -20,7 +20,7 @@ from everstep.link.api.http_requests import connect, request
 from everstep.link.discovery import local_lighthouses
 from everstep.link.operate import ask, job_status
 from everstep.settings.config import LighthouseSettings
-from tests.launcher.typed import TOKEN, settings
+from tests.launcher.config.typed import TOKEN, settings
 from tests.link.parties import Party
 from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.launcher.agents import script, start_agent, stderr_of
+from tests.kit.agents import script, start_agent, stderr_of
 from tests.support.processes import Spawner
 
 TWO_RANKS = ("--standalone", "--nproc-per-node", "2")

@@ -16,7 +16,7 @@ import torch
 from everstep.errors import ConfigError, GroupDrained
 from everstep.integrations.huggingface import prepare
 from tests.integrations.two_groups import EPOCHS, SAMPLES, STEPS, assert_trained_once, told
-from tests.launcher.agents import ROOT, script, start_agent, stderr_of
+from tests.kit.agents import ROOT, script, start_agent, stderr_of
 from tests.support import proc
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until

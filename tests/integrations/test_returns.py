@@ -8,7 +8,7 @@ import pytest
 from everstep.campaign.judge.checks import samples_once
 from tests.integrations import returning_job
 from tests.integrations.two_groups import told
-from tests.launcher.agents import start_agent, stderr_of
+from tests.kit.agents import start_agent, stderr_of
 from tests.support.processes import Spawner
 
 pytestmark = pytest.mark.extra

@@ -10,9 +10,9 @@ import pytest
 import torch
 
 import everstep as es
+from tests.kit.counting import Counting
 from tests.kit.groups import run_groups
-from tests.test_docs import ROOT, fences
-from tests.train.counting import Counting
+from tests.manual.test_docs import ROOT, fences
 
 pytestmark = pytest.mark.extra
 

@@ -13,7 +13,7 @@ import torch
 
 from everstep.compat import torchft
 from everstep.errors import ConfigError
-from tests.launcher.agents import ROOT, script, start_agent
+from tests.kit.agents import ROOT, script, start_agent
 from tests.support.processes import Spawner
 
 DEADLINE_S = 60.0

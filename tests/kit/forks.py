@@ -7,7 +7,7 @@ DEADLINE_S = 120.0
 
 # A test run has one fork server, so it has one list of what that imports.
 forks = multiprocessing.get_context("forkserver")
-forks.set_forkserver_preload(["tests.train.preloaded", "tests.loops.habits"])
+forks.set_forkserver_preload(["tests.kit.preloaded", "tests.loops.habits"])
 
 
 class Forked:

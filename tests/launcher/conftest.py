@@ -9,7 +9,7 @@ from everstep.launcher.config.settings import RunAs
 from everstep.launcher.workers.death_watch import WatchedProcess
 from everstep.launcher.workers.interpreter import Launch
 from everstep.launcher.workers.starter import Standbys, Starter
-from tests.launcher.workers import Scripts, Worker, without_python
+from tests.launcher.workers.workers import Scripts, Worker, without_python
 
 
 class StandbyStarter(Starter):

@@ -29,8 +29,8 @@ from everstep.link.subscribe import subscribe_events
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
-from tests.launcher.agents import script, start_agent, stderr_of
-from tests.launcher.typed import settings
+from tests.kit.agents import script, start_agent, stderr_of
+from tests.launcher.config.typed import settings
 from tests.lighthouse.test_app import get
 from tests.support import proc
 from tests.support.ports import reserved_port

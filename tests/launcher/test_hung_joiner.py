@@ -6,8 +6,14 @@ import pytest
 
 from everstep.core.lighthouse.membership.leaving import GRACE_S
 from everstep.link.operate import ask, job_status
-from tests.launcher.agents import script, stderr_of
-from tests.launcher.test_step_watch import PATIENCE_S, lighthouse, start, summary_when, wait_for
+from tests.kit.agents import script, stderr_of
+from tests.launcher.workers.test_step_watch import (
+    PATIENCE_S,
+    lighthouse,
+    start,
+    summary_when,
+    wait_for,
+)
 
 __all__ = ["lighthouse"]
 

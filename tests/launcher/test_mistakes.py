@@ -12,7 +12,7 @@ import pytest
 
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
-from tests.launcher.agents import run_command, script, stderr_of
+from tests.kit.agents import run_command, script, stderr_of
 from tests.support.processes import Spawner
 from tests.support.waiting import quickest, wait_until
 

@@ -14,8 +14,8 @@ from everstep.exit_codes import ExitCode
 from everstep.launcher.config.settings import SHUTDOWN_TIMEOUT_S
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
-from tests.launcher.agents import run_command, script, stderr_of
-from tests.launcher.test_step_watch import PATIENCE_S, wait_for
+from tests.kit.agents import run_command, script, stderr_of
+from tests.launcher.workers.test_step_watch import PATIENCE_S, wait_for
 from tests.support import proc
 from tests.support.waiting import wait_until
 

@@ -14,7 +14,7 @@ from everstep.launcher.config.settings import RunAs
 from everstep.launcher.workers.death_watch import ExitStatus
 from everstep.launcher.workers.interpreter import Launch, WorkerNotStarted
 from everstep.launcher.workers.starter import Starter
-from tests.launcher.workers import DEADLINE_S, PYTHON, Scripts, Worker, environment
+from tests.launcher.workers.workers import DEADLINE_S, PYTHON, Scripts, Worker, environment
 from tests.support.waiting import wait_until
 
 FACTS = """

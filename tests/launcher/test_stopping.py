@@ -11,7 +11,7 @@ from everstep.lighthouse.app import Lighthouse
 from everstep.link.operate import ask
 from everstep.link.subscribe import target
 from everstep.settings.config import LighthouseSettings
-from tests.launcher.agents import ROOT, script, start_agent, stderr_of
+from tests.kit.agents import ROOT, script, start_agent, stderr_of
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 

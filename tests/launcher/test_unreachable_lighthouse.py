@@ -10,7 +10,7 @@ from everstep.lighthouse.app import Lighthouse
 from everstep.link.operate import ask, job_status
 from everstep.link.subscribe import target
 from everstep.settings.config import LighthouseSettings
-from tests.launcher.agents import script, start_agent, stderr_of
+from tests.kit.agents import script, start_agent, stderr_of
 from tests.support.relay import Relay
 from tests.support.waiting import wait_until
 

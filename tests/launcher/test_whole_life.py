@@ -13,7 +13,7 @@ import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from everstep.exit_codes import ExitCode
-from tests.launcher.agents import ROOT, start_agent, stderr_of
+from tests.kit.agents import ROOT, start_agent, stderr_of
 from tests.support import proc
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until

@@ -18,8 +18,8 @@ from everstep.link.operate import job_report, job_status
 from everstep.link.websocket.auth import Credentials, http_key
 from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
-from tests.launcher.agents import script, start_agent
-from tests.launcher.plain_scripts import ONE_PROCESS, line_of
+from tests.kit.agents import script, start_agent
+from tests.launcher.workers.plain_scripts import ONE_PROCESS, line_of
 from tests.lighthouse.test_app import expect, lighthouse
 from tests.link.parties import TOKEN, Member
 from tests.support.browser import Page, browser

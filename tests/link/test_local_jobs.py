@@ -11,7 +11,7 @@ from everstep.link import local_jobs, subscribe
 from everstep.link.discovery import local_lighthouses
 from everstep.link.discovery.local_lighthouses import LocalLighthouse
 from everstep.settings.config import LighthouseSettings
-from tests.launcher.typed import settings
+from tests.launcher.config.typed import settings
 from tests.link.parties import Party
 from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until

@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from tests.launcher.agents import QUIET, ROOT, script, stderr_of
+from tests.kit.agents import QUIET, ROOT, script, stderr_of
 from tests.one_model.test_launched import TRAIN, ends_well, ranks_train, weights
-from tests.train.namespaces import Hosts, why_not
+from tests.support.namespaces import Hosts, why_not
 
 pytestmark = [pytest.mark.soak, pytest.mark.skipif(bool(why_not()), reason=why_not())]
 

@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from everstep.exit_codes import ExitCode
-from tests.launcher.agents import script, start_agent, stderr_of
+from tests.kit.agents import script, start_agent, stderr_of
 from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until
 

@@ -5,8 +5,8 @@ import importlib.util
 import pytest
 import torch
 
+from tests.kit.agents import ROOT, start_agent, stderr_of
 from tests.kit.loop import assert_same_weights
-from tests.launcher.agents import ROOT, start_agent, stderr_of
 from tests.one_model.recipe import replay, weights_of
 from tests.one_model.test_as_ddp import committed
 from tests.one_model.trainers import RECIPE

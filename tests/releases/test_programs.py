@@ -11,10 +11,10 @@ import torch
 
 import everstep as es
 from everstep.settings.config import LighthouseSettings
+from tests.manual.test_docs import RUN_SNIPPETS
 from tests.releases import recorded
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
-from tests.test_docs import RUN_SNIPPETS
 
 DEADLINE_S = 240.0
 ALONE = {"EVERSTEP_LIGHTHOUSE": None, "OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}

@@ -12,8 +12,8 @@ import pytest
 from everstep.net.call import Call, complete
 from everstep.net.gate import PENDING_MAX
 from everstep.net.peer_auth import Badge
+from tests.kit.job import Job, Running, assert_nothing_lost, assert_same_bits
 from tests.support.proc import listening_ports, open_descriptors, resident_bytes
-from tests.train.job import Job, Running, assert_nothing_lost, assert_same_bits
 
 NOISE = (
     b"\xff" * 5000,

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable
 
 from everstep.core.member.replica import Replica
 from tests.simulator.outages import OutageWorld
-from tests.simulator.rendezvous import RendezvousWorld
-from tests.simulator.rendezvous_scale import scale_rounds
+from tests.simulator.rendezvous.rendezvous import RendezvousWorld
+from tests.simulator.rendezvous.rendezvous_scale import scale_rounds
 from tests.simulator.scale import ScaleWorld
 from tests.simulator.world import Outcome, World
 

@@ -4,8 +4,8 @@ import pytest
 import torch
 
 import everstep as es
-from tests.train.job import Job, assert_nothing_lost, assert_same_bits
-from tests.train.local_loops import COMPARED_AT, KINDS, inner, learn, make_net, reference, wrap
+from tests.kit.job import Job, assert_nothing_lost, assert_same_bits
+from tests.kit.worker.local_loops import COMPARED_AT, KINDS, inner, learn, make_net, reference, wrap
 
 APART_MAX = 1e-6
 

@@ -12,9 +12,9 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 import everstep as es
 from everstep.errors import ConfigError
 from everstep.settings.config import LighthouseSettings
+from tests.kit.agents import script, start_agent, stderr_of
 from tests.kit.groups import Crash, run_groups
 from tests.kit.loop import wrap
-from tests.launcher.agents import script, start_agent, stderr_of
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
 

@@ -3,7 +3,7 @@
 import json
 import re
 
-from tests.launcher.agents import QUIET, ROOT
+from tests.kit.agents import QUIET, ROOT
 
 START_S = 200.0
 JOB = str(ROOT / "tests" / "train" / "checkpoints" / "job.py")

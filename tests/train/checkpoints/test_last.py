@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.launcher.agents import QUIET
+from tests.kit.agents import QUIET
 
 START_S = 200.0
 SCRIPT = """

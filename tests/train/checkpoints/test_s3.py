@@ -14,7 +14,7 @@ import torch.distributed.checkpoint as dcp
 
 import everstep as es
 from everstep.train.checkpoints.storage import S3_ENTRIES_MAX
-from tests.launcher.agents import ROOT
+from tests.kit.agents import ROOT
 from tests.train.checkpoints.faulty import hooked_s3
 from tests.train.checkpoints.starts import START_S, Starts
 from tests.train.checkpoints.training import Drifting, Training, make_net, same, wait_for_saves

@@ -1,0 +1,241 @@
+"""What people read when a job limps, hangs or has ended, and what they are told to do."""
+
+import asyncio
+import time
+
+import pytest
+
+from everstep.core.events import EventKind, JobEvent
+from everstep.core.ledger import Account
+from everstep.core.member.stopwatch import Stopwatch
+from everstep.core.node_news import Launched, NodeNews, Stall
+from everstep.core.rendezvous.node_messages import NodeSpec
+from everstep.core.status import explanation
+from everstep.core.status.node_book import NodeBook
+from everstep.engine.member.job_time import JobTimes
+from everstep.lighthouse.orders import Orders
+from tests.core.lighthouse.split_brain import test_strangers
+from tests.core.status import test_summary
+from tests.core.status.test_summary import died, member, seen
+
+LAUNCHED = Launched(
+    script="train.py --lr 3", command=("everstep run ", " train.py --lr 3"), started_at=40.0
+)
+PACE = test_summary.PACE | {"loss": None, "saved_s_ago": None}
+NO_PACE = PACE | {"step": 0, "step_s_ago": None, "steps_per_s": None, "usual_steps_per_s": None}
+WORLD_RUNS = JobEvent(kind=EventKind.RENDEZVOUS_COMPLETED, at=50.0)
+HERE = "--lighthouse here:1"
+
+
+def job(*members, pace=PACE, **fields):
+    return test_summary.job(*members, pace=pace, **fields)
+
+
+def book_of(*groups, one_agent=True):
+    """Each group has the link of its place in `groups`."""
+    book = NodeBook()
+    for link, group in enumerate(groups):
+        node = "gpu00" if one_agent else f"gpu0{link}"
+        book.came(link, group, NodeSpec(node_id=node, nonce="n", launched=LAUNCHED))
+    return book
+
+
+def given_up(name):
+    then = "3 of 3 restarts are used up"
+    return died(name), JobEvent(kind=EventKind.GROUP_FAILED, at=98.0, replica_id=name, action=then)
+
+
+def test_a_job_with_half_its_groups_and_a_third_of_its_speed_is_degraded():
+    pace = PACE | {"steps_per_s": 1.2}
+    rows = [member(name) | {"last_step": 7207} for name in "01"]
+    shown = seen(job(*rows, pace=pace, expected_groups=4), died("2"), died("3"))
+    assert shown["state"] == "training"
+    assert explanation.headline(shown).splitlines()[0] == (
+        "DEGRADED: 2 of 4 groups, 30 % of the usual speed  step 7 of 7,207  "
+        "1.2 steps/s (usual 4.0)  done in 1 h 40 min"
+    )
+
+
+def test_a_job_whose_saves_fail_is_degraded_and_says_why():
+    shown = seen(job(member("0"), member("1"), pace=PACE | {"save_failure": "the disk is full"}))
+    text = explanation.of_job(shown, HERE)
+    assert "DEGRADED: checkpoints fail  2 of 2 groups" in text
+    assert "\nthe latest checkpoint was not written: the disk is full" in text
+    assert "All is well" not in text
+
+
+def test_a_job_that_is_well_says_so():
+    shown = seen(job(member("0"), member("1"), agents=book_of("0", "1").status(0.0)))
+    text = explanation.of_job(shown, HERE)
+    assert text.startswith("job night: train.py --lr 3, started 1 min ago\nTRAINING  2 of 2 groups")
+    assert text.endswith("All is well, and there is nothing to do.")
+
+
+def test_a_group_that_is_given_up_gets_the_whole_command_and_a_restart_while_its_agent_lives():
+    for one_agent in (True, False):
+        book = book_of("0", "1", one_agent=one_agent)
+        book.heard(1, NodeNews(exit_code=93, why="boom"), 0.0)
+        text = explanation.of_job(
+            seen(job(member("0"), agents=book.status(0.0)), *given_up("1")), HERE
+        )
+        assert f"`everstep run {HERE} train.py --lr 3`" in text
+        assert (f"`everstep restart 1 --job night {HERE}`" in text) == one_agent
+        assert book.former_links_of("1") == ([0] if one_agent else [])
+
+
+def test_a_group_that_came_back_and_hangs_is_not_called_ready():
+    stands = {"state": "joiner", "steps": 1, "activity_s": 42.0, "place": "train.py:23"}
+    _, row = seen(job(member("0"), member("1") | stands))["groups"]
+    assert row["why"] == "it hangs in its first steps, at train.py:23, for 42 s so far"
+
+
+def test_a_group_that_trains_another_state_is_no_waiting_one():
+    strangers = [{"group": "1", "step": 9, "is_training": True}]
+    _, row = seen(job(member("0"), strangers=strangers, choice="two states"))["groups"]
+    assert (row["state"], row["why"]) == ("rival", "it trains apart from the others: two states")
+
+
+def test_of_several_nodes_that_stand_still_the_one_with_the_odd_rank_is_named_and_ended():
+    book = book_of("", "", one_agent=False)
+    common = Stall(for_s=70.0, where="all", line="train.py:21", ranks=8, is_overdue=True)
+    odd = Stall(for_s=70.0, where="rank 9 hangs", line="train.py:17", ranks=1, is_overdue=True)
+    book.heard(0, NodeNews(steps=50, stall=common), 1.0)
+    book.heard(1, NodeNews(steps=50, stall=odd), 1.0)
+    shown = seen(job(pace=NO_PACE, agents=book.status(1.0), expected_groups=0), WORLD_RUNS)
+    assert (shown["state"], shown["step"]) == ("stalled", 50)
+    assert shown["why"] == "no step for 70 s: on gpu01, rank 9 hangs"
+    assert book.link_of_hung(0, 1.0) == ("", 1)
+
+
+def test_a_node_that_waits_for_a_busy_one_ends_nobody():
+    book = book_of("", "", one_agent=False)
+    busy = Stall(for_s=70.0, where="rank 0 is busy", line="train.py:40", ranks=1, is_busy=True)
+    book.heard(0, NodeNews(steps=50, stall=busy), 1.0)
+    book.heard(1, NodeNews(steps=50, stall=Stall(for_s=70.0, where="", is_overdue=True)), 1.0)
+    assert book.link_of_hung(1, 1.0) is None
+    shown = seen(job(pace=NO_PACE, agents=book.status(1.0), expected_groups=0), WORLD_RUNS)
+    assert (shown["state"], shown["why"]) == (
+        "running",
+        "no step for 70 s: on gpu00, rank 0 is busy",
+    )
+
+
+def test_a_job_has_ended_when_its_last_agent_has_said_how_and_not_when_that_one_is_lost():
+    def ending(code):
+        book = book_of("")
+        if code is None:
+            book.gone(0)
+        else:
+            book.heard(0, NodeNews(exit_code=code, why="the reason"), 0.0)
+        return seen(job(agents=book.status(0.0), expected_groups=0), WORLD_RUNS)["ending"]
+
+    assert ending(1) == {"outcome": "failed", "why": "the reason"}
+    assert ending(92) == {"outcome": "stopped", "why": "the reason"}
+    assert ending(None) is None
+
+
+@pytest.mark.parametrize("journal", ["whole", "gone", "damaged"])
+def test_a_lighthouse_that_has_just_begun_advises_to_give_nothing_up(journal):
+    def text():
+        status = played.status | {"rendezvous": {}, "excluded_nodes": {}}
+        return explanation.of_job(seen(status), HERE)
+
+    played = test_strangers.Job("a", "b", "c")
+    played.do("wait 65")
+    played.blackout(journal, dead="b c")
+    played.do("fail a 2", "connect a", "wait 1")
+    assert "the lighthouse has just started or moved" in text()
+    assert "group b: expected" in text()
+    assert "`everstep" not in text()
+    assert "silent" not in text()
+    played.do("wait 10")
+    assert "just started" not in text()
+
+
+def test_a_group_that_has_come_back_tells_of_its_last_failure():
+    shown = seen(job(member("0"), member("1")), died("1"))
+    never, back = (explanation.of_group(shown, row, HERE) for row in shown["groups"])
+    assert "last:" not in never
+    assert back.endswith("last: 3 s ago, group 1 failed: link-closed; back after 3.0 s")
+
+
+@pytest.mark.parametrize("by_operator", [True, False])
+def test_a_job_that_hung_when_it_was_stopped_still_says_where(by_operator):
+    def why(last_step):
+        book = book_of("")
+        stall = Stall(for_s=70.0, where="rank 1 hangs at train.py:10")
+        book.heard(0, NodeNews(steps=50, stall=stall), 1.0)
+        book.is_stopped = by_operator
+        book.heard(0, NodeNews(steps=last_step), 2.0)
+        book.heard(0, NodeNews(exit_code=92, why="SIGTERM"), 3.0)
+        return seen(job(agents=book.status(3.0), expected_groups=0), WORLD_RUNS)["ending"]["why"]
+
+    assert why(50).endswith("; before that, no step for 70 s: rank 1 hangs at train.py:10")
+    assert "hangs" not in why(51)
+
+
+def test_a_stop_keeps_the_line_at_which_a_member_hung():
+    orders = Orders(lambda order, links: None)
+    orders.book = book_of("0", "1")
+    members = member("0") | {"activity": "waiting"}, member("1") | {"place": "train.py:23"}
+    status = job(*members, pace=PACE | {"step_s_ago": 40.0}, agents=orders.book.status(0.0))
+
+    async def stop():
+        orders.stop(["0", "1"], status, 1.0)
+        orders.close()
+
+    asyncio.run(stop())
+    orders.book.gone(0)
+    orders.book.gone(1)
+    why = seen(job(agents=orders.book.status(0.0)))["ending"]["why"]
+    assert why.endswith("no step for 40 s: the others wait for group 1 at train.py:23")
+
+
+def test_no_error_text_passes_for_a_line_of_ours():
+    failed = JobEvent(
+        kind=EventKind.GROUP_FAILED, at=98.0, replica_id="1", evidence="a\n=1+1\x1b[2J"
+    )
+    text = explanation.of_job(seen(job(member("0")), died("1"), failed), HERE)
+    assert "a =1+1 [2J" in text
+    assert "\x1b" not in text
+
+
+def test_the_next_run_under_the_same_name_is_not_stopped_though_the_last_agent_was_lost():
+    book = book_of("0")
+    book.is_stopped = True
+    book.gone(0)
+    book.came(1, "0", NodeSpec(node_id="gpu00", nonce="n", launched=LAUNCHED))
+    assert book.is_stopped
+    book.gone(1)
+    later = Launched(script="other.py", command=("everstep run other.py",), started_at=90.0)
+    book.came(2, "0", NodeSpec(node_id="gpu00", nonce="m", launched=later))
+    assert (book.is_stopped, book.status(0.0)["script"]) == (False, "other.py")
+
+
+def test_starting_up_is_no_loss_in_the_goodput():
+    stopwatch = Stopwatch()
+    stopwatch.ledger.begin(time.monotonic() - 1000)
+    times = JobTimes()
+    times.begin(stopwatch)
+    # The first group serves its state before the first step.
+    times.load_state_dict(times.state_dict())
+    stopwatch.ledger.begin(time.monotonic() - 2000)
+    stopwatch.ledger.enter(Account.TRAINING, time.monotonic() - 500)
+    times.step_committed(1.0)
+    job_time = stopwatch.job_time
+    assert job_time.goodput(job_time.until) == pytest.approx(1.0)
+    assert job_time.disturbed_s == 0
+
+
+def test_a_second_stop_after_the_agents_have_left_keeps_the_job_stopped():
+    orders = Orders(lambda order, links: None)
+    orders.book = book_of("0")
+
+    async def stop():
+        orders.stop(["0"], job(member("0"), agents=orders.book.status(0.0)), 1.0)
+        orders.close()
+
+    asyncio.run(stop())
+    orders.book.gone(0)
+    asyncio.run(stop())
+    assert orders.book.is_stopped

@@ -1,0 +1,260 @@
+"""Real jobs that nobody watches: who is told, what they read, and what their commands then do."""
+
+import contextlib
+import os
+import re
+import signal
+
+import pytest
+
+from everstep.core.lighthouse.membership.leaving import GRACE_S
+from everstep.errors import ConfigError
+from everstep.link.operate import ask
+from everstep.link.subscribe import target
+from tests.kit.agents import QUIET, run_command, script, stderr_of
+from tests.launcher.workers.plain_scripts import line_of
+from tests.launcher.workers.test_step_watch import (
+    PATIENCE_S,
+    lighthouse,
+    start,
+    summary_when,
+    wait_for,
+)
+from tests.support.waiting import wait_until
+from tests.support.webhook import SECRET, webhook
+
+__all__ = ["lighthouse"]
+
+pytestmark = pytest.mark.soak
+
+# While the file `break 1` or `hang 1` exists, group 1 raises or hangs in each start's first step.
+TRAIN = """
+import os, pathlib, sys, threading, time
+import torch
+import everstep as es
+from tests.kit.loop import make_step, wrap
+
+group, folder = os.environ.get("REPLICA_GROUP_ID"), pathlib.Path(sys.argv[1])
+with es.Manager() as manager:
+    net = torch.nn.Linear(4, 1)
+    model, optimizer = wrap(manager, net)
+    es.Checkpointer(manager, folder / "checkpoints", every_steps=20)
+    for step in manager.steps(100_000):
+        make_step(model, optimizer, torch.randn(2, 4))
+        if (folder / f"break {group}").exists():
+            raise ValueError("<!channel> $(touch ran)")
+        if (folder / f"hang {group}").exists():
+            threading.Event().wait()  # hangs
+        time.sleep(0.02)
+"""
+
+
+def training(groups):
+    return lambda summary: summary["training"] == groups and summary["step"] > 40
+
+
+def start_two_groups(spawn, folder, lighthouse, *options):
+    path = script(folder, TRAIN, "train.py")
+    groups = (
+        "--node-rank",
+        "0",
+        "--replica-groups",
+        "2",
+        "--num-replica-groups",
+        "2",
+        "--no-standby",
+    )
+    agent = start(spawn, folder, lighthouse, *groups, *options, path, str(folder))
+    wait_until(lambda: (folder / "checkpoints").exists(), PATIENCE_S)
+    summary_when(lighthouse, training(2))
+    return agent
+
+
+def everstep(spawn, folder, *arguments, code=0):
+    """Return what a command prints, on a machine whose temporary folder is `folder`."""
+    command = spawn(["-m", "everstep.cli", *arguments], env={**QUIET, "TMPDIR": str(folder)})
+    assert command.wait(PATIENCE_S) == code, command.output()
+    command.end()
+    return command.stdout_path.read_text() + stderr_of(command)
+
+
+def told(hook, cause):
+    wait_until(lambda: hook.texts(cause), PATIENCE_S, every_s=0.1)
+    return hook.texts(cause)[0]
+
+
+def test_a_person_is_told_of_a_group_that_is_given_up_and_restarts_it(spawn, tmp_path, lighthouse):
+    with webhook() as hook:
+        agent = start_two_groups(spawn, tmp_path, lighthouse, "--notify", hook.url)
+        (tmp_path / "break 1").touch()
+        text = told(hook, "group-given-up")
+        assert "DEGRADED: 1 of 2 groups" in text
+        assert " of 100,000 " in text
+        assert "ValueError: &lt;!channel&gt; $(touch ran), train.py:" in text
+        assert f"train.py {tmp_path}`" in text
+        assert f"page: {lighthouse.url}/jobs/plain" in text
+        with pytest.raises(ConfigError, match="no other group that trains has the state"):
+            ask(lighthouse, "kill", group="0")
+
+        (tmp_path / "break 1").unlink()
+        restart = re.search("`everstep (restart 1 [^`]*)`", text)[1]
+        assert "starting again" in everstep(spawn, tmp_path, *restart.split())
+        summary_when(lighthouse, training(2))
+        ask(lighthouse, "stop")
+        assert agent.wait(PATIENCE_S) == 0
+    assert [post["cause"] for post in hook.posts] == ["group-given-up", "ended"]
+    assert hook.posts[-1]["text"].startswith("Everstep: the job was stopped")
+    assert SECRET not in agent.output()
+
+
+def test_a_kill_is_survived_and_a_resume_is_told_though_the_receiver_hangs(
+    spawn, tmp_path, lighthouse
+):
+    with webhook(hangs=True) as hook:
+        options = ("--notify", hook.url, "--max-restarts", "5")
+        agent = start_two_groups(spawn, tmp_path, lighthouse, *options)
+        ask(lighthouse, "kill", group="1")
+        wait_for(agent, r"group 1 died \(killed by `everstep kill`.*others went on")
+        summary_when(
+            lighthouse, lambda it: training(2)(it) and "back after" in it["incidents"][0]["text"]
+        )
+        wait_for(agent, r"plain 1/0 .* this group is back, and contributes again from step \d+")
+        assert stderr_of(agent).count("this group is back") == 1
+        assert hook.posts == []
+
+        for group in "01":
+            ask(lighthouse, "kill", group=group, force="1")
+        assert "the job went on from the checkpoint of step" in told(hook, "resumed")
+        before = summary_when(lighthouse, training(2))["step"]
+        summary_when(lighthouse, lambda summary: summary["step"] > before + 20)
+        hook.may_answer.set()
+        ask(lighthouse, "stop")
+        assert agent.wait(PATIENCE_S) == 0
+
+
+@pytest.mark.parametrize("how", ["stop", "drain"])
+def test_a_job_ends_though_a_group_that_came_back_hangs(spawn, tmp_path, lighthouse, how):
+    options = ("--max-restarts", "5", "--term-timeout", "1000")
+    agent = start_two_groups(spawn, tmp_path, lighthouse, *options)
+    (tmp_path / "hang 1").touch()
+    where = f"it hangs in its first steps, at train.py:{line_of(TRAIN)}"
+    summary_when(lighthouse, lambda summary: where in summary["groups"][1]["why"])
+    ask(lighthouse, how, group="0")
+    # The agent needs some time of its own to end on a busy machine.
+    assert agent.wait(2 * GRACE_S) == 0
+    step = summary_when(lighthouse, lambda summary: summary["ending"])["step"]
+    saved = re.search(r"saved step (\d+); the same command goes on from there", stderr_of(agent))
+    assert int(saved[1]) >= step  # the last heartbeat may be some steps old
+
+
+def test_one_of_the_agents_tells_that_the_lighthouse_is_gone(spawn, tmp_path):
+    server = spawn(["-m", "everstep.cli", "lighthouse", "--port", "0"])
+    where = target(
+        lighthouse=server.expect_line("listening", PATIENCE_S).split()[-1], job_id="plain"
+    )
+    path = script(tmp_path, "import signal; print('up'); signal.pause()")
+    mail = f"cat >> {tmp_path}/mail"
+    options = ("--no-standby", "--nnodes", "2", "--notify", mail, "--log-level", "debug")
+    agents = [start(spawn, tmp_path, where, *options, path) for _ in range(2)]
+    for agent in agents:
+        wait_for(agent, "this agent's turn")
+    server.kill()
+    server.wait()
+    wait_until(lambda: "notified that" in "".join(map(stderr_of, agents)), PATIENCE_S, every_s=0.1)
+    for agent in agents:
+        assert stderr_of(agent).count("WARNING the lighthouse at") == 1
+        agent.kill(signal.SIGTERM)
+        agent.wait(PATIENCE_S)
+    text = (tmp_path / "mail").read_text()
+    assert text.count("Everstep: the lighthouse has been gone") == 1
+    assert text.count("Everstep: the job was stopped") == 1
+
+
+def test_a_lighthouse_tells_of_a_job_whose_only_node_has_died(spawn, tmp_path):
+    with webhook() as hook:
+        server = spawn(
+            ["-m", "everstep.cli", "lighthouse", "--port", "0"], env={"EVERSTEP_NOTIFY": hook.url}
+        )
+        address = server.expect_line("listening", PATIENCE_S).split()[-1]
+        path = script(tmp_path, "import signal; print('up'); signal.pause()")
+        agent = start(spawn, tmp_path, target(lighthouse=address), "--no-standby", path)
+        agent.expect_line("up", PATIENCE_S)
+        agent.kill()
+        agent.wait()
+        assert "no `everstep run` of this job is connected any more" in told(hook, "stands-still")
+        server.kill(signal.SIGTERM)
+        assert server.wait() == 0
+
+
+def test_ctrl_c_says_what_was_saved_and_the_job_stays_listed_by_its_script(spawn, tmp_path):
+    path = script(tmp_path, TRAIN, "train.py")
+    other = run_command(
+        spawn, tmp_path, script(tmp_path, "import signal; print('up'); signal.pause()")
+    )
+    other.expect_line("up", PATIENCE_S)
+    agent = run_command(spawn, tmp_path, "--replica-groups", "2", path, str(tmp_path))
+    wait_for(agent, "the job begins at step 0")
+    choices = everstep(spawn, tmp_path, "why", code=90)
+    assert re.search(r"--job \w+  # \S+train\.py \S+, started \w+ \d+ \d\d:", choices)
+    other.kill(signal.SIGTERM)
+    other.wait()
+    wait_until(lambda: "All is well" in everstep(spawn, tmp_path, "why"), PATIENCE_S)
+    agent.kill(signal.SIGINT)
+    assert agent.wait(PATIENCE_S) == 92
+    assert re.search(r"saved step \d+; the same command goes on from there\n$", stderr_of(agent))
+    assert "STOPPED" in everstep(spawn, tmp_path, "why")
+    rows = everstep(spawn, tmp_path, "jobs").splitlines()
+    assert re.search(r"STOPPED +[\d,]+ +\d+\.\d% +[\d.]+ s +\S+train\.py", rows[1])
+    assert len(rows) == 3
+
+
+def test_the_sibling_of_a_killed_worker_says_one_line(spawn, tmp_path, lighthouse):
+    agent = start_two_groups(spawn, tmp_path, lighthouse, "--nproc-per-node", "2")
+    ask(lighthouse, "kill", group="1")
+    summary_when(lighthouse, lambda summary: summary["groups"][1]["is_given_up"])
+    assert "Traceback" not in stderr_of(agent)
+    assert "step boundary" not in stderr_of(agent)
+    ask(lighthouse, "stop")
+    agent.wait(PATIENCE_S)
+
+
+def test_the_status_says_why_saves_fail_until_the_folder_is_back(spawn, tmp_path, lighthouse):
+    agent = start_two_groups(spawn, tmp_path, lighthouse)
+    folder = tmp_path / "checkpoints"
+    claims = {path.name for path in folder.glob(".owner-*")}
+
+    def take_the_folder_away():
+        """A save may make the folder anew between the two steps."""
+        away = folder.rename(tmp_path / f"away {len([*tmp_path.glob('away *')])}")
+        claims.update(path.name for path in away.glob(".owner-*"))
+        with contextlib.suppress(FileExistsError):
+            folder.symlink_to(os.devnull)
+        return folder.is_symlink()
+
+    wait_until(take_the_folder_away, PATIENCE_S)
+    summary_when(lighthouse, lambda summary: summary["save_failure"])
+    for command in ("status", "why"):
+        text = everstep(spawn, tmp_path, command, "--lighthouse", lighthouse.url, "--job", "plain")
+        assert re.search("DEGRADED: .*checkpoints fail", text)
+        assert f"the latest checkpoint was not written: {folder}" in text
+    folder.unlink()
+    summary_when(lighthouse, lambda summary: not summary["save_failure"])
+    ask(lighthouse, "stop")
+    assert agent.wait(PATIENCE_S) == 0
+    assert len([*folder.glob(".owner-*")]) == 1
+
+
+def test_the_status_tells_that_an_operator_has_restarted_a_plain_script(
+    spawn, tmp_path, lighthouse
+):
+    path = script(tmp_path, "import signal; print('up'); signal.pause()")
+    agent = start(spawn, tmp_path, lighthouse, "--no-standby", path)
+    place = ("--lighthouse", lighthouse.url, "--job", "plain")
+    agent.expect_line("up", PATIENCE_S)
+    everstep(spawn, tmp_path, "restart", *place)
+    agent.expect_line("up", PATIENCE_S)
+    for command in ("status", "why"):
+        assert "an operator restarted the workers" in everstep(spawn, tmp_path, command, *place)
+    assert summary_when(lighthouse, bool)["resumed"] is None
+    ask(lighthouse, "stop")
+    agent.wait(PATIENCE_S)

@@ -1,0 +1,173 @@
+"""Every end of a worker is seen at once, with its cause, and nothing of the worker is left."""
+
+import os
+import signal
+import time
+from pathlib import Path
+
+import pytest
+
+from everstep.launcher.config.settings import RunAs
+from everstep.launcher.workers.death_watch import ExitStatus, find_counter, is_dying, oom_kills
+from everstep.launcher.workers.starter import Starter
+from tests.launcher.workers.workers import Scripts, Worker, nothing_left
+from tests.support import proc
+from tests.support.waiting import quickest, wait_until
+
+GONE_S = 5.0  # milliseconds on an idle machine
+TOLD_S = 0.04  # less than it takes to free a gigabyte
+HOLDS_MEMORY = """
+import signal, sys
+memory = bytearray(int(sys.argv[1]))
+memory[:: 4096] = bytes([1]) * (len(memory) // 4096)
+print("up")
+signal.pause()
+"""
+FORKS = """
+import os, signal, subprocess
+def say(pid):
+    os.write(1, b"%d\\n" % pid)
+if os.fork() == 0:
+    if os.fork() == 0:
+        say(os.getpid())
+        signal.pause()
+    say(os.getpid())
+    signal.pause()
+say(subprocess.Popen(["sleep", "1000"]).pid)
+subprocess.Popen(["sh", "-c", "sleep 1000 & echo $!; wait"])
+signal.pause()
+"""
+
+
+@pytest.mark.soak
+def test_a_death_is_told_before_the_memory_is_freed(starter: Starter, scripts: Scripts) -> None:
+    _check_death_with_memory(starter, scripts, 1 << 30)
+
+
+@pytest.mark.soak
+def test_a_death_is_told_before_4_gb_are_freed(starter: Starter, scripts: Scripts) -> None:
+    _check_death_with_memory(starter, scripts, 4 << 30)
+
+
+def _check_death_with_memory(starter: Starter, scripts: Scripts, size: int) -> None:
+    def took_s() -> float:
+        with Worker(starter, scripts.script(HOLDS_MEMORY, str(size))) as worker:
+            assert worker.read_line() == "up"
+            killed_at = time.monotonic()
+            os.kill(worker.pid, signal.SIGKILL)
+            told_at = worker.deaths.get(timeout=GONE_S)
+            assert worker.wait().signal == signal.SIGKILL
+            assert worker.deaths.empty()
+            return told_at - killed_at
+
+    assert quickest(took_s, TOLD_S) < TOLD_S
+
+
+def test_what_a_worker_started_ends_with_it(starter: Starter, scripts: Scripts) -> None:
+    with nothing_left():
+        with Worker(starter, scripts.script(FORKS)) as worker:
+            children = [int(worker.read_line()) for _ in range(4)]
+            assert all(proc.is_alive(pid) for pid in children)
+            os.kill(worker.pid, signal.SIGKILL)
+            wait_until(lambda: not any(map(proc.is_alive, children)), GONE_S)
+            worker.wait()
+        wait_until(
+            lambda: not any(proc.stat_of(pid) for pid in children), what="zombies are reaped"
+        )
+
+
+def test_shared_memory_of_a_killed_worker_is_removed(starter: Starter, scripts: Scripts) -> None:
+    text = """
+import signal
+from multiprocessing import shared_memory
+memory = shared_memory.SharedMemory(create=True, size=4096)
+print(memory.name)
+signal.pause()
+"""
+    with Worker(starter, scripts.script(text)) as worker:
+        file = Path("/dev/shm") / worker.read_line()
+        assert file.exists()
+        os.kill(worker.pid, signal.SIGKILL)
+        worker.wait()
+        wait_until(lambda: not file.exists(), what="the resource tracker has lived to remove it")
+
+
+def test_an_exec_is_no_death(starter: Starter, scripts: Scripts) -> None:
+    text = "import os\nprint('up', flush=True)\nos.execvp('sh', ['sh', '-c', 'echo sh; read x < fifo; exit 6'])"
+    os.mkfifo(scripts.folder / "fifo")
+    with Worker(starter, scripts.script(text)) as worker:
+        assert [worker.read_line(), worker.read_line()] == ["up", "sh"]
+        assert worker.deaths.empty()
+        with open(scripts.folder / "fifo", "w"):
+            pass
+        assert worker.wait() == ExitStatus(code=6)
+
+
+def test_the_end_of_the_main_thread_alone_is_no_death(starter: Starter, scripts: Scripts) -> None:
+    text = """
+import ctypes, os, threading
+def other():
+    while open("/proc/self/stat").read().rpartition(")")[2].split()[0] != "Z":
+        pass
+    print("the leader is a zombie")
+    open("fifo").read()
+    os._exit(8)
+threading.Thread(target=other, daemon=True).start()
+ctypes.CDLL(None).syscall(60 if os.uname().machine == "x86_64" else 93, 0)
+"""
+    os.mkfifo(scripts.folder / "fifo")
+    with Worker(starter, scripts.script(text)) as worker:
+        assert worker.read_line() == "the leader is a zombie"
+        assert not is_dying(worker.pid)
+        assert worker.deaths.empty()
+        with open(scripts.folder / "fifo", "w"):
+            pass
+        assert worker.wait() == ExitStatus(code=8)
+
+
+@pytest.mark.parametrize(
+    ("end", "status"),
+    [
+        ("import ctypes\nctypes.string_at(0)", ExitStatus(signal=signal.SIGSEGV)),
+        ("import os\nos.abort()", ExitStatus(signal=signal.SIGABRT)),
+        ("import os\nos.kill(os.getpid(), 9)", ExitStatus(signal=signal.SIGKILL)),
+        ("import sys\nsys.exit(5)", ExitStatus(code=5)),
+        ("1 / 0", ExitStatus(code=1)),
+    ],
+    ids=["segfault", "abort", "kill", "exit", "exception"],
+)
+def test_every_end_is_told_once_and_then_with_its_status(
+    end: str, status: ExitStatus, starter: Starter, scripts: Scripts
+) -> None:
+    with Worker(starter, scripts.script(end)) as worker:
+        assert worker.wait() == status
+        worker.deaths.get(timeout=GONE_S)
+        assert worker.deaths.empty()
+        assert worker.exits.empty()
+
+
+def test_a_stopped_worker_is_in_state_t(starter: Starter, scripts: Scripts) -> None:
+    with Worker(starter, scripts.launch(RunAs.COMMAND, "sleep", "1000")) as worker:
+        worker.process.signal_group(signal.SIGSTOP)
+        wait_until(lambda: worker.process.state() == "T")
+        worker.process.signal_group(signal.SIGKILL)
+        assert worker.wait() == ExitStatus(signal=signal.SIGKILL)
+
+
+def test_the_kernels_kills_for_want_of_memory_are_counted(tmp_path: Path) -> None:
+    (tmp_path / "memory.events").write_text("oom 1\noom_kill 3\n")
+    assert oom_kills(f"{tmp_path}/memory.events") == 3
+    assert oom_kills(f"{tmp_path}/nothing") == 0
+
+
+def test_the_counter_is_found_in_either_hierarchy_and_in_containers(tmp_path: Path) -> None:
+    v2, v1 = f"{tmp_path}/v2", f"{tmp_path}/v1"
+    for path in ("v2/job/memory.events", "v2/memory.events", "v1/memory/job/memory.oom_control"):
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).write_text("oom_kill 0\n")
+    assert find_counter("0::/job\n", v2) == f"{v2}/job/memory.events"
+    assert find_counter("0::/../other\n", v2) == f"{v2}/memory.events"
+    assert (
+        find_counter("9:cpu:/x\n4:memory:/job\n0::/\n", v1) == f"{v1}/memory/job/memory.oom_control"
+    )
+    assert find_counter("4:memory:/elsewhere\n", v1) is None

@@ -1,0 +1,1 @@
+"""The manual and the examples are true, and `everstep help` prints the manual."""

@@ -1,0 +1,46 @@
+"""`everstep help` prints the manual, from a checkout and from a wheel."""
+
+from pathlib import Path
+
+import pytest
+
+from everstep import ConfigError
+from everstep.manual import pages
+
+ROOT = Path(__file__).parents[2]
+WIDTH = 80
+
+
+def test_every_page_is_listed_and_printed_under_its_name():
+    listed = [line.split()[0] for line in pages.contents().splitlines()[2:]]
+    files = [ROOT / "README.md", *ROOT.glob("docs/*.md")]
+    assert sorted(listed) == sorted(file.stem.lower() for file in files)
+    for file in files:
+        title = file.read_text(encoding="utf-8").splitlines()[0]
+        assert pages.look_up(file.stem, WIDTH).startswith(title)
+
+
+@pytest.mark.parametrize("topic", ["constant batch", "Constant", "docs/data.md#a-constant-batch"])
+def test_words_of_a_heading_or_a_link_print_that_section_alone(topic):
+    text = pages.look_up(topic, WIDTH)
+    assert text.startswith("From `everstep help data`:\n\n## A constant batch")
+    assert "global_batch_size=32" in text
+    assert text.count("\n## ") == 1
+
+
+def test_a_table_becomes_a_list_that_fits_the_terminal():
+    text = pages.look_up("data", WIDTH)
+    assert "\n|" not in text
+    assert "\n- a dataset with a length\n    " in text
+
+
+@pytest.mark.parametrize("topic", ["dta", "data#nothing", "#", "../pyproject.toml"])
+def test_an_unknown_topic_is_an_error_that_says_how_to_list_them(topic):
+    with pytest.raises(ConfigError, match="`everstep help` lists them"):
+        pages.look_up(topic, WIDTH)
+
+
+def test_the_command_names_the_nearest_topic(spawn):
+    command = spawn(["-m", "everstep.cli", "help", "chekpoints"])
+    assert command.wait() == 90
+    assert "did you mean `everstep help checkpoints`?" in command.output()

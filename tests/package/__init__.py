@@ -1,0 +1,1 @@
+"""What holds for all of the package: its import, its log and its errors."""

@@ -1,0 +1,1 @@
+"""How arguments, variables and typed text become checked settings."""

@@ -1,0 +1,255 @@
+"""A group that returns runs along, and whatever goes wrong meanwhile is its own failure."""
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from everstep.core.lighthouse.failures.decision import RoundView, Won, count_round
+from everstep.core.lighthouse.membership.donors import donor_for
+from everstep.core.member.follower import Follower
+from everstep.core.member.replica import Replica
+from everstep.core.messages import AskDonor
+from everstep.core.types import Member, Phase, Quorum, QuorumId
+from tests.simulator.budgets import Faults
+from tests.simulator.catching_up import CatchUp, Trouble
+from tests.simulator.sabotage import sabotaged_learners
+from tests.simulator.schedules import HEAVY, LAN, at
+from tests.simulator.world import World
+
+A_RETURN = (at("VoteCast", "kill", nth=9, by="g1", seconds=0.05),)
+TWO_RETURNS = (*A_RETURN, at("VoteCast", "kill", nth=9, by="g2", seconds=0.05))
+ANOTHER_LEAVES = (*A_RETURN, at("StateRecovered", "drain", "g2", nth=2, by="g1"))
+THE_JOINER_DIES = (*A_RETURN, at("Checked", "kill", seconds=0.05))
+THE_DONOR_DIES = (*A_RETURN, at("Checked", "kill", "g0", seconds=0.05))
+THE_DONOR_LEAVES = (*A_RETURN, at("StateRecovered", "drain", "g0", nth=2, by="g1"))
+THE_LIGHTHOUSE_DIES = (*A_RETURN, at("Checked", "lighthouse", seconds=0.1))
+SCHEDULES = {
+    "two returns at once": TWO_RETURNS,
+    "the joiner dies": THE_JOINER_DIES,
+    "the donor dies": THE_DONOR_DIES,
+    "the donor leaves": THE_DONOR_LEAVES,
+    "another member leaves": ANOTHER_LEAVES,
+    "the lighthouse dies": THE_LIGHTHOUSE_DIES,
+}
+
+
+def world_of(seed: int, triggers: Any, groups: int = 3, **more: Any) -> World:
+    more.setdefault("faults", Faults())
+    return World(
+        seed, groups=groups, steps=8, climate=LAN, triggers=triggers, runs_along=True, **more
+    )
+
+
+def logged(world: World) -> list[str]:
+    lines: list[str] = []
+    world.trace = lines.append
+    return lines
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize(
+    "triggers",
+    SCHEDULES.values(),
+    ids=SCHEDULES,
+)
+def test_all_are_whole_in_the_end(triggers: Any, ranks: int) -> None:
+    for seed in range(4 // ranks):
+        world = world_of(seed, triggers, ranks=ranks)
+        outcome = world.run()
+        assert outcome.is_ok, str(outcome)
+        assert all(it.replica.holds_state for it in world.living())
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("trouble", [it for it in Trouble if it is not Trouble.NONE])
+def test_a_group_that_cannot_join_stays_out_after_three_tries(trouble: Trouble, ranks: int) -> None:
+    """The world itself reports any step that the others lose."""
+    world = world_of(0, A_RETURN, ranks=ranks, trouble=trouble)
+    lines = logged(world)
+    outcome = world.run()
+    assert outcome.verdict == "ok", str(outcome)
+    assert sum("stepped aside" in line for line in lines) == 3
+    assert [it.replica_id for it in world.living() if it.replica.stays_out] == ["g1"]
+
+
+def test_a_slow_group_becomes_whole_where_only_timeouts_end_collectives() -> None:
+    """It runs along for longer than a collective may take, and none of them takes that long."""
+    world = World(
+        0, groups=3, steps=8, climate=HEAVY, faults=Faults(), triggers=A_RETURN, runs_along=True
+    )
+    world.proactive_recovery = False
+    outcome = world.run()
+    assert outcome.verdict == "ok", str(outcome)
+    assert len(world.lighthouse.rounds_opened()) == 1
+
+
+def test_nothing_goes_on_from_a_learner_when_the_last_whole_one_dies() -> None:
+    triggers = (*A_RETURN, at("StateRecovered", "kill", "g0", nth=2, by="g1", seconds=0.05))
+    worlds = [world_of(seed, triggers, groups=2) for seed in range(4)]
+    # With min_replicas=2 nobody runs along.
+    for world in [it for it in worlds if it.lighthouse.config.min_replicas == 1]:
+        assert world.run().is_ok
+        assert len({history for history, _ in world.checkers.committed}) == 2
+
+
+SABOTAGES: dict[str, tuple[str, Any, dict[str, Any]]] = {
+    "a learner reports the lineage": (
+        "P",
+        THE_DONOR_DIES,
+        {"replica_type": sabotaged_learners.ReportsTheLineage},
+    ),
+    "a learner claims the lineage in the next quorum": (
+        "P1",
+        ANOTHER_LEAVES,
+        {"replica_type": sabotaged_learners.ClaimsTheLineage},
+    ),
+    "a learner's no counts": (
+        "P2",
+        A_RETURN,
+        {"replica_type": sabotaged_learners.VotesAgainstTheOthers},
+    ),
+    "learners count for min_replicas": (
+        "P1",
+        A_RETURN,
+        {"replica_type": sabotaged_learners.CountsLearners},
+    ),
+    "the last full member leaves a learner behind": (
+        "without a member that holds the state",
+        THE_DONOR_LEAVES,
+        {"replica_type": sabotaged_learners.LeavesOnlyLearners},
+    ),
+    "a learner contributes without a check": (
+        "P3",
+        A_RETURN,
+        {"catch_up_type": sabotaged_learners.BelievesWithoutACheck},
+    ),
+    "a group that cannot join tries for ever": (
+        "STUCK",
+        A_RETURN,
+        {"replica_type": sabotaged_learners.NeverGivesUp},
+    ),
+}
+TROUBLES = {
+    "a learner reports the lineage": Trouble.WEIGHTS_STAY_WRONG,
+    "a learner's no counts": Trouble.SCRIPT_OBJECTS,
+    "a learner contributes without a check": Trouble.WEIGHTS_STAY_WRONG,
+    "a group that cannot join tries for ever": Trouble.DONOR_RAISES,
+}
+
+
+@pytest.mark.parametrize("name", SABOTAGES)
+def test_a_dropped_rule_is_caught(name: str) -> None:
+    expected, triggers, types = SABOTAGES[name]
+    same: dict[str, Any] = {
+        "groups": 3 if triggers is ANOTHER_LEAVES else 2,
+        "trouble": TROUBLES.get(name, Trouble.NONE),
+    }
+    for seed in range(20):
+        outcome = world_of(seed, triggers, **same, **types).run()
+        if not outcome.is_ok:
+            assert expected in outcome.verdict
+            assert world_of(seed, triggers, **same).run().is_ok
+            return
+    pytest.fail("none of 20 seeds catches it")
+
+
+@pytest.mark.parametrize(
+    ("replica_type", "is_granted"),
+    [(Replica, False), (sabotaged_learners.SaysThatNothingCommitted, True)],
+)
+def test_a_group_that_has_run_along_is_no_proof_that_its_quorum_made_no_step(
+    replica_type: type[Replica], is_granted: bool
+) -> None:
+    """A leaver that has voted for that quorum must not go on alone: the others may be further."""
+    world = world_of(0, A_RETURN, trouble=Trouble.SCRIPT_OBJECTS, replica_type=replica_type)
+    assert world.run().is_ok
+    leaver, joiner, silent = (world.processes[name].replica for name in ("g0", "g1", "g2"))
+    proposal = Quorum(QuorumId(1 << 20, 1), (Member(joiner.member), Member(silent.member)))
+    has_voted = msgspec.structs.replace(leaver.report(), phase=Phase.VOTING, voted_for=proposal.id)
+    view = RoundView(
+        current=leaver.quorum,
+        proposals=[proposal],
+        reports={leaver.member: has_voted, joiner.member: joiner.report()},
+        suspects=[silent.member],
+        is_founding=False,
+    )
+    assert isinstance(count_round(view), Won) is is_granted
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_schedules_with_faults_of_every_kind_end_well(ranks: int) -> None:
+    for seed in range(12 // ranks**2):
+        outcome = World(seed, groups=2 + seed % 3, steps=8, ranks=ranks, runs_along=True).run()
+        assert outcome.is_ok, str(outcome)
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_members_that_allow_it_only_after_they_have_joined_are_donors(ranks: int) -> None:
+    late = {"runs_along": True, "allows_within_s": 1.0}
+    world = World(0, groups=3, steps=8, ranks=ranks, climate=HEAVY, faults=Faults(), **late)
+    donors = []
+
+    def ask() -> None:
+        for member in world.living():
+            request = AskDonor(member.replica.config.releases, replica_id="another", ranks=ranks)
+            donors.append(donor_for(world.lighthouse.machine._state, request))
+
+    for seconds in range(1, 100):
+        world.at(seconds, ask)
+    assert world.run().is_ok
+    assert any(len(donor.addresses) == ranks for donor in donors)
+
+
+def test_a_group_keeps_its_donor_whichever_member_it_would_get_now() -> None:
+    world = World(0, groups=3, steps=8, climate=HEAVY, faults=Faults(), runs_along=True)
+    answers = []
+
+    def ask() -> None:
+        state = world.lighthouse.machine._state
+        for holder in state.holders():
+            name = str(holder.member)
+            request = AskDonor(holder.hello.releases, replica_id="another", last_donor=name)
+            # There is no donor while the members are too few to train.
+            if donor := donor_for(state, request).name:
+                answers.append((name, donor))
+
+    for seconds in range(1, 100):
+        world.at(seconds, ask)
+    assert world.run().is_ok
+    assert len(set(answers)) == 3
+    assert all(last == named for last, named in answers)
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_schedules_end_well_whenever_each_process_allows_it(ranks: int) -> None:
+    seeds = range(12 // ranks)
+    seeds_along = set()
+
+    class Noted(CatchUp):
+        def _check(self):
+            seeds_along.add(self._world.seed)
+            return super()._check()
+
+    for seed in seeds:
+        late = {"allows_within_s": 0.25 ** (seed % 6), "catch_up_type": Noted}
+        outcome = world_of(seed, TWO_RETURNS, ranks=ranks, **late).run()
+        assert outcome.is_ok, str(outcome)
+    assert 0 < len(seeds_along) < len(seeds), "some groups run along, and some are waited for"
+
+
+class GoesByTheStages(Follower):
+    """It takes its group for whole as soon as the view has no stage of it."""
+
+    def _copy_fields(self, view):
+        super()._copy_fields(view)
+        self.is_learner = view.lineage is not None and self.rank in view.learners
+
+
+@pytest.mark.parametrize(("follower", "verdict"), [(Follower, "ok"), (GoesByTheStages, "P3")])
+def test_no_rank_of_a_partial_group_claims_the_state_when_too_few_whole_groups_stay(
+    follower, verdict
+):
+    world = World(607, groups=5, ranks=3, steps=8, runs_along=True, follower_type=follower)
+    outcome = world.run()
+    assert verdict in outcome.verdict, outcome

@@ -1,0 +1,1 @@
+"""Tests of src/everstep/train/gradients/."""
