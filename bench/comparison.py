@@ -19,6 +19,7 @@ from torch import nn
 
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.rescue.committed_state import _Fingerprint
+from everstep.engine.state.registry import Part, Registry
 
 STEPS = 200
 
@@ -37,9 +38,10 @@ def models() -> dict[str, nn.Module]:
 
 
 def measure_digest(model: nn.Module, blocks: int) -> list[float]:
-    comparison = Comparison()
-    comparison.watch("model", model)
-    comparison.watch("optimizer", torch.optim.SGD(model.parameters()))
+    registry = Registry()
+    for name, owner in (("model", model), ("optimizer", torch.optim.SGD(model.parameters()))):
+        registry.add(Part(name, owner.state_dict, owner.load_state_dict, owner))
+    comparison = Comparison(registry)
     return measure(comparison.digest, blocks)
 
 

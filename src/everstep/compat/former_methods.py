@@ -17,6 +17,7 @@ from everstep.engine.reductions.reduction_log import Reduction
 from everstep.engine.reductions.sample_sources import Samples
 from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.state.live_state import Checkpoints, LiveState
+from everstep.engine.state.registry import WrappedOptimizer
 from everstep.engine.state.wrapped_modules import Reducer
 from everstep.engine.step.script_reductions import AllReduce
 
@@ -68,7 +69,7 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
     # ---- what the script registers
 
     def add_optimizer(self, name: str, prepare: Callable[[], object]) -> str:
-        return self._engine.add_optimizer(name, prepare)
+        return self._engine.add_optimizer(name, WrappedOptimizer(None, prepare))
 
     def add_reducer(self, name: str, reducer: Reducer) -> None:
         self._engine.modules.add(name, reducer)

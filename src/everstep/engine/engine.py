@@ -63,7 +63,8 @@ from everstep.engine.reductions.sample_sources import SampleSources
 from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.reductions.uneven_passes import Announcement, UnevenPasses
 from everstep.engine.rescue.rescuing import Rescuing
-from everstep.engine.state.live_state import Checkpoints, LiveState, Load, Save
+from everstep.engine.state.live_state import Checkpoints, LiveState
+from everstep.engine.state.registry import Part, Registry, WrappedOptimizer
 from everstep.engine.state.wrapped_modules import WrappedModules
 from everstep.engine.step.script_reductions import AllReduce, checked_reduce_op
 from everstep.engine.step.stepper import Stepper
@@ -110,8 +111,9 @@ class Engine:
     def __init__(
         self,
         arguments: Mapping[str, Any],
-        comparison: Comparison,
         *,
+        compare_within: int,
+        on_difference: str,
         init_sync: bool,
         host: str | None,
         drain_on_sigterm: bool,
@@ -134,14 +136,15 @@ class Engine:
         self.at_end = contextlib.ExitStack()
 
         # These hold what the script has wrapped and registered.
-        self.comparison = comparison
-        self.live_state = LiveState()
-        self.modules = WrappedModules()
-        self.rank_layout = RankLayout(comparison)
+        self.registry = Registry()
+        comparison = self.comparison = Comparison(
+            self.registry, compare_within, levels_without_majority=on_difference == "level"
+        )
+        self.live_state = LiveState(self.registry)
+        self.modules = WrappedModules(self.registry)
+        self.rank_layout = RankLayout(self.registry, comparison)
         self.samples = SampleSources()
         self.rescuing = Rescuing(self.live_state, comparison, self._poll_signals)
-        # These run before this group joins. There is one for each registered optimizer.
-        self._preparations: list[Callable[[], object]] = []
 
         # These follow the script's loop.
         self.step_so_far = StepSoFar()
@@ -166,10 +169,10 @@ class Engine:
         # The job's step as of the last vote, or of the checkpoint. `known_step` falls back on it.
         self._last_step = 0
         self._did_last_step_commit = False
-        self._evaluator = Evaluator(comparison, self._main_rank, self._settle)
+        self._evaluator = Evaluator(self.registry, self._main_rank, self._settle)
 
         self.live_state.register(
-            "everstep", self._state_dict, self._load_state_dict, may_replace=False
+            Part("everstep", self._state_dict, self._load_state_dict), may_replace=False
         )
 
     # ---- start and end
@@ -332,17 +335,13 @@ class Engine:
 
     # ---- what the script hands over
 
-    def register(self, name: str, save: Save, load: Load, *, owner: object = None) -> None:
-        """Add a *part* to the job's state: one object, which `save` reads and `load` sets.
+    def register(self, part: Part) -> None:
+        """Add a part to the job's state.
 
-        If `owner` is a module or an optimizer, its weights are compared between the groups. The
-        default for `owner` is the object of which `save` is a bound method.
-
-        If this group has fetched the job's state already, the new part is loaded from that state
-        at the next forward pass or vote.
+        If this group has fetched the job's state already, the new part is loaded from that state at
+        the next forward pass or vote.
         """
-        self.comparison.watch(name, save if owner is None else owner)
-        self.live_state.register(name, save, load, may_replace=self.has_ever_begun)
+        self.live_state.register(part, may_replace=self.has_ever_begun)
 
     def load_unless_forward_follows(self, name: str) -> None:
         """Load the job's state into a newly registered part, since the script may use it at once.
@@ -358,12 +357,9 @@ class Engine:
         if not is_forward_ahead:
             self.live_state.load_if_late(name)
 
-    def add_optimizer(self, name: str, prepare: Callable[[], object]) -> str:
-        """Register an optimizer, and return the `turn` that identifies it to `decide` (optimizer_order.py).
-
-        `prepare` is called before this group joins, while no other group waits for it.
-        """
-        self._preparations.append(prepare)
+    def add_optimizer(self, name: str, optimizer: WrappedOptimizer) -> str:
+        """Note a wrapped optimizer, and return the `turn` that identifies it to `decide`."""
+        self.registry.wrapped_optimizers[name] = optimizer
         return self._gate.optimizer_order.add(name)
 
     def set_checkpoints(self, checkpoints: Checkpoints) -> None:
@@ -473,8 +469,8 @@ class Engine:
         self._gate.stop_awaiting_iteration_start()
         if not self.has_ever_begun:
             self.stepper.along.mode = self.join_mode if self._can_run_along else JoinMode.WAIT
-            for prepare in self._preparations:
-                prepare()
+            for optimizer in self.registry.wrapped_optimizers.values():
+                optimizer.prepare()
         elif self._finds_itself_left_out:
             self._gate.left_out_between_votes()
         elif self.is_between_steps and self.rescuing.has_left_with_changed_weights:
@@ -800,7 +796,7 @@ class Engine:
         # optimizer's state. That is no training, so such parameter groups are left out.
         groups = [group for group in optimizer.param_groups if not has_zero_rate(group)]
         stepped = {id(parameter) for group in groups for parameter in group["params"]}
-        modules = self.comparison.modules().values()
+        modules = self.registry.modules.values()
         return any(id(weight) in stepped for module in modules for weight in module.parameters())
 
     def _contribution(self, is_of_backward: bool) -> tuple[Contribution, Reduction | None]:
@@ -894,7 +890,7 @@ class Engine:
 
     @property
     def _has_optimizer(self) -> bool:
-        return bool(self._preparations)
+        return bool(self.registry.wrapped_optimizers)
 
     @property
     def is_running(self) -> bool:

@@ -18,7 +18,8 @@ A group never writes the last checkpoint in these three cases:
 from everstep.engine.joining.recovering import Recovery
 from everstep.engine.member.main_rank import MainRank
 from everstep.engine.member.runtime import MemberRuntime
-from everstep.engine.state.live_state import LiveState, Save
+from everstep.engine.state.live_state import LiveState
+from everstep.engine.state.registry import Save
 
 
 class LastCheckpoint:

@@ -11,6 +11,7 @@ from typing import Any
 
 from everstep.engine.engine import Engine
 from everstep.engine.reductions.sample_sources import Samples
+from everstep.engine.state.registry import Part
 from everstep.errors import ConfigError
 from everstep.train.manager import Manager, engine_of
 
@@ -26,7 +27,7 @@ def add_source(manager: Manager, source: Any, name: str | None, kind: str) -> st
         raise ConfigError(f"name={name!r} must be a string, such as 'unlabelled'")
     engine = engine_of(manager)
     name = name or engine.samples.name_for(kind)
-    engine.register(name, source.state_dict, source.load_state_dict)
+    engine.register(Part(name, source.state_dict, source.load_state_dict))
     engine.samples.add(name, source)
     return name
 

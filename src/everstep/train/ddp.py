@@ -19,6 +19,7 @@ from everstep.engine.ranks.inner_parallelism import (
     FlatState,
     is_tensor_parallel,
 )
+from everstep.engine.state.registry import Part
 from everstep.errors import ConfigError
 from everstep.train.gradients.ddp_options import parse_options
 from everstep.train.gradients.reducer import (
@@ -87,15 +88,17 @@ class DistributedDataParallel(torch.nn.Module):
         self._save_state: Callable[[], dict[str, Any]] = module.state_dict
         self._load_state: Callable[[dict[str, Any]], None] = partial(load_module_state, module)
         # FSDP1 has flattened this module. Each rank then saves and loads only its own shards.
-        if flat_parameters(module):
+        is_flat = bool(flat_parameters(module))
+        if is_flat:
             flat = FlatState(module)
             self._save_state = flat.state_dict
             self._load_state = flat.load_state_dict
-        engine.register(name, self._save_state, self._load)
+        # The shards of a flat module are compared as the parameters of its optimizer.
+        engine.register(Part(name, self._save_state, self._load, module, is_compared=not is_flat))
         # Joiners get two more things. "NAME.buffers" has each buffer's dtype and shape, against
         # which a joiner checks its own. "NAME.trained" says which parameters require a gradient.
         for suffix, part in (("buffers", self._reducer.buffers.all), ("trained", self._reducer)):
-            engine.register(f"{name}.{suffix}", part.state_dict, part.load_state_dict)
+            engine.register(Part(f"{name}.{suffix}", part.state_dict, part.load_state_dict))
         engine.modules.add(name, self._reducer)
         # With tensor parallelism, all ranks of the group must get the same samples.
         engine.modules.share_batches |= is_tensor_parallel(module)

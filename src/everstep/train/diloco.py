@@ -18,6 +18,7 @@ from everstep.engine.engine import Engine
 from everstep.engine.ranks.copied_gradients import CopiedGradients
 from everstep.engine.reductions.buckets import Bucket, GradientReduction, make_buckets
 from everstep.engine.reductions.step_result import StepResult
+from everstep.engine.state.registry import Part
 from everstep.errors import ConfigError
 from everstep.settings.checks import check_count
 from everstep.settings.config import JoinMode
@@ -92,8 +93,6 @@ class DiLoCo:
             raise ConfigError(
                 "Everstep's own wrappers average in every step: pass torch's module and optimizer"
             )
-        # `rank_layout` tracks whether the ranks of this group hold copies of a module, or parts of
-        # it.
         engine.rank_layout.add(name, module, ranks)
         # Each group has its own weights between two averages, so `join="run_along"` cannot work.
         engine.join_mode = JoinMode.WAIT
@@ -127,12 +126,12 @@ class DiLoCo:
         # The first forward pass joins the job, and fetches the job's state.
         start_step_hook = BeforeForward(weakref.ref(engine), self._before_forward, module)
         module.register_forward_pre_hook(start_step_hook, prepend=True)
-        # The lambda around `state_dict` hides the module from the Manager. Given a bound method
-        # such as `module.state_dict`, the Manager would check that the module's weights are equal
-        # in all groups. But the groups' local weights are meant to differ.
-        manager.register_state_dict_fn(
-            f"{name}.model", module.load_state_dict, lambda: module.state_dict()
+        # The groups' local weights are meant to differ.
+        local = Part(
+            f"{name}.model", module.state_dict, module.load_state_dict, module, is_compared=False
         )
+        engine.register(local)
+        engine.load_unless_forward_follows(local.name)
         register_optimizer(
             engine, f"{name}.inner", optimizer, updates=lambda: self._updates, is_compared=False
         )

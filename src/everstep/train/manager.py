@@ -18,10 +18,11 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from everstep.compat.former_methods import FormerMethods
-from everstep.engine.divergence.comparison import WITHIN_STEPS, Comparison
+from everstep.engine.divergence.comparison import WITHIN_STEPS
 from everstep.engine.engine import Engine
 from everstep.engine.reductions.step_result import StepResult as StepResult
 from everstep.engine.state.live_state import Stateful
+from everstep.engine.state.registry import Part
 from everstep.engine.step.script_reductions import AllReduce as AllReduce
 from everstep.errors import ConfigError
 from everstep.recovery import RecoveryTransport
@@ -151,7 +152,8 @@ class Manager(FormerMethods):
         self.backend = backend
         self._engine = Engine(
             settings,
-            Comparison(compare_within, levels_without_majority=on_difference == "level"),
+            compare_within=compare_within,
+            on_difference=on_difference,
             init_sync=init_sync,
             host=host,
             drain_on_sigterm=drain_on_sigterm,
@@ -310,7 +312,7 @@ class Manager(FormerMethods):
                 engine, name, stateful, updates=lambda: engine.commits, is_compared=True
             )
         else:
-            engine.register(name, stateful.state_dict, stateful.load_state_dict, owner=stateful)
+            engine.register(Part(name, stateful.state_dict, stateful.load_state_dict, stateful))
         # If this group has just fetched the job's state, the new object has missed that load.
         # It is loaded now, or by this step's forward pass if that is still to come.
         self._engine.load_unless_forward_follows(name)
@@ -325,7 +327,9 @@ class Manager(FormerMethods):
 
         `state_dict()` returns the values, and `load_state_dict(values)` sets them.
         """
-        self._engine.register(key, state_dict, load_state_dict)
+        # Given `model.state_dict`, the model's weights are compared, as they are by `register`.
+        owner = getattr(state_dict, "__self__", None)
+        self._engine.register(Part(key, state_dict, load_state_dict, owner))
         self._engine.load_unless_forward_follows(key)
 
     def state_dict(self) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from everstep.engine.divergence.optimizer_settings import has_zero_rate
 from everstep.engine.reductions.buckets import local_part
 from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.state.live_state import Stateful
+from everstep.engine.state.registry import Part, WrappedOptimizer
 from everstep.errors import ConfigError
 from everstep.settings.checks import check_flag
 from everstep.train.manager import Manager, engine_of
@@ -111,11 +112,17 @@ class Optimizer(torch.optim.Optimizer):
         # for float32 master weights. `_fed` finds such parameters by watching the backward passes.
         self._fed = FedParameters()
         self._watch_unaveraged()
-        engine.modules.add_optimizer(name, optimizer)
-        # A script may step several optimizers. The *turn* tells the engine which one is stepping.
-        self._turn = engine.add_optimizer(name, self._prepare)
-        engine.register(name, self._state_for_joiners, self._load_as_joiner)
-        engine.live_state.after_late_loads[name] = self._scheduler_states.look
+        engine.register(
+            Part(
+                name,
+                self._state_for_joiners,
+                self._load_as_joiner,
+                self,
+                look_for_more=self._scheduler_states.look,
+            )
+        )
+        # A script may step several optimizers. The turn tells the engine which one is stepping.
+        self._turn = engine.add_optimizer(name, WrappedOptimizer(optimizer, self._prepare))
         for index, scheduler in enumerate(self._schedulers):
             manager.register(f"{name}.scheduler.{index}", scheduler)
 
@@ -143,8 +150,7 @@ class Optimizer(torch.optim.Optimizer):
         # another group or a checkpoint. In that case, load the optimizer's part of that state now.
         self._engine.live_state.load_late()
         self._scheduler_states.search(are_required=True)
-        # Raise ConfigError if another object has since been registered under this optimizer's name.
-        self._engine.live_state.check_still_registered(self._name, self._load_as_joiner)
+        self._engine.registry.check_not_replaced(self._name, self)
         self._check_kind()
         if self._before_step is not None:
             run_before_step(self._engine, self._before_step)
@@ -210,7 +216,7 @@ class Optimizer(torch.optim.Optimizer):
         # A script that wraps no module must itself give all trained parameters to the Manager.
         if not engine.modules.wrapped_so_far:
             return {}
-        modules = engine.comparison.modules().values()
+        modules = engine.registry.modules.values()
         registered = {id(parameter) for module in modules for parameter in module.parameters()}
         return {
             str(number): parameter.detach()

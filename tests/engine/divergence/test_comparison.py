@@ -12,6 +12,7 @@ from torch import nn
 from everstep.engine.divergence.comparison import NOTHING, Comparison
 from everstep.engine.divergence.parameter_bytes import values_in_memory
 from everstep.engine.divergence.weight_parts import PART_BYTES_MIN
+from everstep.engine.state.registry import Part, Registry
 
 DTYPES = [
     torch.float32,
@@ -36,10 +37,11 @@ def model_of(*parameters: torch.Tensor) -> nn.Module:
     return nn.ParameterList(map(frozen, parameters))
 
 
-def comparing(model: object, within: int = 100, host: str = "cpu") -> Comparison:
-    comparison = Comparison(within, host=host)
-    comparison.watch("model", model)
-    return comparison
+def comparing(model: object, within: int = 100, host: str = "cpu", **others: object) -> Comparison:
+    registry = Registry()
+    for name, owner in {"model": model, **others}.items():
+        registry.add(Part(name, dict, dict, owner))
+    return Comparison(registry, within, host=host)
 
 
 def digests(comparison: Comparison, steps: int, since: int = 0) -> list[int]:
@@ -140,7 +142,7 @@ def test_on_a_device_the_digest_is_of_the_step_before_also_when_a_step_is_made_a
 @HOSTS
 def test_replaced_added_converted_and_removed_parameters_are_followed(host: str) -> None:
     model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3))
-    ours = comparing(model.state_dict, host=host)  # as registered: a method of the model
+    ours = comparing(model, host=host)  # as registered: a method of the model
 
     def step(number: int) -> int:
         digest = digests(ours, 1, number)[-1]
@@ -168,10 +170,8 @@ def test_each_parameter_is_compared_once_and_has_a_name_for_people() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2, bias=False))
     model[1].weight = model[0].weight
     alone = nn.Parameter(torch.zeros(1))
-    comparison = comparing(model)
-    comparison.watch("optimizer", torch.optim.SGD([*model.parameters(), alone]).state_dict)
-    comparison.watch("scheduler", object())
-    comparison.watch("function", lambda: None)
+    optimizer = torch.optim.SGD([*model.parameters(), alone])
+    comparison = comparing(model, optimizer=optimizer, scheduler=object(), values=None)
     names = [watched.name for watched in comparison._parameters.look_again().watched]
     assert names == [
         "0.weight of 'model'",
@@ -195,4 +195,4 @@ def test_parameters_without_values_are_passed_over_until_they_have_some() -> Non
 def test_nothing_is_compared_where_it_is_switched_off_and_a_negative_number_is_refused() -> None:
     assert digests(comparing(model_of(torch.ones(3)), within=0), 3) == [NOTHING] * 4
     with pytest.raises(ValueError, match="0 for no comparison"):
-        Comparison(-1)
+        Comparison(Registry(), -1)

@@ -35,6 +35,7 @@ from everstep.engine.divergence.parameter_bytes import is_dense, local_values, v
 from everstep.engine.divergence.rounding import differs_by_rounding
 from everstep.engine.divergence.watched import WatchedParameters
 from everstep.engine.divergence.weight_digest import Digest
+from everstep.engine.state.registry import Registry
 
 # A member sends this with its vote when it has no digest. It is larger than any digest.
 NOTHING = 1 << 62
@@ -49,7 +50,7 @@ _NO_STEP = -1
 
 
 class Comparison:
-    """Compares the watched parameters, a part in each step, and all of them in `within` steps.
+    """Compares a registry's parameters, a part in each step, and all of them in `within` steps.
 
     In each step every member sends `digest(step)` with its vote. If two differ, all call
     `investigate` together. If that finds ROUNDING, all call `level` next. Only the training thread
@@ -61,6 +62,7 @@ class Comparison:
 
     def __init__(
         self,
+        registry: Registry,
         within: int = WITHIN_STEPS,
         *,
         levels_without_majority: bool = False,
@@ -73,7 +75,8 @@ class Comparison:
         # This is the Manager's `on_difference="level"`: if nobody can tell whose weights are right,
         # all members take over those of rank 0, instead of stopping.
         self.levels_without_majority = levels_without_majority
-        self._parameters = WatchedParameters(within, host)
+        self._registry = registry
+        self._parameters = WatchedParameters(registry, within, host)
         # The step at which this member began to compare.
         self._first_step: int | None = None
         # The digests that a device is computing, by step.
@@ -81,31 +84,18 @@ class Comparison:
         # If the members round differently, this is the step at which they were last made equal.
         self._levelled_at: int | None = None
 
-    def watch(self, name: str, thing: object) -> None:
-        """Compare the parameters of `thing` from now on.
-
-        `thing` is a module, an optimizer, or a bound method of one, such as `model.state_dict`.
-        """
-        self._parameters.watch(name, thing)
-
-    def with_same_settings(self) -> "Comparison":
-        """Return a comparison with the same settings, which watches nothing yet."""
+    def with_same_settings(self, registry: Registry) -> "Comparison":
+        """Return a comparison with the same settings, of the parameters in another registry."""
         return Comparison(
+            registry,
             self._within_steps,
             levels_without_majority=self.levels_without_majority,
             host=self._host,
         )
 
-    def modules(self) -> dict[str, torch.nn.Module]:
-        """Return the watched modules, by their names."""
-        return self._parameters.modules()
-
     def parameters_in(self, step: int) -> list[Tensor]:
         """Return what `parameters` does, but cheaply enough for every step."""
         return [each.parameter for each in self._parameters.layout(step).watched]
-
-    def optimizers(self) -> list[torch.optim.Optimizer]:
-        return list(self._parameters.optimizers().values())
 
     @property
     def expects_equal_weights(self) -> bool:
@@ -122,10 +112,6 @@ class Comparison:
 
     def parameters(self) -> list[Tensor]:
         return [watched.parameter for watched in self._parameters.look_again().watched]
-
-    def optimizer_state(self, module: torch.nn.Module) -> list[Tensor]:
-        """Return the tensors that the watched optimizers keep for this module's parameters."""
-        return self._parameters.optimizer_state(module)
 
     # ---- at each vote
 
@@ -168,13 +154,13 @@ class Comparison:
     def settings(self) -> int:
         """Return a digest of the optimizers' settings, such as their learning rates."""
         # The hash of numbers, unlike that of strings, is the same in every process.
-        return hash(tuple(settings_of(self._parameters.optimizers()))) & _SETTINGS_MASK
+        return hash(tuple(settings_of(self._registry.optimizers))) & _SETTINGS_MASK
 
     # ---- after a vote has shown a difference
 
     def level_settings(self, group: ProcessGroupWithVotes, rank: int) -> str:
         """Copy the optimizer settings of `rank`, and describe the first setting that changed."""
-        optimizers = self._parameters.optimizers()
+        optimizers = self._registry.optimizers
         own = torch.tensor(settings_of(optimizers), dtype=torch.float64, device="cpu")
         return take_over_settings(optimizers, group.allgather(own)[rank].tolist())
 

@@ -9,28 +9,28 @@ from collections.abc import Iterator, Mapping
 from itertools import chain
 from operator import is_
 
-import torch
 from torch import Tensor
 
 from everstep.collectives.torch_private.modules import tables_of
 from everstep.engine.divergence.weight_parts import Layout, Watched
+from everstep.engine.state.registry import Registry
 
 
 class WatchedParameters:
-    """The parameters of the watched modules and optimizers, each of them once.
+    """The parameters of the registered modules and optimizers, each of them once.
 
     They are collected again whenever one was added, removed or replaced.
     """
 
-    def __init__(self, parts_max: int, host: str) -> None:
+    def __init__(self, registry: Registry, parts_max: int, host: str) -> None:
         """The parameters are divided into at most `parts_max` parts.
 
         `host` is the device type that counts as host memory, normally "cpu".
         """
         self._parts_max = parts_max
         self._host = host
-        self._modules: dict[str, torch.nn.Module] = {}
-        self._optimizers: dict[str, torch.optim.Optimizer] = {}
+        self._registry = registry
+        self._changes_at_layout = 0
         # The next two fields let `layout` notice a change without walking through the modules.
         # `_tables` has the very dicts in which torch keeps each module's parameters and children.
         # So a parameter that the script adds or replaces shows up in them.
@@ -38,34 +38,6 @@ class WatchedParameters:
         # The objects in `_tables` and in the optimizers' groups when the layout was made.
         self._objects_at_layout: list[object] = []
         self._layout: Layout | None = None
-
-    def watch(self, name: str, thing: object) -> None:
-        """Watch `thing` if it is a module or an optimizer. For a bound method, watch its object.
-
-        Anything else has no parameters, and is ignored.
-        """
-        owner = getattr(thing, "__self__", thing)
-        if isinstance(owner, torch.nn.Module):
-            self._modules[name] = owner
-        elif isinstance(owner, torch.optim.Optimizer):
-            self._optimizers[name] = owner
-        self._layout = None
-
-    def modules(self) -> dict[str, torch.nn.Module]:
-        return dict(self._modules)
-
-    def optimizers(self) -> dict[str, torch.optim.Optimizer]:
-        return dict(self._optimizers)
-
-    def optimizer_state(self, module: torch.nn.Module) -> list[Tensor]:
-        """Return the tensors that the optimizers keep for this module's parameters."""
-        return [
-            value
-            for optimizer in self._optimizers.values()
-            for parameter in module.parameters()
-            for _, value in sorted(optimizer.state.get(parameter, {}).items())
-            if isinstance(value, Tensor)
-        ]
 
     def layout(self, step: int) -> Layout:
         """Return the current layout. This is cheap unless something has changed.
@@ -80,7 +52,10 @@ class WatchedParameters:
 
     def look_again(self) -> Layout:
         """Collect all parameters again, and return their new layout."""
-        self._tables = [table for module in self._modules.values() for table in tables_of(module)]
+        self._tables = [
+            table for module in self._registry.modules.values() for table in tables_of(module)
+        ]
+        self._changes_at_layout = self._registry.changes
         self._objects_at_layout = self._current_objects()
         found: dict[int, Watched] = {}
         for name, parameter in self._named_parameters():
@@ -89,6 +64,8 @@ class WatchedParameters:
         return self._layout
 
     def _is_unchanged(self) -> bool:
+        if self._changes_at_layout != self._registry.changes:
+            return False
         now = self._current_objects()
         return len(now) == len(self._objects_at_layout) and all(
             map(is_, now, self._objects_at_layout)
@@ -99,17 +76,17 @@ class WatchedParameters:
         in_modules = (table.values() for table in self._tables)
         in_optimizers = (
             group["params"]
-            for optimizer in self._optimizers.values()
+            for optimizer in self._registry.optimizers.values()
             for group in optimizer.param_groups
         )
         return list(chain(chain.from_iterable(in_modules), chain.from_iterable(in_optimizers)))
 
     def _named_parameters(self) -> Iterator[tuple[str, Tensor]]:
         """Yield each parameter with its name for messages. A parameter may come several times."""
-        for name, module in self._modules.items():
+        for name, module in self._registry.modules.items():
             for path, parameter in module.named_parameters():
                 yield f"{path} of {name!r}", parameter
-        for name, optimizer in self._optimizers.items():
+        for name, optimizer in self._registry.optimizers.items():
             for number, group in enumerate(optimizer.param_groups):
                 for index, parameter in enumerate(group["params"]):
                     yield f"parameter {index} of group {number} of {name!r}", parameter

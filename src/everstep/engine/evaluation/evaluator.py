@@ -13,26 +13,24 @@ from typing import Any
 import torch
 
 from everstep.core.types import MemberId
-from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.evaluation.evaluation import Evaluation
 from everstep.engine.evaluation.evaluation_buffers import EvaluationBuffers
 from everstep.engine.member.main_rank import MainRank
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.reductions.step_result import StepResult
+from everstep.engine.state.registry import Registry
 
 
 class Evaluator:
     """Runs this rank's evaluations, and keeps what they need to know of the steps between them."""
 
-    def __init__(
-        self, comparison: Comparison, main_rank: MainRank, settle: Callable[[], None]
-    ) -> None:
-        """`comparison` has the script's modules. `main_rank` knows who made the last step.
+    def __init__(self, registry: Registry, main_rank: MainRank, settle: Callable[[], None]) -> None:
+        """`main_rank` knows who made the last step.
 
         `settle` makes this member enter the new quorum after a failure.
         """
-        self._comparison = comparison
+        self._registry = registry
         self._main_rank = main_rank
         self._settle = settle
         # True while `run` has put the lowest-ranked group's buffers into the modules.
@@ -87,7 +85,7 @@ class Evaluator:
         evaluation = Evaluation(
             runtime, members, name, self._settle, siblings, learners, self._times_stepped_aside
         )
-        buffers = EvaluationBuffers(self._comparison.modules() if runs_modules else {})
+        buffers = EvaluationBuffers(self._registry.modules if runs_modules else {})
         with buffers.restored_afterwards():
             if copies is not None:
                 buffers.copy_from_rank_0(copies)

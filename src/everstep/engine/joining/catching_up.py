@@ -106,7 +106,7 @@ class CatchUp:
     """Fetches the state for one rank. Only the training thread calls it.
 
     `runtime` connects this process to the job, `state` is what the script has registered, and
-    `comparison` knows which tensors are weights.
+    `comparison` knows whether the weights have to become equal.
 
     Each fetch from the donor uses one `Pieces` object, which is given a function that chooses
     chunks. A chosen chunk that differs from the donor's is fetched into this rank's tensors. The
@@ -117,7 +117,7 @@ class CatchUp:
         self._runtime = runtime
         self._state = state
         self._comparison = comparison
-        self.first_weights = FirstWeights(runtime, state, comparison)
+        self.first_weights = FirstWeights(runtime, state)
         self._progress: _Progress | None = None
         # The sweep's fetch that runs during the forward and backward passes of the current step.
         self._background_fetch: tuple[Pieces, BackgroundFetch] | None = None
@@ -158,7 +158,7 @@ class CatchUp:
             return [index for index in all_chunks if not pieces.is_bulk(index)]
 
         # `roles` tells which tensors are weights, and which are a weight's optimizer state.
-        roles = roles_of(self._comparison)
+        roles = roles_of(self._state.registry)
         # `first_weights` may have fetched tensors that the script has not created yet, such as an
         # optimizer's moments. These *unplaced* tensors need not be fetched again.
         pieces = Pieces(
@@ -215,7 +215,7 @@ class CatchUp:
         own_state = self._state.save()
         if sweep is None:
             return
-        roles = roles_of(self._comparison)
+        roles = roles_of(self._state.registry)
         pieces = Pieces(own_state, roles, sweep.remaining_chunks, must_fit=False)
         # The donor offers its state under one key during the passes, and under another at the vote.
         key = offer_key(begun.quorum_id, begun.attempt_id, Moment.PASS)
@@ -250,7 +250,7 @@ class CatchUp:
         """Collect the script's state for a check. `fetch_differences` and `conclude` follow."""
         assert self._progress is not None
         own_state = self._state.save()
-        roles = roles_of(self._comparison)
+        roles = roles_of(self._state.registry)
         choose = choose_unproven(self._progress.proven)
         pieces = Pieces(own_state, roles, choose, must_fit=False, tracks_changes=True)
         return Check(own_state=own_state, pieces=pieces, are_weights_guessed=not roles)

@@ -22,7 +22,6 @@ from torch.utils.hooks import RemovableHandle
 from everstep.collectives.torch_private.tracing import untraced
 from everstep.core.member.replica_events import LookForDonor
 from everstep.core.messages import Activity, Donor
-from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.joining.background_fetch import BackgroundFetch
 from everstep.engine.joining.serving import pre_join_key, roles_of
 from everstep.engine.member.runtime import MemberRuntime
@@ -48,11 +47,9 @@ class FirstWeights:
     Each time a Manager starts, it gets a new FirstWeights object.
     """
 
-    def __init__(self, runtime: MemberRuntime, state: LiveState, comparison: Comparison) -> None:
+    def __init__(self, runtime: MemberRuntime, state: LiveState) -> None:
         self._runtime = runtime
         self._state = state
-        # Nothing is compared here. The Comparison only lists the registered modules and optimizers.
-        self._comparison = comparison
         self._hook: RemovableHandle | None = None
         self._thread = threading.current_thread()
         # The registered modules as the hook has seen them last, and all their submodules. This is a
@@ -113,7 +110,7 @@ class FirstWeights:
         """Fetch the weights if the training thread calls a registered module, or a part of one."""
         if threading.current_thread() is not self._thread:
             return
-        modules = self._comparison.modules()
+        modules = dict(self._state.registry.modules)
         if modules != self._modules:
             self._modules = modules
             self._submodules = {
@@ -153,7 +150,7 @@ class FirstWeights:
         # are weights, and which are an optimizer's state.
         pieces = Pieces(
             own_state,
-            roles=roles_of(self._comparison),
+            roles=roles_of(self._state.registry),
             choose=all_chunks,
             reusable_regions=self.unplaced_tensors,
         )
@@ -177,7 +174,7 @@ class FirstWeights:
             return not isinstance(fetch.error, StateMismatch)
         self.unplaced_tensors.update(pieces.new_regions())
         # Call `load_state_dict()` only on the modules. The other parts wait until the group joins.
-        self._state.load_parts(fetch.state, self._comparison.modules())
+        self._state.load_parts(fetch.state, self._state.registry.modules)
         self.is_fetched = True
         sent = sum(pieces.report.bytes_from.values())
         took_ms = (time.monotonic() - started_at) * 1e3

@@ -51,7 +51,7 @@ class Recovery:
         self._runtime = runtime
         self._state = state
         # The donor's side and the joiner's side of a join in which the members keep training.
-        self.server = StateServer(runtime, state, comparison)
+        self.server = StateServer(runtime, state)
         self.catch_up = CatchUp(runtime, state, comparison)
         # Tracks whether this rank's tensors really hold the job's state.
         self.held = HeldState(runtime, state, self.catch_up)

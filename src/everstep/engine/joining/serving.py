@@ -21,10 +21,10 @@ import torch
 from everstep.core.member.attempts import AttemptId, Beginning
 from everstep.core.member.learners import CatchUpStage
 from everstep.core.types import QuorumId
-from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.divergence.parameter_bytes import local_values
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import LiveState
+from everstep.engine.state.registry import Registry
 from everstep.recovery import HttpTransport, Snapshot
 from everstep.recovery.pieces import LiveSnapshot, Role, Roles
 
@@ -46,7 +46,7 @@ def pre_join_key(runtime: MemberRuntime) -> str:
     return f"{runtime.job_id}/standing"
 
 
-def roles_of(comparison: Comparison) -> Roles:
+def roles_of(registry: Registry) -> Roles:
     """Return the Role of each weight and of each tensor of an optimizer's state, by its address.
 
     Tensors are sent in the order of the numbers in their Roles. A weight and its optimizer state
@@ -59,7 +59,7 @@ def roles_of(comparison: Comparison) -> Roles:
         if values is not None:
             roles.setdefault(values.data_ptr(), role)
 
-    for optimizer in comparison.optimizers():
+    for optimizer in registry.optimizers.values():
         for parameter in (it for group in optimizer.param_groups for it in group["params"]):
             # The numbers only set the order in which tensors are sent, so gaps do no harm.
             number = len(roles)
@@ -67,7 +67,7 @@ def roles_of(comparison: Comparison) -> Roles:
             for state_tensor in optimizer.state.get(parameter, {}).values():
                 add_role(state_tensor, Role(number))
     # Weights that are in no optimizer get a Role without a number, and are sent last.
-    for module in comparison.modules().values():
+    for module in registry.modules.values():
         for parameter in module.parameters():
             add_role(parameter, Role(is_weight=True))
     return roles
@@ -80,10 +80,9 @@ class StateServer:
     all ranks of a group open their offers at the same points.
     """
 
-    def __init__(self, runtime: MemberRuntime, state: LiveState, comparison: Comparison) -> None:
+    def __init__(self, runtime: MemberRuntime, state: LiveState) -> None:
         self._runtime = runtime
         self._state = state
-        self._comparison = comparison
         transport = runtime.transport
         self._transport = transport if isinstance(transport, HttpTransport) else None
         self._pre_join_key = pre_join_key(runtime)
@@ -107,7 +106,7 @@ class StateServer:
         return self._state.serve(self._chunked_snapshot)
 
     def _chunked_snapshot(self, state: Mapping[str, object]) -> Snapshot:
-        return LiveSnapshot.of(state, roles_of(self._comparison))
+        return LiveSnapshot.of(state, roles_of(self._state.registry))
 
     def step_begun(self, begun: Beginning) -> None:
         if self._was_requested and not self._is_pre_join_offer_open and self._transport is not None:

@@ -16,6 +16,7 @@ from everstep.engine.divergence.comparison import Comparison, are_equal, extreme
 from everstep.engine.divergence.findings import Verdict
 from everstep.engine.divergence.weight_digest import digest_of_all, in_batches
 from everstep.engine.member.siblings import Siblings
+from everstep.engine.state.registry import Part, Registry
 from everstep.errors import ReplicasDiffer
 from everstep.recovery.layout import as_bytes
 
@@ -40,8 +41,10 @@ class Copies:
     """All copied modules of one rank. Every rank of the group makes the same calls."""
 
     def __init__(self, siblings: Siblings, comparison: Comparison) -> None:
+        """The ranks compare their copies with the settings of the groups' `comparison`."""
         self.siblings = siblings
-        self._comparison = comparison
+        self._copied = Registry()
+        self._comparison = comparison.with_same_settings(self._copied)
         self._has_warned = False
 
     @property
@@ -51,7 +54,8 @@ class Copies:
 
     def add(self, name: str, module: torch.nn.Module) -> None:
         """Compare this module's weights from now on."""
-        self._comparison.watch(name, module)
+        part = Part(name, module.state_dict, module.load_state_dict, module)
+        self._copied.add(part, may_replace=True)
 
     def make_equal(self, module: torch.nn.Module) -> bool:
         """Give all ranks the weights of rank 0. Return whether any weight differed."""

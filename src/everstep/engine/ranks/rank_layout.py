@@ -35,6 +35,7 @@ from everstep.engine.ranks.copies import Copies
 from everstep.engine.ranks.inner_parallelism import has_parameters_of_each_rank, spans_ranks
 from everstep.engine.ranks.regrouping import start_again_as_groups
 from everstep.engine.reductions.module_buffers import buffers_of
+from everstep.engine.state.registry import Registry
 from everstep.errors import ConfigError
 from everstep.monitor import agent_notes
 from everstep.settings.worker_environment import Grouping, grouping
@@ -92,8 +93,8 @@ class _Held:
 class RankLayout:
     """The modules that this rank trains. All ranks of the group make the same calls."""
 
-    def __init__(self, comparison: Comparison) -> None:
-        """`comparison` compares weights between groups, and knows all modules and optimizers."""
+    def __init__(self, registry: Registry, comparison: Comparison) -> None:
+        self._registry = registry
         self._comparison = comparison
         self._held: dict[str, _Held] = {}
         # Whether the script has handed a module to a wrapper, or to DiLoCo.
@@ -114,10 +115,7 @@ class RankLayout:
         form groups: it has passed no lighthouse, group id or group size to its Manager.
         """
         self._is_placed_by_launcher = is_placed_by_launcher
-        # The class Copies compares weights within the group, and needs a Comparison of its own.
-        self._copies = (
-            None if siblings is None else Copies(siblings, self._comparison.with_same_settings())
-        )
+        self._copies = None if siblings is None else Copies(siblings, self._comparison)
         # `siblings.gather` goes through a store, which serves MEMBERS_MAX ranks at most.
         self._must_compare_unclear = siblings is not None and siblings.size <= MEMBERS_MAX
         self._commits = 0
@@ -218,7 +216,7 @@ class RankLayout:
         Such a script averages its gradients or weights by itself, with `manager.allreduce`.
         """
         if not self._held:
-            for name, module in self._comparison.modules().items():
+            for name, module in self._registry.modules.items():
                 self._held[name] = _Held(module, _declared_replication(None, module))
 
     def _decide_once(self, name: str) -> None:
@@ -262,7 +260,7 @@ class RankLayout:
         if held.shares_buffers:
             copies.share([place.tensor() for place in buffers_of(held.module)])
         if copies.make_equal(held.module):
-            copies.share(self._comparison.optimizer_state(held.module))
+            copies.share(self._registry.optimizer_state(held.module))
 
     def _compare_unclear(self, siblings: Siblings) -> None:
         """Warn if the unclear modules have equal shapes on all ranks, but different weights.
@@ -295,7 +293,7 @@ class RankLayout:
 
 
 def _declared_replication(ranks: str | None, module: torch.nn.Module) -> Replication | None:
-    """Return the holding that follows from `ranks` or from the module itself, or None.
+    """Return the replication that follows from `ranks` or from the module itself, or None.
 
     Raises ConfigError if `ranks` is unknown, or contradicts the module.
     """

@@ -1,8 +1,8 @@
 """The state of this rank that joiners fetch and checkpoints store.
 
-`LiveState` holds the parts that the script has registered. `Checkpoints` is how the engine sees the
-job's state on disk. recovering.py serves the live state to joiners, and fetching.py loads the
-state of other groups into it.
+`LiveState` saves and loads the parts that the script has registered. `Checkpoints` is how the
+engine sees the job's state on disk. recovering.py serves the live state to joiners, and fetching.py
+loads the state of other groups into it.
 """
 
 import enum
@@ -14,6 +14,7 @@ from typing import Protocol
 from everstep.core.types import Lineage, OrderedSet
 from everstep.engine.member.rank_exchange import RankExchange
 from everstep.engine.state.late_entries import LateEntries
+from everstep.engine.state.registry import Part, Registry
 from everstep.errors import (
     ConfigError,
     RecoveryFailed,
@@ -31,10 +32,6 @@ class Stateful(Protocol):
     def state_dict(self) -> dict[str, object]: ...
 
     def load_state_dict(self, state_dict: dict[str, object], /) -> object: ...
-
-
-Save = Callable[[], Mapping[str, object]]
-Load = Callable[[dict[str, object]], object]
 
 
 class Election(enum.Enum):
@@ -176,16 +173,15 @@ class Checkpoints:
 class LiveState:
     """Everything that a joiner fetches, in named parts. Only the training thread uses it.
 
-    A *part* is one registered object, such as a module or an optimizer.
-
     Suppose that a script makes a second optimizer at step 100, when it unfreezes layers. A group
     that joins at step 500 receives that optimizer's state before its own script has made the
     optimizer. So the received state is kept during the joiner's first step, and a part that is
     registered meanwhile loads it *late*.
     """
 
-    def __init__(self) -> None:
-        self._parts: dict[str, tuple[Save, Load]] = {}
+    def __init__(self, registry: Registry) -> None:
+        self.registry = registry
+        self._parts = registry.parts
         # The *recovered* state, which has come from another group or from a checkpoint. `load` puts
         # it here, and it is kept for late loads until the next vote.
         self._recovered: dict[str, object] = {}
@@ -206,34 +202,20 @@ class LiveState:
         # such as a buffer that its first forward pass registers. Such values wait here, under the
         # module's registered name. They are loaded by the module's Reducer, not by `load_late`.
         self.late_entries: dict[str, LateEntries] = {}
-        # `load_late` ends by calling these, for the parts that look for objects which the script
-        # makes without registering them, as an optimizer does for its schedulers.
-        self.after_late_loads: dict[str, Callable[[], None]] = {}
 
-    def register(self, name: str, save: Save, load: Load, *, may_replace: bool) -> None:
-        if name in self._parts and not may_replace:
-            raise ConfigError(_NAME_IS_TAKEN.format(name))
-        self._parts[name] = (save, load)
-        self.new_parts.add(name)
+    def register(self, part: Part, *, may_replace: bool) -> None:
+        self.registry.add(part, may_replace=may_replace)
+        self.new_parts.add(part.name)
         # The recovered state may already have an entry for this part. If so, queue a late load.
-        self.load_again(name)
+        self.load_again(part.name)
 
     @property
     def expects_more_parts(self) -> bool:
         """Whether the state that was fetched has parts that the script has not made yet."""
         return any(name not in self._parts for name in self._recovered)
 
-    def check_still_registered(self, name: str, load: Load) -> None:
-        """Raise ConfigError if another object has since been registered under the caller's `name`.
-
-        The caller identifies itself by `load`, the function that it has registered.
-        """
-        _, registered = self._parts[name]
-        if registered != load:
-            raise ConfigError(_NAME_IS_TAKEN.format(name))
-
     def save(self) -> dict[str, object]:
-        return {name: dict(save()) for name, (save, _) in self._parts.items()}
+        return {name: dict(part.save()) for name, part in self._parts.items()}
 
     @property
     def has_checkpointer(self) -> bool:
@@ -293,8 +275,8 @@ class LiveState:
     def save_parts(self, names: Collection[str]) -> dict[str, object]:
         """Return the named parts and their sub-parts, such as "model.buffers" for "model"."""
         return {
-            name: dict(save())
-            for name, (save, _) in self._parts.items()
+            name: dict(part.save())
+            for name, part in self._parts.items()
             if name in names or name.rpartition(".")[0] in names
         }
 
@@ -303,8 +285,7 @@ class LiveState:
         for name in names:
             part = state.get(name)
             if name in self._parts and isinstance(part, dict):
-                _, load = self._parts[name]
-                load(part)
+                self._parts[name].load(part)
 
     def lacking_modules(self) -> list[str]:
         """Return the state's keys for submodules that other groups have, and this group lacks."""
@@ -327,8 +308,9 @@ class LiveState:
         """Give the recovered state to the parts that have not loaded it yet."""
         while self._pending_loads:
             self.load_if_late(next(iter(self._pending_loads)))
-        for look in self.after_late_loads.values():
-            look()
+        for part in self._parts.values():
+            if part.look_for_more is not None:
+                part.look_for_more()
 
     def load_if_late(self, name: str) -> None:
         """Give this part its recovered state, if it has not loaded that yet."""
@@ -336,8 +318,7 @@ class LiveState:
             del self._pending_loads[name]
             part = self._recovered[name]
             assert isinstance(part, dict)
-            _, load = self._parts[name]
-            load(part)
+            self._parts[name].load(part)
 
     def drop_recovered(self, *, may_lack_parts: bool = False) -> None:
         """Drop the recovered state. Raises ConfigError if the script has not made all its parts.
@@ -366,6 +347,3 @@ def _why_unsendable(error: Exception) -> str:
     if not isinstance(error, ConfigError):
         why = f"the script's state raises {type(error).__name__}: {why}"
     return why[:WHY_CHARS_MAX].encode(errors="replace").decode()
-
-
-_NAME_IS_TAKEN = "{!r} is registered already; give the second object a name of its own"

@@ -11,6 +11,7 @@ import torch
 
 from everstep.collectives.torch_private.backward import backward_pass_id
 from everstep.engine.reductions.uneven_passes import Passes
+from everstep.engine.state.registry import Registry
 from everstep.errors import ConfigError
 
 
@@ -43,10 +44,9 @@ class Reducer(Passes, Protocol):
 class WrappedModules:
     """The reducers of all wrapped modules, in the order in which they were wrapped."""
 
-    def __init__(self) -> None:
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
         self._reducers: dict[str, Reducer] = {}
-        # The torch optimizers within the script's es.Optimizers, by their names.
-        self._optimizers: dict[str, torch.optim.Optimizer] = {}
         # How many modules were ever wrapped, including those that were replaced since.
         self.wrapped_so_far = 0
         # True if all ranks of the group must get the same samples, as with tensor parallelism.
@@ -58,9 +58,6 @@ class WrappedModules:
             self._reducers[name].remove_hooks()
         self._reducers[name] = reducer
         self.wrapped_so_far += 1
-
-    def add_optimizer(self, name: str, optimizer: torch.optim.Optimizer) -> None:
-        self._optimizers[name] = optimizer
 
     @property
     def are_used(self) -> bool:
@@ -143,7 +140,8 @@ class WrappedModules:
         wrapped one. So an optimizer counts as inner if it is not wrapped itself, but shares
         `parameter` with one that is.
         """
-        outer = self._optimizers.values()
+        wrapped = self._registry.wrapped_optimizers.values()
+        outer = [each.inner for each in wrapped if each.inner is not None]
         # A step within a backward pass is never an inner step.
         is_within_backward = backward_pass_id() >= 0
         if is_within_backward or any(each is optimizer for each in outer):

@@ -6,6 +6,7 @@ from typing import Any
 import torch
 
 from everstep.engine.engine import Engine
+from everstep.engine.state.registry import Part
 from everstep.train.optim.optimizer_state import load_exactly
 from everstep.train.optim.scheduler_states import FURTHER, SchedulerStates
 from everstep.train.optim.sendable_settings import sendable_state_dict
@@ -35,5 +36,4 @@ def register_optimizer(
         own = {key: value for key, value in state.items() if key != FURTHER}
         schedulers.load({FURTHER: state.get(FURTHER, {})}, lambda: load_exactly(optimizer, own))
 
-    engine.register(name, save, load, owner=optimizer if is_compared else None)
-    engine.live_state.after_late_loads[name] = schedulers.look
+    engine.register(Part(name, save, load, optimizer, is_compared, look_for_more=schedulers.look))

@@ -1,0 +1,79 @@
+"""The one list of what the script has handed to its Manager.
+
+Whoever needs the script's modules or optimizers asks here.
+"""
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+import torch
+
+from everstep.errors import ConfigError
+
+Save = Callable[[], Mapping[str, object]]
+Load = Callable[[dict[str, object]], object]
+
+_NAME_IS_TAKEN = "{!r} is registered already; give the second object a name of its own"
+
+
+@dataclasses.dataclass(frozen=True)
+class Part:
+    """One registered object, whose state `save` reads and `load` sets."""
+
+    name: str
+    save: Save
+    load: Load
+    # The object itself. This matters only for a module or an optimizer.
+    owner: object = None
+    # False if the owner's weights are meant to differ between the groups, as DiLoCo's local ones.
+    is_compared: bool = True
+    # This looks for objects that the script makes without registering them, as an optimizer does
+    # for its schedulers. `LiveState.load_late` calls it.
+    look_for_more: Callable[[], None] | None = None
+
+
+class WrappedOptimizer(NamedTuple):
+    """An optimizer whose steps the groups vote on."""
+
+    # The torch optimizer within the es.Optimizer, or None within a wrapper of the script's own.
+    inner: torch.optim.Optimizer | None
+    # This runs before the group joins, while no other group waits for it.
+    prepare: Callable[[], object]
+
+
+class Registry:
+    """The script's objects by their names, in the order of their registration."""
+
+    def __init__(self) -> None:
+        self.parts: dict[str, Part] = {}
+        # These two have the owners whose weights are equal in all groups.
+        self.modules: Mapping[str, torch.nn.Module] = {}
+        self.optimizers: Mapping[str, torch.optim.Optimizer] = {}
+        self.wrapped_optimizers: dict[str, WrappedOptimizer] = {}
+        # How often a part was added or replaced. What is derived from the parts holds until then.
+        self.changes = 0
+
+    def add(self, part: Part, *, may_replace: bool = False) -> None:
+        if part.name in self.parts and not may_replace:
+            raise ConfigError(_NAME_IS_TAKEN.format(part.name))
+        self.parts[part.name] = part
+        self.changes += 1
+        owners = [(each.name, each.owner) for each in self.parts.values() if each.is_compared]
+        self.modules = {name: it for name, it in owners if isinstance(it, torch.nn.Module)}
+        self.optimizers = {name: it for name, it in owners if isinstance(it, torch.optim.Optimizer)}
+
+    def check_not_replaced(self, name: str, owner: object) -> None:
+        """Raise ConfigError if another object than `owner` has since been given this name."""
+        if self.parts[name].owner is not owner:
+            raise ConfigError(_NAME_IS_TAKEN.format(name))
+
+    def optimizer_state(self, module: torch.nn.Module) -> list[torch.Tensor]:
+        """Return the tensors that the optimizers keep for this module's parameters."""
+        return [
+            value
+            for optimizer in self.optimizers.values()
+            for parameter in module.parameters()
+            for _, value in sorted(optimizer.state.get(parameter, {}).items())
+            if isinstance(value, torch.Tensor)
+        ]
