@@ -6,6 +6,7 @@ from everstep.core.ledger import Account, JobTime, Ledger, Spent
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.engine.member.job_time import JobTimes
+from everstep.engine.member.script_status import ScriptStatus
 from everstep.link.websocket import codec
 
 
@@ -41,11 +42,12 @@ def test_a_wait_that_began_under_another_account_is_rebooked_from_its_change_onl
 def test_what_is_only_for_people_never_makes_a_heartbeat_that_cannot_be_sent() -> None:
     replica = Replica(ReplicaConfig(replica_id="a", nonce="n"))
     # by the training thread, after the link's thread has looked at the clock
-    replica.saved_at = 10.5
+    status = ScriptStatus()
+    status.note_rescue(saved_at=10.5)
     replica.stopwatch.job_time = JobTime().after(
         Spent(training_ms=900), Spent(detecting_ms=900), 1.0, at=100.0
     )
-    assert codec.encode(replica.heartbeat(10.0))
+    assert codec.encode(status.added_to(replica.heartbeat(10.0), 10.0))
 
 
 def test_the_job_s_time_goes_on_over_restarts_and_all_of_it_has_a_cause() -> None:

@@ -136,8 +136,10 @@ def test_a_second_process_with_the_same_replica_id_is_refused_while_the_first_li
         with Member(running.url, "a") as second:
             refused = expect(second, Refused).value
             assert refused.code is RefusalCode.REPLICA_ID_TAKEN
-            wait_until(lambda: second.replica.refusal, what="the replica is given the refusal")
-            assert second.replica.refusal == refused
+            wait_until(
+                lambda: second.replica.departure.refusal, what="the replica is given the refusal"
+            )
+            assert second.replica.departure.refusal == refused
         assert first.client.is_open
 
 

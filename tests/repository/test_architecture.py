@@ -21,6 +21,7 @@ Rule = Callable[[Source], Iterator[str]]
 SRC_RULES: list[Rule] = [
     rules.import_direction,
     rules.rooms_import_what_the_map_allows,
+    rules.the_members_machine_has_one_door,
     rules.core_is_pure,
     rules.torch_stays_in_its_folders,
     rules.private_torch_is_in_one_folder,
@@ -89,6 +90,8 @@ LONG_FUNCTION = "def f():\n" + "    pass\n" * rules.FUNCTION_LINES_MAX
 BROAD = "try:\n    f()\nexcept Exception:\n    pass\n"
 
 CAUGHT: list[tuple[Rule, str, str]] = [
+    (rules.the_members_machine_has_one_door, "engine/step/voter.py", "runtime.replica.step"),
+    (rules.the_members_machine_has_one_door, "train/a.py", "with runtime.changed: pass"),
     (
         rules.rooms_import_what_the_map_allows,
         "engine/member/a.py",
@@ -208,6 +211,8 @@ CAUGHT: list[tuple[Rule, str, str]] = [
 ]
 
 ALLOWED: list[tuple[Rule, str, str]] = [
+    (rules.the_members_machine_has_one_door, "engine/step/stepper.py", "runtime.replica.step"),
+    (rules.the_members_machine_has_one_door, "engine/step/voter.py", "runtime.view().step"),
     (
         rules.rooms_import_what_the_map_allows,
         "engine/step/a.py",

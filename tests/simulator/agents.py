@@ -180,4 +180,6 @@ class Agents:
 
     def ended(self, party: "Party") -> None:
         if self.are_there:
-            self.of(party).ended(party, bool(getattr(party, "has_left", party.replica.has_left)))
+            self.of(party).ended(
+                party, bool(getattr(party, "has_left", party.replica.departure.has_left))
+            )

@@ -145,7 +145,12 @@ class LossWatch:
 
     def _has_something_to_lose(self, process: "Party") -> bool:
         replica = process.replica
-        if not process.is_alive or replica.step <= 0 or replica.has_left or replica.is_learner:
+        if (
+            not process.is_alive
+            or replica.step <= 0
+            or replica.departure.has_left
+            or replica.is_learner
+        ):
             return False
         if process.name in self._world.operator.gave_up:
             return False

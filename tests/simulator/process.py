@@ -74,7 +74,7 @@ class Process(Trainer):
     def _take_decisions(self) -> None:
         """What the step() call of a script does when its step is decided: run the optimizer, or drop the gradient."""
         replica = self.replica
-        if replica.has_left or replica.refusal is not None:
+        if replica.departure.has_left or replica.departure.refusal is not None:
             if not self._is_leaving:
                 self._is_leaving = True
                 self._world.left(self)

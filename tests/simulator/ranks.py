@@ -67,7 +67,7 @@ class RankParty(GroupRank):
             self.wait_for(("stopped",), self.frozen_until - self._world.now, lambda: None)
             return False
         self._revoke()
-        if replica.refusal is not None:
+        if replica.departure.refusal is not None:
             self.team.give_up(self)
             return False
         if self._script_has_ended:
@@ -119,10 +119,10 @@ class RankParty(GroupRank):
             and self.team.ends_at is not None
             and replica.step >= self.team.ends_at
         )
-        if replica.has_left or is_done:
+        if replica.departure.has_left or is_done:
             self._script_has_ended = True
             self.team.script_ended(self, len(self._seen))
-            self._say(Leave("drained" if replica.has_left else "done"))
+            self._say(Leave("drained" if replica.departure.has_left else "done"))
             return True
         if self._try is None and isinstance(move, Reduce):
             self._begin()

@@ -114,7 +114,7 @@ class Team:
 
     def give_up(self, party: RankParty) -> None:
         """The lighthouse turned the group away."""
-        refusal = party.replica.refusal
+        refusal = party.replica.departure.refusal
         if refusal is None or refusal.code is not RefusalCode.STUCK:
             self._has_failed = True  # nobody starts it again
         party.kill()

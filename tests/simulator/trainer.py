@@ -173,7 +173,7 @@ class Trainer(Party):
         Most collectives have a deadline of their own for that. A transfer, and the meeting after it, have none.
         """
         assert self._busy is not None
-        return self.replica.has_left and self._busy[0] not in ("meet", "transfer")
+        return self.replica.departure.has_left and self._busy[0] not in ("meet", "transfer")
 
     def _build(self, quorum: Quorum, claim: Claim) -> None:
         # no notice may have ended what others wait for in the groups before

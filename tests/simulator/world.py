@@ -344,7 +344,7 @@ class World:
     @property
     def leavers(self) -> list[Party]:
         """The processes that have left the job on purpose, whether or not they still live."""
-        return [process for process in self._started if process.replica.has_left]
+        return [process for process in self._started if process.replica.departure.has_left]
 
     def _highest(self) -> int:
         return max((step for _, step in self.checkers.committed), default=0)
@@ -381,7 +381,9 @@ class World:
             return "lost"
         asked = [done.removeprefix("drain_group ") for done in self.faults.done]
         if all(
-            p.replica.wants_to_leave or p.name in asked for p in living if p.replica.holds_state
+            p.replica.departure.wants_to_leave or p.name in asked
+            for p in living
+            if p.replica.holds_state
         ):
             return "lost"  # only leavers are left; those who went on without them are dead
         if len(self._able()) < self.lighthouse.config.min_replicas:

@@ -78,6 +78,9 @@ ROOMS: dict[str, dict[str, tuple[str, ...]]] = {
 # These files lie at the top of their packages, but import no room. So any room may import them.
 OPEN_TO_ROOMS = (f"{PACKAGE}.launcher.script", f"{PACKAGE}.train.members_group")
 FILES_IN_A_FOLDER_MAX = 25
+# These could reach the member's state machine, but only the files in AT_THE_MACHINE may.
+ABOVE_THE_MACHINE = ("engine", "train", "integrations", "compat")
+AT_THE_MACHINE = (f"src/{PACKAGE}/engine/member/", f"src/{PACKAGE}/engine/step/stepper.py")
 # These are no part of the layering: the version, and the adapters for earlier releases.
 ALWAYS_IMPORTABLE = (
     f"{PACKAGE}.__version__",
@@ -274,6 +277,21 @@ def rooms_import_what_the_map_allows(source: Source) -> Iterator[str]:
                     f"{room} imports {use.name}, but may import only "
                     f"{', '.join(rooms[room]) or 'no other room'}; hand the object in from above",
                 )
+
+
+def the_members_machine_has_one_door(source: Source) -> Iterator[str]:
+    if source.unit not in ABOVE_THE_MACHINE or source.path.startswith(AT_THE_MACHINE):
+        return
+    for node in source.nodes:
+        if not isinstance(node, ast.Attribute):
+            continue
+        is_lock = node.attr == "changed" and ast.unparse(node.value).endswith("runtime")
+        if is_lock or node.attr == "replica":
+            yield _at(
+                source,
+                node.lineno,
+                f"`.{node.attr}` is the member's machine or its lock; use runtime.view() or wait_until()",
+            )
 
 
 def core_is_pure(source: Source) -> Iterator[str]:

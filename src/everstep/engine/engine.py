@@ -194,7 +194,7 @@ class Engine:
         self._runtime = runtime
         self.rank_layout.start(runtime.siblings, is_placed_by_launcher=is_placed_by_launcher)
         self.own_count.manager_starts()
-        self.times.begin(runtime.replica.stopwatch)
+        self.times.begin(runtime.timekeeper.stopwatch)
         recovery = Recovery(runtime, self.live_state, self.comparison)
         self._stepper = Stepper(
             runtime, recovery, self.comparison, self._contribution, self._gate.ends_iteration
@@ -271,7 +271,7 @@ class Engine:
                 recovery.catch_up.close()
             runtime.has_finished = has_finished
             # A group that must leave may be anywhere in its next step.
-            is_amid_step = runtime.replica.is_departing and committed.step is not None
+            is_amid_step = runtime.view().is_departing and committed.step is not None
             checkpoint = LastCheckpoint(
                 self._last_step, runtime, self.live_state, self._main_rank, recovery
             )
@@ -567,8 +567,7 @@ class Engine:
         # The gradients of a group that runs along do not count anyway.
         if not self._stale_gradients.are_stale or self.runs_along_now:
             return
-        with self.runtime.changed:
-            lineage = self.runtime.replica.lineage
+        lineage = self.runtime.view().lineage
         # Before a history's first step, `init_sync` copies weights that the groups usually share.
         is_first_step = lineage is not None and lineage.is_before_first_step
         if self.live_state.is_from_checkpoint or not is_first_step:
@@ -752,9 +751,9 @@ class Engine:
         self.times.step_committed(
             share=decision.participants / all_groups, groups=decision.participants
         )
-        runtime.replica.saved_at = checkpoints.saved_at
-        runtime.replica.failed_save = checkpoints.failed_save
-        runtime.replica.expects_save_since = checkpoints.expects_save_since
+        runtime.status.note_checkpoints(
+            checkpoints.saved_at, checkpoints.failed_save, checkpoints.expects_save_since
+        )
         runtime.log_if_back(decision.step, decision.contributions)
 
     def script_differs(self, text: str) -> None:
@@ -938,15 +937,13 @@ class Engine:
         """Return how many committed steps this group knows of. This never joins."""
         if self._runtime is None or not self.has_ever_begun:
             return self._last_step
-        with self._runtime.changed:
-            step = self._runtime.replica.step
+        step = self._runtime.view().step
         # The step is -1 while this member has no lineage.
         return step if step >= 0 else self._last_step
 
     def num_participants(self) -> int:
         runtime = self.runtime
-        with runtime.changed:
-            return len(runtime.replica.full_members)
+        return len(runtime.full_members())
 
     def participating_rank(self) -> int | None:
         return self._main_rank.participating_rank(self.runtime)
@@ -958,7 +955,7 @@ class Engine:
     def is_first_in(self, quorum: Quorum) -> bool:
         """Return whether this group ranks lowest of the members that made the most recent step."""
         runtime = self.runtime
-        return self._main_rank.first_among(runtime, quorum.member_ids) == runtime.replica.member
+        return self._main_rank.first_among(runtime, quorum.member_ids) == runtime.view().member
 
     @property
     def is_alone(self) -> bool:
@@ -984,13 +981,11 @@ class Engine:
 
     def lineage(self) -> str:
         """Return history, step and digest. They are equal on members with equal weights."""
-        with self.runtime.changed:
-            return str(self.runtime.replica.lineage)
+        return str(self.runtime.view().lineage)
 
     def has_been_drained(self) -> bool:
         """Return whether this group has left the quorum, as it was asked to."""
-        with self.runtime.changed:
-            return self.runtime.replica.has_left
+        return self.runtime.view().has_left
 
     @property
     def announced_groups(self) -> int:

@@ -81,7 +81,7 @@ class LastCheckpoint:
         """Write the job's last checkpoint, unless it exists or is another group's to write."""
         # `others_stay` is set if this group has left on request while the others train on, or was
         # told to end because they have finished. The normal end of a script does not set it.
-        is_left_to_others = self._is_torn or self._runtime.replica.others_stay
+        is_left_to_others = self._is_torn or self._runtime.view().others_stay
         # `end` takes a function that returns the training state, and writes only in the writer.
         # Given None, `end` writes nothing, and only waits for a save that is under way.
         self._live_state.checkpoints.end(None if is_left_to_others else state)

@@ -327,7 +327,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         state.stateful_callbacks[POSITION_KEY] = self._loader.position()
         state.max_steps = self._max_steps()
         # Heartbeats carry this to the lighthouse, which displays at which step the job will end.
-        engine_of(self.manager).runtime.last_step = state.max_steps
+        engine_of(self.manager).runtime.status.note_final_step(state.max_steps)
         # The engine updates `is_main` at each commit. If it has changed, tell the trainer.
         if self.is_main != state.is_world_process_zero:
             self._set_trainer_main(self.is_main)

@@ -23,7 +23,7 @@ from pathlib import Path
 import msgspec
 
 from everstep.core.types import Lineage
-from everstep.engine.joining.recovering import WAIT_SLICE_S
+from everstep.engine.member.runtime import WAIT_SLICE_S
 from everstep.engine.rescue.committed_state import NotCommitted
 from everstep.engine.state.live_state import Checkpoints, Election, Reading
 from everstep.errors import ConfigError

@@ -215,7 +215,7 @@ class Manager(FormerMethods):
         self._engine.prefer_running_along()
         if self._engine.is_running:
             # The lighthouse is told where the loop ends, only to show it in the job's status.
-            self._engine.runtime.last_step = count
+            self._engine.runtime.status.note_final_step(count)
         return Steps(count, self._engine.begin_step_below, self._engine.current_step)
 
     def start_step(self) -> None:
@@ -422,12 +422,11 @@ class Manager(FormerMethods):
         job's web page and `everstep top` show it.
         """
         engine = self._engine
-        replica = engine.runtime.replica
         metrics = {"everstep/participants": float(engine.num_participants())}
         if loss is not None:
             metrics["loss"] = float(loss.item() if isinstance(loss, torch.Tensor) else loss)
             step = engine.current_step()
-            replica.loss = (step, metrics["loss"])
+            engine.runtime.status.note_loss(step, metrics["loss"])
         metrics["everstep/goodput"] = engine.times.goodput()
         metrics["everstep/steps_per_s"] = engine.times.steps_per_s()
         spent = engine.runtime.timekeeper.spent()

@@ -145,7 +145,7 @@ def test_the_last_member_still_waits_for_a_successor_after_a_pause():
     job.do("disconnect a", "connect a", "drain_group a", "wait 1")
     pause(job)
     job.train("a")
-    assert not member.has_left
+    assert not member.departure.has_left
 
 
 def test_after_a_lost_record_a_pause_does_not_end_the_wait_for_newer_state():

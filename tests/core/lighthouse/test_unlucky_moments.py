@@ -75,7 +75,7 @@ def test_asking_to_leave_again_does_not_put_the_leaving_off() -> None:
     a.receive(AskToLeave(20.0), 100.0)
     a.receive(AskToLeave(20.0), 110.0)
     a.tick(120.0)
-    assert a.has_left
+    assert a.departure.has_left
 
 
 def test_a_group_drained_by_the_operator_does_not_come_back_when_its_link_breaks_at_that_moment() -> (
@@ -86,7 +86,7 @@ def test_a_group_drained_by_the_operator_does_not_come_back_when_its_link_breaks
         "drain_group c\nreduce a b c\nvote a ok b ok c ok\ndisconnect c\nvoted a b c\nconnect c",
         stage,
     )
-    assert stage.actors["c"].replica.has_left
+    assert stage.actors["c"].replica.departure.has_left
     assert "publishes member-waiting" not in told
 
 

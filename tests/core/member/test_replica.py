@@ -226,7 +226,7 @@ def test_t4_who_is_not_in_the_adopted_quorum_leaves() -> None:
     assert sent(replica.tell(VoteEnded(FIRST.id, True, WITHOUT_A.id, WITHOUT_A.id))) == [
         Adopted(WITHOUT_A.id)
     ]
-    assert replica.has_left
+    assert replica.departure.has_left
 
 
 def test_t5_a_failed_collective_is_reported_with_the_peer_and_again_while_nothing_happens() -> None:
@@ -267,7 +267,7 @@ def test_who_leaves_from_within_a_collective_lets_go_of_it(how: str) -> None:
         effects = replica.tell(Refused(RefusalCode.EVICTED, "it was away", A, incarnation=7))
     else:
         effects = replica.tick(9.0)
-    assert replica.has_left
+    assert replica.departure.has_left
     assert Sever(FIRST.id) in effects
     assert not told(replica, CollectiveFailed(FIRST.id, None, "severed")), "nobody asks it any more"
 

@@ -209,7 +209,7 @@ def test_l5_a_welcome_from_before_the_eviction_does_not_bring_the_old_name_back(
 def test_l5_other_refusals_end_it() -> None:
     replica = joined()
     replica.tell(Refused(RefusalCode.JOB_ENDED, "too late"))
-    assert replica.refusal is not None
+    assert replica.departure.refusal is not None
 
 
 def test_l6_hello_says_everything_each_time_the_link_comes_up() -> None:

@@ -60,7 +60,9 @@ def test_a_rank_that_is_to_leave_before_its_leader_has_begun_takes_its_group_alo
             start.result(DEADLINE_S)
         for runtime in team:
             with runtime.changed:
-                assert runtime.changed.wait_for(lambda p=runtime: p.replica.has_left, DEADLINE_S)  # type: ignore[misc]
+                assert runtime.changed.wait_for(
+                    lambda p=runtime: p.replica.departure.has_left, DEADLINE_S
+                )  # type: ignore[misc]
         for end in [threads.submit(p.__exit__, None, None, None) for p in team]:
             end.result(DEADLINE_S)
 
@@ -145,7 +147,7 @@ def test_ranks_that_have_left_the_job_finish_their_collectives_until_one_script_
         list(threads.map(lambda runtime: runtime.__enter__(), team))
         first, *others = team
         first.ask_to_leave(20.0)
-        wait_until(lambda: all(runtime.replica.has_left for runtime in team), DEADLINE_S)
+        wait_until(lambda: all(runtime.replica.departure.has_left for runtime in team), DEADLINE_S)
         was_interrupted = any(map(is_wait_interrupted, team))
         ends = [threads.submit(first.__exit__, None, None, None)]
         wait_until(lambda: all(map(is_wait_interrupted, others)), DEADLINE_S)
@@ -160,7 +162,7 @@ def test_a_leader_that_has_left_begins_no_step_without_its_followers() -> None:
         list(threads.map(lambda runtime: runtime.__enter__(), team))
         leader = team[0]
         leader.ask_to_leave(20.0)
-        wait_until(lambda: leader.replica.has_left, DEADLINE_S)
+        wait_until(lambda: leader.replica.departure.has_left, DEADLINE_S)
         try:
             with pytest.raises(es.GroupDrained):
                 leader.begin_attempt()
@@ -173,7 +175,7 @@ def test_ranks_that_make_their_checkpointer_after_a_sibling_was_drained_are_drai
     with runtimes() as team, ThreadPoolExecutor(RANKS) as threads:
         list(threads.map(lambda runtime: runtime.__enter__(), team))
         team[0].ask_to_leave(20.0)
-        wait_until(lambda: all(runtime.replica.has_left for runtime in team), DEADLINE_S)
+        wait_until(lambda: all(runtime.replica.departure.has_left for runtime in team), DEADLINE_S)
         try:
             for runtime in team[:2]:
                 with pytest.raises(es.GroupDrained):

@@ -12,7 +12,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.engine.rescue.rescue_need import STANDSTILL_S
+from everstep.engine.member.rescue_need import STANDSTILL_S
 from everstep.engine.state.live_state import Election
 from everstep.train.checkpoints.election import Elections
 from everstep.train.checkpoints.ownership import Ownership

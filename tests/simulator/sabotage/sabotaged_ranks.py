@@ -51,7 +51,7 @@ class LetsFollowersGoDuringAVote(Leader):
 
     @property
     def _may_followers_leave(self) -> bool:
-        return self.has_left or super()._may_followers_leave
+        return self.departure.has_left or super()._may_followers_leave
 
 
 class GoesOnFromTheFewest(Leader):

@@ -50,8 +50,8 @@ class CountsByItself(Process):
     def _take_decisions(self):
         super()._take_decisions()
         replica = self.replica
-        if self.steps_made >= STEPS and not replica.has_left and replica.holds_state:
-            self.finished_at = None if replica.wants_to_leave else replica.lineage
+        if self.steps_made >= STEPS and not replica.departure.has_left and replica.holds_state:
+            self.finished_at = None if replica.departure.wants_to_leave else replica.lineage
             self._leave(Leave(LEFT_WITHOUT_ERROR, has_finished=True))
 
     def _vote(self, quorum, must_be_no):
@@ -106,7 +106,11 @@ class EndingWorld(World):
         if not any(other.finished_at for other in self._started):
             raise Violation(f"E1 {process.name} ends with a job that nobody has finished")
         for other in process.last_members:
-            goes_on = other.is_alive and not other.replica.has_left and other.replica.holds_state
+            goes_on = (
+                other.is_alive
+                and not other.replica.departure.has_left
+                and other.replica.holds_state
+            )
             is_member = process.replica.quorum.is_member(other.replica.member)
             is_older = other.is_older_than(process) and not self._has_returned(other)
             if goes_on and is_member and is_older:
@@ -127,7 +131,11 @@ class EndingWorld(World):
     def _has_returned_late(self, process):
         """Return whether an earlier process of its group has trained, and was killed."""
         earlier = [it for it in self._started if it.replica_id == process.replica_id]
-        return any(it.steps_made and not it.replica.has_left for it in earlier if it is not process)
+        return any(
+            it.steps_made and not it.replica.departure.has_left
+            for it in earlier
+            if it is not process
+        )
 
     def _check_progress(self):
         patience_s = END_WITHIN_S * self.climate.patience

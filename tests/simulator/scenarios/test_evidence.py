@@ -245,7 +245,7 @@ class WaitsOnAfterTheEnd(Replica):
     """It notes that its state was given up, but stays in its collective."""
 
     def _job_ended(self, message):
-        self.refusal = message
+        self.departure.refusal = message
         return []
 
 

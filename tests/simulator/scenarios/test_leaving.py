@@ -81,7 +81,7 @@ def ends_in_time(seed: int, lighthouse: type[LighthouseMachine], *, is_stop: boo
     for group in world.lighthouse.machine.members():
         world.lighthouse.ask(DrainGroup(group, is_stop=is_stop))
     have_left = world._run_until(
-        lambda: all(process.replica.has_left for process in healthy), world.now + GRACE_S
+        lambda: all(process.replica.departure.has_left for process in healthy), world.now + GRACE_S
     )
     # A leaver's closing connection may cut another's last vote. That one then makes one more step.
     is_vote_cut = any("collective failed" in event for event in events)

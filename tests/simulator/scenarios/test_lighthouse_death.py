@@ -152,7 +152,7 @@ def test_a_drain_that_the_operator_asked_for_outlives_the_lighthouse() -> None:
         outcome = world.run()
         assert outcome.verdict == "ok", str(outcome)
         assert "lighthouse" in outcome.faults
-        assert world.processes["g1"].replica.has_left, "it was proposed back in"
+        assert world.processes["g1"].replica.departure.has_left, "it was proposed back in"
 
 
 def test_a_group_whose_link_is_down_is_not_left_out_of_a_job_that_all_others_leave() -> None:

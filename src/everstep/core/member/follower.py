@@ -132,7 +132,7 @@ class Follower(ReplicaState):
         )
 
     def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:
-        return [Tell(self.beat(now))] if self._store_recovery_report(report) else []
+        return [Tell(self.beat(now))] if self._fetch_reports.store(report) else []
 
     @property
     def beat_after_s(self) -> float:
@@ -242,19 +242,19 @@ class Follower(ReplicaState):
         self.is_settled = view.is_settled
         self.is_frozen = view.is_frozen
         self.plan = view.plan
-        self.has_left = view.has_left
+        self.departure.has_left = view.has_left
         self.is_departing = view.is_departing
-        self.has_some_script_ended = view.has_some_script_ended
-        self.others_stay = view.others_stay
-        self.refusal = view.refusal
+        self.departure.has_some_script_ended = view.has_some_script_ended
+        self.departure.others_stay = view.others_stay
+        self.departure.refusal = view.refusal
         self._waiting_for = view.waiting_for
         self.beat_interval_s = view.beat_interval_s
         self._is_comparing = view.is_comparing
         self.learners = view.learners
         self.is_learner = view.is_learner
-        self.needs_all_at_once = view.needs_all_at_once
-        self.donor = view.donor
-        self.donors_named = view.donors_named
+        self.joining.needs_all_at_once = view.needs_all_at_once
+        self.joining.donor = view.donor
+        self.joining.donors_named = view.donors_named
         # A rank is *in doubt* from a failed collective until the lighthouse's decision. The view
         # may not show this rank's own failure yet, if the leader sent it before the report arrived.
         has_failed = self._has_reported(CollectiveFailed, view.quorum_id)
@@ -317,7 +317,7 @@ class Follower(ReplicaState):
                 self._reported[CollectiveFailed] = quorum_id
                 self._set_in_doubt(is_in_doubt=True)
             case AskToLeave():
-                self.wants_to_leave = True
+                self.departure.wants_to_leave = True
             case ReadyToJoin() | Leave() | LookForDonor():
                 pass
             case _:

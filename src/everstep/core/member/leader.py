@@ -94,9 +94,9 @@ class Leader(Replica):
     def __init__(self, config: ReplicaConfig, group_size: int, now: float) -> None:
         super().__init__(config)
         self.group_size = group_size
-        # The inherited `_serves_at` has the address at which each rank serves its state to joiners.
+        # The inherited `serves_at` has the address at which each rank serves its state to joiners.
         # A follower's address is "" until all ranks have reported ReadyToJoin.
-        self._serves_at += ("",) * (group_size - 1)
+        self.joining.serves_at += ("",) * (group_size - 1)
         # The events that the ranks have reported, by the event's type and then by rank. An event
         # that belongs to a quorum or an attempt is forgotten when that is over.
         self._reports: collections.defaultdict[type, dict[int, Any]] = collections.defaultdict(dict)
@@ -165,7 +165,7 @@ class Leader(Replica):
             return True
         # The followers also end once the group has left the job. Exception: a vote that is still on
         # its way may yet commit the step, so the followers must stay until that vote has ended.
-        return self.has_left and not self._is_vote_on_its_way
+        return self.departure.has_left and not self._is_vote_on_its_way
 
     @property
     def _is_vote_on_its_way(self) -> bool:
@@ -211,7 +211,7 @@ class Leader(Replica):
         if self._ends_with_job:
             # The other groups have finished the job, so this group leaves instead of voting.
             return None, self._end_with_job()
-        if self.has_left or not self._may_vote():
+        if self.departure.has_left or not self._may_vote():
             return None, []
         ballots = self._reports[Ballot]
         ballots[LEADER_RANK] = ballot
@@ -275,7 +275,7 @@ class Leader(Replica):
         """Record one rank's event of the attempt `key`. Act once all ranks have reported it."""
         if isinstance(event, AskToLeave) and self._is_alone:
             # There is no lighthouse to ask.
-            self.has_left = True
+            self.departure.has_left = True
             return []
         if isinstance(event, CollectiveFailed | AskToLeave | StepAside | LookForDonor):
             # These count at once, whichever rank reports them.
@@ -284,7 +284,7 @@ class Leader(Replica):
             return []
         if isinstance(event, Leave):
             # The script has ended on the rank that reports.
-            self.has_some_script_ended = True
+            self.departure.has_some_script_ended = True
         reports = self._reports[type(event)]
         reports[rank] = event
         return self._on_all_reported(event, reports, now) if len(reports) == self.group_size else []
@@ -301,7 +301,7 @@ class Leader(Replica):
                 # - The group is frozen. It keeps its count until the failure round ends.
                 # - The group has left the job. The followers' scripts then stop waiting for the
                 #   unit, and the leader's script must not go on alone with the results.
-                may_count = not self.is_frozen and not self.has_left
+                may_count = not self.is_frozen and not self.departure.has_left
                 # `self.units` counts the attempt's complete units, and so is the next one's number.
                 return is_current and unit == self.units and may_count
             case Compared(quorum_id):
@@ -318,7 +318,7 @@ class Leader(Replica):
         match event:
             case ReadyToJoin():
                 follower_addresses = (reports[rank].recovery for rank in range(1, self.group_size))
-                self._serves_at = (self.config.recovery, *follower_addresses)
+                self.joining.serves_at = (self.config.recovery, *follower_addresses)
                 runs_along = all(report.runs_along for report in reports.values())
                 return super().receive(ReadyToJoin(runs_along=runs_along), now)
             case BarrierEnded():
@@ -343,7 +343,7 @@ class Leader(Replica):
                 worst = _worst_difference(reports)
                 # If this group's weights are right, replica.py goes on to decide the step as voted.
                 could_commit_step = worst.difference is Difference.NONE
-                if self.has_left and could_commit_step:
+                if self.departure.has_left and could_commit_step:
                     # The group has left the job, and its scripts no longer wait for this step.
                     # So the step must not commit.
                     return []
@@ -442,18 +442,18 @@ class Leader(Replica):
             is_in_doubt=self.is_in_doubt,
             # For a follower, the group has left once its script may end.
             has_left=self._may_followers_leave,
-            others_stay=self.others_stay,
+            others_stay=self.departure.others_stay,
             is_comparing=self._is_comparing,
             plan=self.plan,
-            refusal=self.refusal,
+            refusal=self.departure.refusal,
             waiting_for=self.waiting_for,
             beat_interval_s=self._link.beat_interval_s,
             learners=self.learners,
-            needs_all_at_once=self.needs_all_at_once,
-            donor=self.donor,
-            donors_named=self.donors_named,
+            needs_all_at_once=self.joining.needs_all_at_once,
+            donor=self.joining.donor,
+            donors_named=self.joining.donors_named,
             is_departing=self.is_departing,
-            has_some_script_ended=self.has_some_script_ended,
+            has_some_script_ended=self.departure.has_some_script_ended,
             is_learner=self.is_learner,
         )
 

@@ -40,7 +40,6 @@ it. In the barrier of the next quorum the two compare their counts, and B gets A
 """
 
 import dataclasses
-import math
 
 import msgspec
 
@@ -122,7 +121,7 @@ class Replica(ReplicaState):
     @property
     def is_departing(self) -> bool:
         """Whether the group is asked to leave or has left, so its script ends early."""
-        return self.wants_to_leave or self.has_left
+        return self.departure.wants_to_leave or self.departure.has_left
 
     def receive(self, event: ToMember | ReplicaEvent, now: float) -> list[Effect]:
         """Handle a message from the lighthouse, or an event of the link or the training thread."""
@@ -177,7 +176,7 @@ class Replica(ReplicaState):
         if self._may_be_late and now >= self._check_lateness_at:
             out += self._step_aside_if_late(now)
         if self._leave_at is not None and now >= self._leave_at:
-            if not self.has_left:
+            if not self.departure.has_left:
                 out += self._leave("drained: nobody took its place in time")
             out += self._abort_collectives()
         return out
@@ -192,14 +191,14 @@ class Replica(ReplicaState):
     def _leave_at(self) -> float | None:
         """When `tick` makes this member leave and abort its collectives, or None.
 
-        A member that is asked to leave (a *drain*) has a grace period, until `_leave_deadline`.
+        A member that is asked to leave (a *drain*) has a grace period, until `departure.deadline`.
         """
         # A member that has left needs no deadline any more. Exception: it may still wait for the
         # result of a vote (`_job_ended`), and then the deadline ends that wait.
-        is_completely_out = self.has_left and not self._awaits_vote
+        is_completely_out = self.departure.has_left and not self._awaits_vote
         if is_completely_out:
             return None
-        return self._leave_deadline
+        return self.departure.deadline
 
     @property
     def _awaits_vote(self) -> bool:
@@ -212,15 +211,15 @@ class Replica(ReplicaState):
         if self._is_ready_to_join:
             return self._allow_running_along(now) if event.runs_along else []
         self._is_ready_to_join = True
-        self.runs_along = event.runs_along
+        self.joining.runs_along = event.runs_along
         return self._link_up() if self._link.is_up else []
 
     def _allow_running_along(self, now: float) -> list[Effect]:
         """Allow running along from the next claim on, though this member has joined without (P1)."""
-        if self.runs_along:
+        if self.joining.runs_along:
             return []
-        self.runs_along = True
-        self._has_allowed_late = True
+        self.joining.runs_along = True
+        self.joining.has_allowed_late = True
         return self._link.send(self.heartbeat(now)) if self._link.is_welcomed else []
 
     def _set_start_step(self, step: int | None) -> None:
@@ -248,19 +247,16 @@ class Replica(ReplicaState):
         # A member without state first leaves any quorum that it is in. If it stayed, it could
         # receive the state just after its Hello has reported none.
         out: list[Effect] = [] if self.holds_state else self._give_up_place()
-        if self.wants_to_leave and self.lineage is None:
+        if self.departure.wants_to_leave and self.lineage is None:
             return out + self._leave("drained while it held no state")
         out += self._link.send(self.hello())
-        if self.wants_to_leave:
+        if self.departure.wants_to_leave:
             out += self._link.send(Drain())
         return out
 
     def _asked_to_leave(self, grace_s: float, now: float) -> list[Effect]:
         """Ask the lighthouse for a quorum without this member, or leave if it has no quorum."""
-        self.wants_to_leave = True
-        # A grace period of 0 means no deadline. Of several deadlines, the earliest counts.
-        if grace_s > 0:
-            self._leave_deadline = min(now + grace_s, self._leave_deadline or math.inf)
+        self.departure.ask(grace_s, now)
         if self.quorum is None:
             return self._leave("drained before it had joined")
         return self._link.send(Drain())
@@ -273,7 +269,7 @@ class Replica(ReplicaState):
         return self._link.send(self.heartbeat(now)) + goodbye
 
     def _leave(self, reason: str, *, has_finished: bool = False) -> list[Effect]:
-        self.has_left = True
+        self.departure.has_left = True
         goodbye = Goodbye(reason, had_state=self.holds_state, has_finished=has_finished)
         return self._link.send(goodbye)
 
@@ -302,8 +298,7 @@ class Replica(ReplicaState):
             case Switch():
                 return self._switch(message)
             case Donor():
-                self.donor = message
-                self.donors_named += 1
+                self.joining.note_donor(message)
                 return []
             case Probe():
                 return self._link.send(self.heartbeat(now))
@@ -349,7 +344,7 @@ class Replica(ReplicaState):
             if self.quorum is not None and self.config.proactive_recovery:
                 out.append(Sever(self.quorum.id))
         out += self._link.send(Ready(message.round, self.report()))
-        if self.wants_to_leave and self.lineage is None:
+        if self.departure.wants_to_leave and self.lineage is None:
             out += self._leave("drained before it had joined")
         return out
 
@@ -371,7 +366,7 @@ class Replica(ReplicaState):
         # A group that was restarted after a failure may still be in its loop when the others finish
         # the job. The Grant then names the group as *relieved*, which means that the group leaves
         # instead of voting on another step (`_ends_with_job`).
-        self.is_relieved = self.is_relieved or self.member in grant.relieved
+        self.departure.is_relieved = self.departure.is_relieved or self.member in grant.relieved
         self._proposals.clear()
         self.is_frozen = False
         self._enter(next_quorum)
@@ -383,7 +378,7 @@ class Replica(ReplicaState):
     @property
     def _may_take_grant(self) -> bool:
         # A Grant could commit the step, but a script that has left cannot update its weights.
-        has_left_during_vote = self.has_left and self.phase is Phase.VOTING
+        has_left_during_vote = self.departure.has_left and self.phase is Phase.VOTING
         return not has_left_during_vote
 
     def _apply_action(self, grant: Grant) -> str:
@@ -439,7 +434,7 @@ class Replica(ReplicaState):
             )
         # A group that is away must not enter, but the others already count on it. So it asks for a
         # round that leaves it out. Exception: it enters if the quorum founds a new history.
-        if self.is_away and switch.founding is None:
+        if self.joining.is_away and switch.founding is None:
             self._left_quorum = next_quorum.id
             why = "it was invited while it was away"
             return self._link.send(Failed(next_quorum.id, detail=why, steps_aside=True))
@@ -449,13 +444,13 @@ class Replica(ReplicaState):
         out: list[Effect] = self._leave_quorum()
         if switch.founding is not None:
             # A new history begins, so this member's failures to join the old one no longer count.
-            self.is_away = False
-            self._setbacks.clear()
+            self.joining.is_away = False
+            self.joining.setbacks.clear()
         # A new history begins with the initial state of one member, the *founder*. The other
         # members will fetch that state. Without a founder, each member keeps its own initial state.
         if switch.founding is not None and switch.founder in (None, self.member):
             self.lineage = switch.founding
-            self._has_older_state = False
+            self.joining.has_older_state = False
             self.attempt = 0
         self.may_have_voted_without_state = False
         # Despite its name, this transition is also made by a joiner that has no state yet.
@@ -471,22 +466,22 @@ class Replica(ReplicaState):
         again without its state (L5).
         """
         if message.code is RefusalCode.STUCK and message.member == self.member:
-            self.refusal = message
+            self.departure.refusal = message
             return [replica_log.refused(message), Exit(message.detail)]
         if message.code is RefusalCode.DRAINED and message.member == self.member:
-            self.has_left = True
+            self.departure.has_left = True
             return []
         if message.code is RefusalCode.JOB_ENDED:
             return self._job_ended(message)
         if message.code is RefusalCode.JOB_FINISHED:
-            self.has_left = True
+            self.departure.has_left = True
             return [replica_log.nothing_left_to_do(message.detail)]
         if message.code is RefusalCode.STRANGER:
             return self._link.refused_as_stranger(message)
         if message.code is RefusalCode.EVICTED:
             # The eviction of an earlier incarnation is ignored.
             return self._evicted(message) if message.member == self.member else []
-        self.refusal = message
+        self.departure.refusal = message
         return [replica_log.refused(message)]
 
     def _job_ended(self, message: Refused) -> list[Effect]:
@@ -495,22 +490,22 @@ class Replica(ReplicaState):
         The training thread may be waiting in a collective for a member that ends too. No Notice
         would end that wait, so this method aborts the collectives.
         """
-        if self.wants_to_leave:
+        if self.departure.wants_to_leave:
             # This member was going to leave anyway, so its script gets no error.
-            self.has_left = True
+            self.departure.has_left = True
             if self._awaits_vote:
                 # This may be the job's final vote, whose result has reached another member first.
                 # The step must commit here too, so let the vote finish.
                 return []
             return self._abort_collectives()
-        self.refusal = message
+        self.departure.refusal = message
         return [replica_log.refused(message), *self._abort_collectives()]
 
     def _evicted(self, message: Refused) -> list[Effect]:
         """Drop the state and join as a new incarnation (L5), unless this member is leaving."""
         out: list[Effect] = [Log("evicted", {"member": str(self.member), "why": message.detail})]
-        if self.wants_to_leave or self.has_left:
-            self.has_left = True
+        if self.departure.wants_to_leave or self.departure.has_left:
+            self.departure.has_left = True
             return out + self._abort_collectives()
         out += self._leave_quorum()
         self.member = MemberId(self.config.replica_id, message.incarnation)
@@ -527,13 +522,13 @@ class Replica(ReplicaState):
             # its script yet. It must still do so, and needs the count (`ReplicaState.given_in`).
             self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)
             # A full member's tensors keep their values, which are an outdated state from now on.
-            self._has_older_state = not self.is_learner
+            self.joining.has_older_state = not self.is_learner
         self.lineage = None
         self.is_learner = False
         self._change_phase(Transition.EVICTED)
         self._reset_for_attempt(0)
         self.is_frozen = False
-        self.is_relieved = False
+        self.departure.is_relieved = False
         self.evictions += 1
 
     # ---- the training thread's results (T1 to T6)
@@ -571,7 +566,7 @@ class Replica(ReplicaState):
         self.lineage = self.plan.lineage
         self.attempt = self.plan.attempt
         self.is_settled = True
-        self._has_older_state = False
+        self.joining.has_older_state = False
         self.is_learner = self.rank in self.learners
         if self.is_learner:
             # The lighthouse assumes that a member that reports no state has never voted. A learner
@@ -631,7 +626,7 @@ class Replica(ReplicaState):
         )
         self._change_phase(Transition.VOTE_CAST)
         # The ballot says whether a group that has not joined yet wants to read this group's state.
-        self.is_state_requested = ballot.is_asked
+        self.joining.is_state_requested = ballot.is_asked
         weights = None if self.is_learner else ballot.weights
         stage = None
         if self._quorum_has_learners:
@@ -655,11 +650,11 @@ class Replica(ReplicaState):
         *relieves* this group, which leaves instead of voting on another step. A vote that it had
         cast before is still completed. A loop that tests the job's step never gets this far.
         """
-        return self.is_relieved and self.vote is None
+        return self.departure.is_relieved and self.vote is None
 
     def _end_with_job(self) -> list[Effect]:
-        self.has_left = True
-        self.others_stay = True
+        self.departure.has_left = True
+        self.departure.others_stay = True
         detail = (
             f"the other groups have finished this job at step {self.step}. This group has returned "
             "after a failure, and its loop would go on past that end, so it ends here"
@@ -715,7 +710,7 @@ class Replica(ReplicaState):
             # the digests had been equal.
             return out + self._vote_ended(msgspec.structs.replace(ended, are_equal=True), now)
         if event.difference is Difference.NO_MAJORITY:
-            self.refusal = Refused(RefusalCode.REPLICAS_DIFFER, event.detail)
+            self.departure.refusal = Refused(RefusalCode.REPLICAS_DIFFER, event.detail)
             return out
         # This group's weights are the wrong ones.
         sever = self._leave_quorum()
@@ -734,10 +729,13 @@ class Replica(ReplicaState):
         name = str(proposal.id)
         size = len(proposal.members)
         if not proposal.is_member(self.member):
-            self.has_left = True
-            self.others_stay = size > 0
+            self.departure.has_left = True
+            self.departure.others_stay = size > 0
             fields = {"quorum": name, "step": self.step, "others": size}
-            return [*out, Left("left", fields, step=self.step, others_stay=self.others_stay)]
+            return [
+                *out,
+                Left("left", fields, step=self.step, others_stay=self.departure.others_stay),
+            ]
         if self._proposals.have_joiners_waited_too_long:
             steps = self._proposals.joiners_waited_steps
             fields = {"quorum": name, "steps": steps}
@@ -746,7 +744,7 @@ class Replica(ReplicaState):
         # quorum, so it is made before `_enter`. It is stored afterwards, since `_enter` resets
         # `self.learners` and `self.lets_in`.
         learners: dict[int, CatchUpStage] = {}
-        if self.runs_along:
+        if self.joining.runs_along:
             learners = expected_stages(proposal, set(self.full_members), self.min_replicas)
         self._enter(proposal)
         self.learners = learners
@@ -757,7 +755,7 @@ class Replica(ReplicaState):
         """Report the failure, and stay in doubt until the lighthouse decides (T5)."""
         if self.quorum is None or event.quorum_id != self.quorum.id:
             return []
-        if self.has_left:
+        if self.departure.has_left:
             # The lighthouse decides nothing more for this member, so it stays frozen.
             self.is_frozen = True
         if self.is_frozen:
@@ -782,10 +780,14 @@ class Replica(ReplicaState):
         match event:
             case LookForDonor():
                 config = self.config
-                # `_serves_at` has one address for each rank of this group.
-                ranks = len(self._serves_at)
+                # `serves_at` has one address for each rank of this group.
+                ranks = len(self.joining.serves_at)
                 request = AskDonor(
-                    config.releases, config.min_replicas, config.replica_id, ranks, self.donor.name
+                    config.releases,
+                    config.min_replicas,
+                    config.replica_id,
+                    ranks,
+                    self.joining.donor.name,
                 )
                 return self._link.send(request)
             case StepAside(quorum_id, setback, detail):
@@ -794,7 +796,7 @@ class Replica(ReplicaState):
             case Returned():
                 # The script has begun an iteration, so `is_away` usually becomes False here.
                 # Exception: `stays_out` is True for a group that has failed to join too often.
-                self.is_away = self.stays_out
+                self.joining.is_away = self.stays_out
                 return self._link.send(self.heartbeat(now))
 
     def _step_aside(self, setback: Setback, detail: str, now: float) -> list[Effect]:
@@ -804,11 +806,14 @@ class Replica(ReplicaState):
         other members would report a failure, and their reports would reach the lighthouse before
         this request.
         """
-        if self.holds_state or self.is_away or self.has_left or self.quorum is None:
+        if (
+            self.holds_state
+            or self.joining.is_away
+            or self.departure.has_left
+            or self.quorum is None
+        ):
             return []
-        self._setbacks.note(setback, detail)
-        self.needs_all_at_once = self._setbacks.needs_all_at_once
-        self.is_away = True
+        self.joining.step_aside(setback, detail)
         self._resend_failure_at = now + FAILED_AGAIN_S
         stays_out = self.stays_out
         if stays_out:
@@ -830,13 +835,18 @@ class Replica(ReplicaState):
         out = self._leave_quorum()
         if self.is_learner:
             self._drop_state()
-            self.is_away = True
+            self.joining.is_away = True
         return out
 
     @property
     def _may_be_late(self) -> bool:
         """Whether this learner is in its first steps, and may step aside if late (P6)."""
-        if not self.is_learner or self.is_away or self.has_left or not self._link.is_up:
+        if (
+            not self.is_learner
+            or self.joining.is_away
+            or self.departure.has_left
+            or not self._link.is_up
+        ):
             return False
         # `pace_s` is how long the full members compute between two collectives, or 0 if unknown.
         knows_pace = self.plan is not None and self.plan.pace_s > 0
@@ -845,7 +855,7 @@ class Replica(ReplicaState):
     def _step_aside_if_late(self, now: float) -> list[Effect]:
         assert self.plan is not None
         self._check_lateness_at = now + LATENESS_CHECK_S
-        if self._computing_s(now) <= self._setbacks.patience_s(self.plan.pace_s):
+        if self._computing_s(now) <= self.joining.setbacks.patience_s(self.plan.pace_s):
             return []
         why = "its first steps are slow: the others go on, and it joins them when it is done"
         return self._step_aside(Setback.LATE, why, now)
@@ -863,7 +873,5 @@ class Replica(ReplicaState):
             self._become_full_member()
 
     def _become_full_member(self) -> None:
-        """Forget the earlier failures to join, now that this member is a full member."""
         self.may_have_voted_without_state = False
-        self._setbacks.clear()
-        self.needs_all_at_once = False
+        self.joining.succeed()

@@ -15,7 +15,10 @@ from typing import NamedTuple
 
 from everstep.core.ledger import Account
 from everstep.core.member.attempts import AttemptId, Beginning
-from everstep.core.member.learners import CatchUpStage, Setbacks
+from everstep.core.member.departure import Departure
+from everstep.core.member.fetch_reports import FetchReports
+from everstep.core.member.joining import Joining
+from everstep.core.member.learners import CatchUpStage
 from everstep.core.member.link_state import LinkState
 from everstep.core.member.moves import Build, Compare, Move, Recover, Reduce, Return, Vote, Wait
 from everstep.core.member.proposals import Proposals
@@ -25,18 +28,15 @@ from everstep.core.member.stopwatch import Stopwatch
 from everstep.core.member.transitions import Transition, after
 from everstep.core.messages import (
     Activity,
-    Donor,
     Effect,
     Heartbeat,
     Hello,
     MembersChange,
-    Refused,
     Send,
     Sever,
     apply_change,
 )
 from everstep.core.recovery import (
-    REPORT_REPEAT_S,
     Claim,
     RecoveryPlan,
     RecoveryReport,
@@ -94,10 +94,17 @@ class ReplicaState:
         # This member may take part in steps: it has passed the quorum's barrier, and either holds
         # the training state or runs along.
         self.is_settled = False
-        # Who fetches the state from whom. It is computed from the *claims*, in which the members
-        # tell each other in the barrier what state they hold.
+        # Who fetches the state from whom. It follows from the members' claims in the barrier.
         self.plan: RecoveryPlan | None = None
         self.min_replicas = config.min_replicas
+        # The quorum's learners, by rank. Replace this dict, and never change it in place:
+        # other objects, such as the result of `beginning()`, keep a reference to it.
+        self.learners: dict[int, CatchUpStage] = {}
+        # This member is a learner. Its `lineage` then only says which step it follows, and is
+        # reported neither to the lighthouse nor to other members.
+        self.is_learner = False
+        # This member has entered the current quorum by adopting a proposal that added joiners.
+        self.lets_in = False
         # The text of `waiting_for`. It is None until the lighthouse has answered.
         self._waiting_for: str | None = None
         self._proposals = Proposals()
@@ -146,83 +153,15 @@ class ReplicaState:
         # - The member has voted, and then dropped its state because its weights differed.
         self.may_have_voted_without_state = False
 
-        self._init_end()
-        self._init_running_along()
-        self._init_heartbeats()
+        # -- Coming and going.
+        self.joining = Joining(serves_at=(config.recovery,))
+        self.departure = Departure()
 
-    def _init_end(self) -> None:
-        """Set up the fields that say whether and how this member's part in the job ends."""
-        self.wants_to_leave = False
-        # A member that is asked to leave does so at this time, even if no step boundary has come.
-        self._leave_deadline: float | None = None
-        self.has_left = False
-        # A group that has rejoined after a failure may still be in its loop when the others finish
-        # the job. The lighthouse then *relieves* the group, which leaves instead of voting (T6).
-        self.is_relieved = False
-        # This member has left, and other groups either train on or have already finished the job.
-        self.others_stay = False
-        # In a group of several ranks: the script has ended on one of them.
-        self.has_some_script_ended = False
-        # The refusal that has ended this member's part in the job. The training thread raises it.
-        self.refusal: Refused | None = None
-
-    def _init_running_along(self) -> None:
-        """Set up what concerns joiners that follow the steps while they copy (learners.py)."""
-        # Whether this process supports running along, both as a joiner and as a full member.
-        # `is_learner` says whether it is running along at the moment.
-        self.runs_along = False
-        # `runs_along` was set after the first Hello. So the heartbeats carry `_serves_at`.
-        self._has_allowed_late = False
-        # The addresses at which this group's ranks serve their state while they train.
-        self._serves_at: tuple[str, ...] = (self.config.recovery,)
-        # The quorum's learners, by rank. Replace this dict, and never change it in place:
-        # other objects, such as the result of `beginning()`, keep a reference to it.
-        self.learners: dict[int, CatchUpStage] = {}
-        # This member is a learner. Its `lineage` then only says which step it follows, and is
-        # reported neither to the lighthouse nor to other members.
-        self.is_learner = False
-        # This member has entered the current quorum by adopting a proposal that added joiners.
-        self.lets_in = False
-        # This member has dropped its training state, but the tensors still hold the old values.
-        self._has_older_state = False
-        # This joiner has stepped aside, or has left the quorum while it ran along. Unless a new
-        # history begins, it may join again only when its script begins another iteration.
-        self.is_away = False
-        self._setbacks = Setbacks()
-        # This joiner has failed to copy the state in pieces. So the others must pause while the
-        # joiner fetches the whole state.
-        self.needs_all_at_once = False
-        # A joiner asks the lighthouse for a *donor*, a member whose state it may read. These are
-        # the most recent answer, and how many answers have come. The training thread waits for the
-        # count to grow, since a new answer may equal the old one.
-        self.donor = Donor()
-        self.donors_named = 0
-        # At the latest vote, a group that has not joined yet wanted to read this group's state.
-        self.is_state_requested = False
-
-    def _init_heartbeats(self) -> None:
-        """Set up what the heartbeats report."""
+        # -- What the heartbeats report.
         self.stopwatch = Stopwatch()
         # The value of `self.round` at the most recent call of the method `book`.
         self._round_booked = NO_ROUND
-        # The latest report on this member's *fetch*, the copying of the state from a donor.
-        self._recovery: RecoveryReport | None = None
-        # Heartbeats carry that report until this time.
-        self._recovery_until = 0.0
-
-        # -- The training thread sets the next four fields without the lock.
-        # The time of the newest checkpoint.
-        self.saved_at: float | None = None
-        # If a save has failed since that checkpoint: when, and why.
-        self.failed_save: tuple[float, str] | None = None
-        # By its schedule, the job should have a checkpoint of this time or a later one.
-        self.expects_save_since: float | None = None
-        # The step and the value of the most recent loss that the script has reported.
-        self.loss: tuple[int, float] | None = None
-
-        # The script counts its steps itself, in a loop over a `range` (engine/loop/own_count.py).
-        # The training thread sets this.
-        self.counts_by_itself = False
+        self._fetch_reports = FetchReports()
 
     # ---- questions
 
@@ -266,7 +205,7 @@ class ReplicaState:
     @property
     def stays_out(self) -> bool:
         """Whether this group has given up joining."""
-        return bool(self._setbacks.stays_out_for)
+        return bool(self.joining.setbacks.stays_out_for)
 
     @property
     def full_members(self) -> tuple[MemberId, ...]:
@@ -296,7 +235,12 @@ class ReplicaState:
         failure interrupts the barrier, or if the group has left the job.
         """
         is_undecided = self.plan is None and not self.is_settled and not self.is_in_doubt
-        return is_undecided and self.quorum is not None and not self.is_frozen and not self.has_left
+        return (
+            is_undecided
+            and self.quorum is not None
+            and not self.is_frozen
+            and not self.departure.has_left
+        )
 
     @property
     def newest_proposal(self) -> Quorum | None:
@@ -357,10 +301,10 @@ class ReplicaState:
 
         `at_vote` says that the script has all results, and wants the step decided.
         """
-        if self.has_left:
+        if self.departure.has_left:
             return Wait("this group has left the job")
         if self.quorum is None:
-            if self.is_away and not self.stays_out:
+            if self.joining.is_away and not self.stays_out:
                 # This group has stepped aside, and joins again when its script begins an iteration.
                 return Return()
             return Wait(self.waiting_for)
@@ -403,7 +347,7 @@ class ReplicaState:
             # Too few members are left to commit. Vote all the same, because the vote also adopts
             # the proposed quorum, which may bring joiners (T4).
             return Vote(quorum, must_be_no=True)
-        if self.is_relieved:
+        if self.departure.is_relieved:
             # The others have finished the job, so do not wait for more members. When the training
             # thread comes to cast this vote, the member leaves the job instead (T6).
             return Vote(quorum, must_be_no=True)
@@ -439,9 +383,9 @@ class ReplicaState:
             self.units,
             # A member that wants to leave needs the joiners to get the state soon. So it lets no
             # joiner run along, and all members pause for the transfer, which is faster.
-            runs_along=self.runs_along and not self.wants_to_leave,
+            runs_along=self.joining.runs_along and not self.departure.wants_to_leave,
             is_learner=self.is_learner,
-            has_older_state=self._has_older_state,
+            has_older_state=self.joining.has_older_state,
             min_replicas=self.min_replicas,
             pace_s=self.stopwatch.pace_s,
         )
@@ -460,7 +404,7 @@ class ReplicaState:
             voted_for=self.voted_for if self.phase is Phase.VOTING else None,
             has_dropped=self.may_have_voted_without_state,
             newest=max(self._known_quorums, default=None),
-            is_away=self.is_away,
+            is_away=self.joining.is_away,
         )
 
     def hello(self) -> Hello:
@@ -490,7 +434,7 @@ class ReplicaState:
             gaps=self._link.gaps,
             peers=tuple(member.replica_id for member in peers),
             round=self.round,
-            lends_at=self._serves_at if self.runs_along else (),
+            lends_at=self.joining.serves_at if self.joining.runs_along else (),
         )
 
     def heartbeat(self, now: float) -> Heartbeat:
@@ -499,17 +443,7 @@ class ReplicaState:
         if self._link.next_beat_at is not None:
             # A heartbeat that is long overdue tells the stopwatch that the process was paused.
             stopwatch.note_heartbeat(self._link.next_beat_at, now)
-        if not self.holds_state:
-            # Heartbeats carry the report on a fetch until `_recovery_until`. While the group lacks
-            # the state, each heartbeat postpones that time. So the final report is still repeated
-            # for about REPORT_REPEAT_S after the group has got the state, even if other ranks of
-            # the group fetch for longer than this rank.
-            self._recovery_until = now + REPORT_REPEAT_S
         activity, activity_s = stopwatch.activity_at(now)
-        failed_save = None
-        if (failure := self.failed_save) is not None:
-            failed_at, reason = failure
-            failed_save = (max(0.0, now - failed_at), reason)
         return Heartbeat(
             step=max(0, self.step),
             phase=int(self.phase),
@@ -520,20 +454,16 @@ class ReplicaState:
             longest_s=stopwatch.longest_s,
             computed_ms=stopwatch.computed_ms(),
             spent=stopwatch.ledger.spent(now),
-            recovery=self._recovery if now < self._recovery_until else None,
+            recovery=self._fetch_reports.for_heartbeat(now, holds_state=self.holds_state),
             job_time=stopwatch.job_time,
             full_pace=stopwatch.full_pace,
-            saved_s_ago=_age(self.saved_at, now),
-            save_expected_s_ago=_age(self.expects_save_since, now),
-            failed_save=failed_save,
-            loss=self.loss,
             # A restarted script that counts its own steps begins to count again, and so may run
             # past the job's end.
-            may_overrun=self.counts_by_itself and self.has_returned,
+            may_overrun=self.departure.counts_by_itself and self.has_returned,
             is_partial=self.is_learner,
-            is_away=self.is_away,
-            stays_out_for=self._setbacks.stays_out_for,
-            lends_at=self._serves_at if self._has_allowed_late else (),
+            is_away=self.joining.is_away,
+            stays_out_for=self.joining.setbacks.stays_out_for,
+            lends_at=self.joining.serves_at if self.joining.has_allowed_late else (),
         )
 
     def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:
@@ -541,18 +471,10 @@ class ReplicaState:
 
         The beginning and the end of a fetch are sent to the lighthouse at once.
         """
-        begins_or_ends = self._store_recovery_report(report)
+        begins_or_ends = self._fetch_reports.store(report)
         if begins_or_ends and self._link.is_welcomed:
             return [Send(self.heartbeat(now))]
         return []
-
-    def _store_recovery_report(self, report: RecoveryReport) -> bool:
-        """Keep the report for the heartbeats. Return whether a fetch begins or ends with it."""
-        before = self._recovery
-        self._recovery = report
-        if before is None:
-            return True
-        return before.quorum_id != report.quorum_id or before.outcome != report.outcome
 
     # ---- how the member's time is counted
 
@@ -690,8 +612,3 @@ class ReplicaState:
     def _change_phase(self, transition: Transition) -> None:
         """Make a transition. Nothing else changes the phase."""
         self.phase = after(self.phase, transition)
-
-
-def _age(moment: float | None, now: float) -> float:
-    """Return how long ago this moment was, or 0 for none, as heartbeats say it."""
-    return 0.0 if moment is None else max(0.0, now - moment)

@@ -252,7 +252,7 @@ class Evaluation:
         if self._peers.is_learner:
             # A learner has no share to time, so it uses the timeout of a collective. The wait for
             # a member ends earlier if its sums arrive, or if it leaves the quorum.
-            return self._runtime.replica.config.collective_timeout_s
+            return self._runtime.view().config.collective_timeout_s
         # The handover of the buffers took `buffers_s`. That time counts towards SHARE_TIMEOUT_S.
         return max(SHARE_TIMEOUT_S - buffers_s, SHARE_TIMEOUT_FACTOR * own_share_s)
 
@@ -290,8 +290,7 @@ class Evaluation:
         for up to SHARE_TIMEOUT_S, and then just returns False.
         """
         runtime = self._runtime
-        with runtime.changed:
-            may_step_aside = runtime.replica.is_learner and runtime.group_rank == 0
+        may_step_aside = runtime.view().is_learner and runtime.group_rank == 0
         timeout_s = SHARE_TIMEOUT_S
         if may_step_aside:
             timeout_s = min(timeout_s, LEARNER_TIMEOUT_S * 2**self.times_stepped_aside)

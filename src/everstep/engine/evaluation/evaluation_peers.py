@@ -49,10 +49,10 @@ class EvaluationPeers:
         self._runtime = runtime
         self._settle = settle
         self._name = name
-        with runtime.changed:
-            me = runtime.replica.member
-            # The quorum at the beginning of the evaluation. It has the addresses of the stores.
-            self.quorum = runtime.replica.quorum
+        view = runtime.view()
+        me = view.member
+        # The quorum at the beginning of the evaluation. It has the addresses of the stores.
+        self.quorum = view.quorum
         if me not in (*with_share, *learners):
             # The others do not expect this group, as it has missed the last step. It works alone.
             with_share = (me,)
@@ -179,19 +179,18 @@ class EvaluationPeers:
         this member only waited for the blocked one, that would be a deadlock. So every wait for
         another member calls this method.
         """
-        if len(self.members) > 1 and not self._runtime.replica.is_settled:
+        if len(self.members) > 1 and not self._runtime.view().is_settled:
             self._settle()
             self._runtime.timekeeper.mark(Activity.WAITING)
 
     def is_gone(self, number: int) -> bool:
         """Return whether that member, or this one, has left the quorum."""
-        with self._runtime.changed:
-            replica = self._runtime.replica
-            # If this group has left the job on request, `quorum` is outdated: it still lists the
-            # others, who have gone on in a new quorum.
-            is_drained = replica.has_left and replica.others_stay
-            quorum = replica.quorum
-            return is_drained or quorum is None or not quorum.is_member(self.members[number])
+        view = self._runtime.view()
+        # If this group has left the job on request, `quorum` is outdated: it still lists the
+        # others, who have gone on in a new quorum.
+        is_drained = view.has_left and view.others_stay
+        quorum = view.quorum
+        return is_drained or quorum is None or not quorum.is_member(self.members[number])
 
     def is_alive(self, number: int) -> bool:
         """Return whether the member is in the quorum, and its store can be reached.

@@ -30,7 +30,7 @@ class CatchUpReport:
         if report.outcome is RecoveryOutcome.DONE:
             report = msgspec.structs.replace(report, outcome=RecoveryOutcome.FETCHING)
         self.latest = report
-        self._publish()
+        self._runtime.show_recovery(self.latest)
 
     def add(self, fetch: FetchReport) -> None:
         """Add the figures of a fetch that came after the entry."""
@@ -44,7 +44,7 @@ class CatchUpReport:
             seconds=seconds,
             digest_errors=before.digest_errors + fetch.digest_errors,
         )
-        self._publish()
+        self._runtime.show_recovery(self.latest)
 
     def end(self, outcome: RecoveryOutcome) -> None:
         before = self.latest
@@ -54,8 +54,4 @@ class CatchUpReport:
             done_bytes=before.total_bytes if outcome is RecoveryOutcome.DONE else before.done_bytes,
             seconds=time.monotonic() - self._began_at,
         )
-        self._publish()
-
-    def _publish(self) -> None:
-        report = self.latest
-        self._runtime.run(lambda now: self._runtime.replica.show_recovery(report, now))
+        self._runtime.show_recovery(self.latest)

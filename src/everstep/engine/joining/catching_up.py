@@ -147,7 +147,7 @@ class CatchUp:
         first_weights = self.first_weights
         has_weights = self.has_weights or first_weights.is_fetched
         # `needs_all_at_once` is set if an earlier catch-up could not keep the weights equal.
-        takes_all = not has_weights or runtime.replica.needs_all_at_once
+        takes_all = not has_weights or runtime.view().needs_all_at_once
 
         # `Pieces` calls this once the donor has said which chunks its state has.
         def choose(pieces: Pieces) -> Sequence[int]:

@@ -80,8 +80,7 @@ class Fetcher:
                 "recovery failed: %s; trying again in %.2f s", error, self._retry_pause_s
             )
             runtime.feed(CollectiveFailed(quorum_id, move.source, f"recovery: {first_line(error)}"))
-            with runtime.changed:
-                runtime.changed.wait(self._retry_pause_s)
+            runtime.wait_for_news(self._retry_pause_s)
             self._retry_pause_s = min(2 * self._retry_pause_s, RETRY_PAUSE_MAX_S)
             return
         self._retry_pause_s = RETRY_PAUSE_MIN_S
@@ -126,7 +125,7 @@ class Fetcher:
         )
         with (
             runtime.fetching(fetch, move.quorum.id),
-            reporting_progress(progress_template, donor_names, report, self._publish_report),
+            reporting_progress(progress_template, donor_names, report, self._runtime.show_recovery),
         ):
             if is_in_place:
                 self._held.is_torn = True
@@ -150,13 +149,9 @@ class Fetcher:
         - The history has just begun. If the donor dies, this group may have to begin the history
           from its own initial state.
         """
-        replica = self._runtime.replica
-        has_just_begun = move.lineage.step <= replica.config.start_step
-        return self._runtime.group_size == 1 and replica.evictions == 0 and not has_just_begun
-
-    def _publish_report(self, report: RecoveryReport) -> None:
-        """Have the heartbeats carry this report."""
-        self._runtime.run(lambda now: self._runtime.replica.show_recovery(report, now))
+        view = self._runtime.view()
+        has_just_begun = move.lineage.step <= view.config.start_step
+        return self._runtime.group_size == 1 and view.evictions == 0 and not has_just_begun
 
     def apply(self) -> None:
         """Apply the fetched state, now that every rank of this group has its part.

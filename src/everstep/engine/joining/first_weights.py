@@ -97,7 +97,7 @@ class FirstWeights:
             return condition
 
         def end_if_drained() -> None:
-            if self._runtime.replica.has_left:
+            if self._runtime.view().has_left:
                 raise GroupDrained
 
         answers = siblings.gather(bytes([condition]), end_if_drained, name="first weights")
@@ -187,19 +187,18 @@ class FirstWeights:
         A Donor without addresses means that there is nobody to fetch from.
         """
         runtime = self._runtime
-        replica = runtime.replica
-        with runtime.changed:
-            answers_before = replica.donors_named
-            runtime.feed(LookForDonor())
-            has_answer = runtime.changed.wait_for(
-                lambda: replica.donors_named > answers_before, ANSWER_TIMEOUT_S
-            )
-            runtime.check()
-            if replica.has_left:
-                raise GroupDrained
-            if has_answer:
-                return replica.donor
-            return default or Donor()
+        answers_before = runtime.view().donors_named
+        runtime.feed(LookForDonor())
+        has_answer = runtime.wait_until(
+            lambda view: view.donors_named > answers_before, ANSWER_TIMEOUT_S
+        )
+        runtime.check()
+        view = runtime.view()
+        if view.has_left:
+            raise GroupDrained
+        if has_answer:
+            return view.donor
+        return default or Donor()
 
 
 def _bytes_in(value: object) -> int:

@@ -14,7 +14,6 @@ A learner's state is torn too, since it is not yet proven to equal the job's. A 
 torn until it is known to be the job's, or a checkpoint replaces it.
 """
 
-from everstep.core.member.replica_events import ReadyToJoin
 from everstep.core.messages import Activity
 from everstep.core.types import Lineage
 from everstep.engine.joining.catching_up import CatchUp
@@ -36,14 +35,14 @@ class HeldState:
         # when this rank last got a state, or None if this rank has never got one.
         self._evictions_at_load: int | None = None
         # The step of the state that the script has made, or loaded by itself.
-        self._scripts_step = runtime.replica.config.start_step
+        self._scripts_step = runtime.view().config.start_step
         # The step of the checkpoint that was read, until `confirm_start_step` has confirmed it.
         self._checkpoint_step: int | None = None
 
     def note_whole(self) -> None:
         """Note that this rank holds the job's state now, which has come from another group."""
         self.is_torn = False
-        self._evictions_at_load = self._runtime.replica.evictions
+        self._evictions_at_load = self._runtime.view().evictions
         self._checkpoint_step = None
         self._catch_up.note_state_held()
 
@@ -53,7 +52,7 @@ class HeldState:
         A group that begins a history reads the checkpoint here. Raises RecoveryFailed if the state
         cannot be had, and ConfigError if the checkpoint does not fit this script.
         """
-        evictions = self._runtime.replica.evictions
+        evictions = self._runtime.view().evictions
         # Before this group joined, it may have fetched weights from the running job straight into
         # its tensors (first_weights.py).
         self.is_torn |= self._catch_up.first_weights.has_written
@@ -102,10 +101,6 @@ class HeldState:
         if step is None or step == lineage.step or runtime.group_rank > 0:
             self._checkpoint_step = None
             return True
-        with runtime.changed:
-            # In a failure round the machine is *frozen*: it has reported its step to the
-            # lighthouse, and must not change it. So `_checkpoint_step` is kept for a later call.
-            if not runtime.replica.is_frozen and runtime.replica.lineage == lineage:
-                # The group has already joined, so this event only corrects its start step.
-                runtime.feed(ReadyToJoin(step))
+        # This does nothing during a failure round. So `_checkpoint_step` is kept for a later call.
+        runtime.correct_start_step(lineage, step)
         return False

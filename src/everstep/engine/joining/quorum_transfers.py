@@ -69,7 +69,7 @@ class QuorumTransfers:
           *patient*: it has no timeout, since a transfer may take any time.
         - If False, a Notice does not abort the barrier, so the barrier has a timeout.
         """
-        self._runtime.process_group.meet(is_patient=self._runtime.replica.config.proactive_recovery)
+        self._runtime.process_group.meet(is_patient=self._runtime.view().config.proactive_recovery)
 
 
 def ms_since(started_at: float) -> float:

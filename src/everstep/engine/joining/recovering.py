@@ -6,7 +6,7 @@ the joiners read the live tensors, without a copy. The joiners' side is in fetch
 has the state, it may come from a checkpoint (held_state.py). This file also triggers the writing of
 checkpoints.
 
-The member's state machine (`runtime.replica`) decides what is due, and the Stepper then calls
+The member's state machine decides what is due, and the Stepper then calls
 `Recovery`. The state itself is in live_state.py, and recovery/transport.py moves its bytes.
 
 "This rank" is this process. A *quorum rank* is a group's position in the quorum.
@@ -34,8 +34,6 @@ from everstep.engine.state.live_state import Checkpoints, LiveState
 from everstep.errors import BuildFailed, PeerLost
 from everstep.recovery import Snapshot
 
-# A long wait is cut into slices, so that Python runs signal handlers in between.
-WAIT_SLICE_S = 0.5
 # After this many steps the state is checked once for values that cannot be sent. Optimizers and the
 # script's own objects have made their state by then.
 CHECK_AFTER_STEPS = 2
@@ -86,8 +84,7 @@ class Recovery:
         if not self._is_state_checked and self.steps_committed >= CHECK_AFTER_STEPS:
             self._is_state_checked = True
             # Without a lighthouse no group can join, so the state is never sent.
-            has_lighthouse = bool(self._runtime.replica.lighthouse)
-            if has_lighthouse or self._state.has_checkpointer:
+            if self._runtime.has_lighthouse or self._state.has_checkpointer:
                 self._state.check()
         if self.checkpoints.is_asked_for:
             with self._runtime.timekeeper.section("checkpoint"):
@@ -113,26 +110,25 @@ class Recovery:
                 # The claim names one step, but `ensure` has read the checkpoint of another, as
                 # happens when the newest checkpoint is damaged. The machine will make a new claim.
                 return
-        with runtime.changed:
-            quorum_rank = runtime.replica.rank
-            round_ = runtime.replica.round
+        view = runtime.view()
+        quorum_rank = view.rank
         if quorum_rank is None:
             # This member is no longer in the quorum.
             return
         group = runtime.process_group
         old_quorum = self.transfers.quorum
-        if old_quorum is not None and round_ != self._round:
+        if old_quorum is not None and view.round != self._round:
             # There has been a failure round. Usually its Notice has aborted the old quorum's
             # collectives already. Abort them in any case, since other members may still be waiting
             # for this member in one of them.
             group.abort(old_quorum.id)
-        self._round = round_
+        self._round = view.round
         membership = Membership(
             quorum_id=quorum.id,
             rank=quorum_rank,
             size=len(quorum.members),
             store=quorum.store,
-            timeout_s=runtime.replica.config.collective_timeout_s,
+            timeout_s=view.config.collective_timeout_s,
             prefix=runtime.rank_prefix,
             token=runtime.token,
         )
@@ -164,7 +160,7 @@ class Recovery:
             reduction_log.share_missing_results(group, claim.units, min(units), max(units))
         # Give the claims to the machine. "Barrier" is the machine's word for their exchange.
         runtime.feed(BarrierEnded(quorum.id, tuple(each.claim for each in claims)))
-        plan = self._await_plan(quorum)
+        plan = runtime.wait_for_plan(quorum)
         if plan is not None:
             # Every member has used the new process group, so the old ones can be closed.
             group.release_previous()
@@ -184,22 +180,6 @@ class Recovery:
             if each.claim.lineage is not None:
                 self.checkpoints.meet_groups(each.claim.lineage.history, each.saved_job, folders)
                 return
-
-    def _await_plan(self, quorum: Quorum) -> RecoveryPlan | None:
-        """Wait until every rank of this group has exchanged its claims, and return the plan.
-
-        The machine computes the plan from the claims. It says who fetches the state from whom.
-        Return None if a failure or another quorum has come in between.
-        """
-        runtime = self._runtime
-        with runtime.parking, runtime.changed:
-            replica = runtime.replica
-            while replica.awaits_plan and replica.quorum == quorum:
-                runtime.check()
-                runtime.check_not_abandoned()
-                runtime.changed.wait(WAIT_SLICE_S)
-            is_current = replica.quorum is not None and replica.quorum.id == quorum.id
-            return replica.plan if is_current and not replica.is_frozen else None
 
     # ---- a donor
 
@@ -241,19 +221,12 @@ class Recovery:
                 summary = f"step={plan.lineage.step} to={names} bytes={snapshot.total_bytes}"
                 runtime.log.debug("offering %s snapshot_ms=%.1f", summary, ms_since(started_at))
                 started_at = time.monotonic()
-            self._book_wait_for_joiners()
+            # The machine sees the joiners in its plan, and so counts the time as waiting.
+            runtime.book_time()
             with runtime.parking:
                 self.transfers.wait_in_barrier()
         if summary:
             runtime.log.debug("sent %s send_ms=%.1f", summary, ms_since(started_at))
-
-    def _book_wait_for_joiners(self) -> None:
-        """Count the time from now on as waiting for joiners."""
-        runtime = self._runtime
-        with runtime.changed:
-            # `book` lets the machine choose the account to which the time is added. The machine
-            # sees the joiners in its plan, and chooses "waiting".
-            runtime.timekeeper.book(runtime.replica.next_move())
 
     def _snapshot(self, plan: RecoveryPlan, joiner: int) -> Snapshot:
         """Return the snapshot to serve, or a refusal that tells the joiner why there is none."""

@@ -72,7 +72,7 @@ class OwnCount:
                 # At the job's end this group will begin one more step, and wait in it for the
                 # others, which may be busy with their final save. With this flag, the lighthouse
                 # gives them more time before it calls them stuck.
-                runtime.replica.counts_by_itself = True
+                runtime.note_own_count()
             # Only the outermost loop that begins after the Manager's start is inspected.
             return
 

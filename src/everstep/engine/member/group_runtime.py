@@ -18,7 +18,6 @@ import os
 import secrets
 import threading
 import time
-from collections.abc import Callable
 
 from everstep.collectives.store import HostedStore
 from everstep.core.member.attempts import Beginning, Outcome
@@ -39,7 +38,7 @@ from everstep.core.types import DETAIL_CHARS_MAX, QuorumId, joined
 from everstep.engine.member.group_channel import GroupClient, GroupServer
 from everstep.engine.member.leader_address import STARTUP_MARGIN_S, LeaderAddress
 from everstep.engine.member.own_address import address_towards
-from everstep.engine.member.runtime import MemberRuntime
+from everstep.engine.member.runtime import WAIT_SLICE_S, MemberRuntime
 from everstep.engine.member.siblings import Siblings
 from everstep.errors import GroupDrained, GroupFailed
 from everstep.link.discovery.local_lighthouses import token_for
@@ -51,8 +50,6 @@ ABANDONED_S = 60.0
 REQUESTS_TO_LEAVE_MAX = 64
 # After its group has failed, the script has this long to end by itself.
 EXIT_GRACE_S = 5.0
-# A long wait is cut into slices, so that Python runs signal handlers in between.
-WAIT_SLICE_S = 0.5
 # No quorum has a higher id, so an abort up to this one aborts them all.
 EVERY_QUORUM = QuorumId((1 << 31) - 1, (1 << 32) - 1)
 
@@ -126,26 +123,14 @@ class RankRuntime(MemberRuntime):
             self.changed.wait_for(self.check, timeout_s)
 
     def has_left_without_sibling(self) -> bool:
-        return self.replica.has_left and self.replica.has_some_script_ended
-
-    def _wait_until(self, is_reached: Callable[[], bool], timeout_s: float) -> bool:
-        """Wait until `is_reached()`, and return False if the time runs out first.
-
-        Call this without the lock. If an error ends this process's part in the job, it is raised.
-        """
-        deadline = time.monotonic() + timeout_s
-        with self.changed:
-            while not is_reached():
-                self.check()
-                remaining_s = deadline - time.monotonic()
-                if remaining_s <= 0:
-                    return False
-                self.changed.wait(min(remaining_s, WAIT_SLICE_S))
-        return True
+        return self.replica.departure.has_left and self.replica.departure.has_some_script_ended
 
     @property
     def _has_everyone_left(self) -> bool:
-        return isinstance(self._replica, Leader | Follower) and self._replica.have_all_scripts_ended
+        if self._driver is None:
+            # The start has failed before the machine was made.
+            return False
+        return isinstance(self.replica, Leader | Follower) and self.replica.have_all_scripts_ended
 
     def _leave(self, reason: str) -> None:
         """Wait until every rank has left. Then the leader sends Goodbye for the group.
@@ -155,14 +140,14 @@ class RankRuntime(MemberRuntime):
         """
         self.feed(Leave(reason, self.has_finished))
         with self.timekeeper.waiting():
-            self._wait_until(lambda: self._has_everyone_left, math.inf)
+            self.wait_until(lambda _: self._has_everyone_left, math.inf)
 
     def check_not_abandoned(self) -> None:
         if self._is_abandoned():
             raise GroupFailed(_ABANDONED)
 
     def _is_abandoned(self) -> bool:
-        if not self.replica.has_some_script_ended:
+        if not self.replica.departure.has_some_script_ended:
             return False
         activity, seconds = self.replica.stopwatch.activity_at(time.monotonic())
         return activity is Activity.WAITING and seconds >= ABANDONED_S
@@ -261,21 +246,21 @@ class LeaderRuntime(RankRuntime):
 
     @property
     def leader(self) -> Leader:
-        assert isinstance(self._replica, Leader)
-        return self._replica
+        assert isinstance(self.replica, Leader)
+        return self.replica
 
     def begin_attempt(self) -> Beginning:
         with self.changed:
             # If the group has left the job, the followers may know that already. They would not
             # follow the leader into a new attempt, so the leader must not begin one.
-            if self.leader.has_left:
+            if self.leader.departure.has_left:
                 raise GroupDrained
-            self.run(lambda _: self.leader.begin_attempt())
+            self._run(lambda _: self.leader.begin_attempt())
             return self.leader.beginning()
 
     def agree_on_outcome(self, outcome: Outcome) -> Outcome:
         """Tell the followers how this attempt at a step has ended, and return that outcome."""
-        self.run(lambda _: self.leader.end_attempt(outcome))
+        self._run(lambda _: self.leader.end_attempt(outcome))
         return outcome
 
     def _send_to_ranks(self, message: object) -> None:
@@ -338,7 +323,7 @@ class FollowerRuntime(RankRuntime):
         # `locate` has read the address and key of the siblings' store along with the leader's.
         self._connect_siblings(*self._leader_address.siblings_store_access)
         # Wait for the first *view*: the leader's state, which it sends out on every change.
-        if not self._wait_until(lambda: self.follower.has_view, 2 * timeout_s):
+        if not self.wait_until(lambda _: self.follower.has_view, 2 * timeout_s):
             raise GroupFailed("the leader (rank 0) of this replica group never joined the job")
 
     def _make_machine(self, config: ReplicaConfig) -> Follower:
@@ -346,8 +331,8 @@ class FollowerRuntime(RankRuntime):
 
     @property
     def follower(self) -> Follower:
-        assert isinstance(self._replica, Follower)
-        return self._replica
+        assert isinstance(self.replica, Follower)
+        return self.replica
 
     def begin_attempt(self) -> Beginning:
         with self.changed:

@@ -40,7 +40,7 @@ class RankExchange:
             """Give up or warn if it is time to. `gather` calls this periodically while it waits."""
             nonlocal has_warned
             with runtime.changed:
-                if runtime.replica.has_left:
+                if runtime.replica.departure.has_left:
                     raise GroupDrained
                 if runtime.replica.evictions != evictions_before:
                     raise _Interrupted
@@ -61,7 +61,7 @@ class RankExchange:
             # Suppose that the group has left the job, so a sibling has raised GroupDrained and has
             # exited. This rank then calls `gather`, which reports the sibling as lost. But nothing
             # has failed, so this rank raises GroupDrained too.
-            if runtime.replica.has_left:
+            if runtime.replica.departure.has_left:
                 raise GroupDrained from None
             raise
 

@@ -6,6 +6,9 @@ machine under the lock `changed`. The thread of the link, the connection to the 
 the lighthouse's messages. The training thread asks it for the next move, such as to reduce or to
 vote, and reports the result (stepper.py).
 
+Only this folder and the Stepper touch the machine and its lock. All others call `view`,
+`wait_until` and `feed`.
+
 A group of several ranks uses the subclasses in group_runtime.py.
 The sentences for the log are in news_log.py, and the end of a stuck process is in stuck_exit.py.
 """
@@ -33,6 +36,7 @@ from everstep.collectives.store import HostedStore
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.member.attempts import Beginning, Outcome
 from everstep.core.member.follower import Follower
+from everstep.core.member.moves import Ballot, VoteCast
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import (
@@ -41,6 +45,7 @@ from everstep.core.member.replica_events import (
     Leave,
     LinkDown,
     LinkUp,
+    ReadyToJoin,
     ReplicaEvent,
     TrainAlone,
 )
@@ -56,10 +61,13 @@ from everstep.core.messages import (
     Tell,
     ToMember,
 )
+from everstep.core.recovery import RecoveryPlan, RecoveryReport
 from everstep.core.types import (
     DETAIL_CHARS_MAX,
+    Lineage,
     Log,
     MemberId,
+    Quorum,
     QuorumId,
     RefusalCode,
     host_and_port,
@@ -70,10 +78,11 @@ from everstep.engine.member.own_address import address_towards
 from everstep.engine.member.own_gpu import OwnGpu
 from everstep.engine.member.parking import Parking
 from everstep.engine.member.path_watch import LongWait, PathWatch
+from everstep.engine.member.script_status import ScriptStatus
 from everstep.engine.member.siblings import Siblings
 from everstep.engine.member.stuck_exit import end_stuck_script
 from everstep.engine.member.timekeeper import Timekeeper
-from everstep.engine.member.whereabouts import with_whereabouts
+from everstep.engine.member.view import MemberView, view_of
 from everstep.errors import (
     BuildFailed,
     EverstepError,
@@ -104,6 +113,8 @@ log = logging.getLogger("everstep")
 
 # The link enforces the connect timeout itself. `_start` waits this much longer for the link.
 CONNECT_MARGIN_S = 10.0
+# A long wait is cut into slices, so that Python runs signal handlers in between.
+WAIT_SLICE_S = 0.5
 
 
 class MemberRuntime:
@@ -112,7 +123,8 @@ class MemberRuntime:
     Without a lighthouse the process trains alone, and opens no socket.
     """
 
-    # `__enter__` sets these, together with `replica`.
+    # `__enter__` sets these. `replica` is the state machine: read it under `changed`.
+    replica: Replica | Follower
     timekeeper: Timekeeper
     parking: Parking
 
@@ -121,6 +133,7 @@ class MemberRuntime:
         self._settings = settings
         self._host = host
         self.job_id = settings.job_id
+        self.has_lighthouse = settings.lighthouse is not None
         # This rank's number within its replica group, and the number of ranks in the group.
         self.group_rank = settings.group.rank
         self.group_size = settings.group.size
@@ -149,7 +162,6 @@ class MemberRuntime:
 
         # This is the machine's lock. It is notified whenever the machine may have changed.
         self.changed = threading.Condition(threading.RLock())
-        self._replica: Replica | Follower | None = None
         # The driver calls the machine under the lock, and passes its effects to `_perform`.
         self._driver: Driver[Any] | None = None
         # This is the link. It stays None without a lighthouse, and in a follower.
@@ -184,16 +196,9 @@ class MemberRuntime:
         self._error: Exception | None = None
         # True if the process was asked to leave while it trains alone, without a lighthouse.
         self.is_leave_requested = False
-        # The step after which the script's loop ends, or 0 if that is unknown. It is for display.
-        self.last_step = 0
+        self.status = ScriptStatus()
         # Whether the script has finished its training. The Goodbye to the lighthouse carries this.
         self.has_finished = False
-
-    @property
-    def replica(self) -> Replica | Follower:
-        """The state machine. Read it under `changed`."""
-        assert self._replica is not None, "start the Manager first: `with es.Manager() as manager`"
-        return self._replica
 
     # ---- start and end
 
@@ -268,15 +273,15 @@ class MemberRuntime:
 
     def _start_machine(self, config: ReplicaConfig) -> None:
         """Make the machine, and start its clock."""
-        self._replica = self._make_machine(config)
-        self.timekeeper = Timekeeper(self._replica)
+        self.replica = self._make_machine(config)
+        self.timekeeper = Timekeeper(self.replica)
         if self._device is not None:
             self.gpu = OwnGpu(self._device, self.timekeeper)
         self.timekeeper.begin()
         self.parking = Parking(self.timekeeper)
         self.steps_file.open()
         self._driver = Driver(
-            self._replica, self._perform, lock=self.changed, on_crash=self.on_failed
+            self.replica, self._perform, lock=self.changed, on_crash=self.on_failed
         )
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -325,6 +330,39 @@ class MemberRuntime:
 
     # ---- either thread
 
+    def view(self) -> MemberView:
+        """Return the machine's state as it is now."""
+        with self.changed:
+            return view_of(self.replica)
+
+    def wait_until(self, is_reached: Callable[[MemberView], bool], timeout_s: float) -> bool:
+        """Wait until `is_reached` accepts the view. Return False if the time runs out first.
+
+        If an error ends this process's part in the job meanwhile, it is raised.
+        """
+        deadline = time.monotonic() + timeout_s
+        with self.changed:
+            while not is_reached(self.view()):
+                self.check()
+                remaining_s = deadline - time.monotonic()
+                if remaining_s <= 0:
+                    return False
+                self.changed.wait(min(remaining_s, WAIT_SLICE_S))
+        return True
+
+    def wait_for_news(self, timeout_s: float) -> None:
+        """Wait until the machine has handled its next event, or the time has run out."""
+        with self.changed:
+            self.changed.wait(timeout_s)
+
+    def full_members(self) -> tuple[MemberId, ...]:
+        with self.changed:
+            return self.replica.full_members
+
+    def show_recovery(self, report: RecoveryReport) -> None:
+        """Have the heartbeats carry this report on a fetch."""
+        self._run(lambda now: self.replica.show_recovery(report, now))
+
     def feed(self, event: ReplicaEvent) -> None:
         """Give the machine an event, and perform what it returns. This takes the lock."""
         assert self._driver is not None
@@ -340,7 +378,7 @@ class MemberRuntime:
         else:
             self.is_leave_requested = True
 
-    def run(self, call: Callable[[float], list[Effect]]) -> None:
+    def _run(self, call: Callable[[float], list[Effect]]) -> None:
         """Run `call(now)` under the machine's lock, and perform the effects that it returns.
 
         Use this in place of `feed` to call a method of the machine that has no event.
@@ -354,7 +392,7 @@ class MemberRuntime:
             match effect:
                 case Send(message, _):
                     if isinstance(message, Heartbeat):
-                        message = with_whereabouts(message, self.last_step)
+                        message = self.status.added_to(message, time.monotonic())
                     if self._client is not None:
                         self._client.send(message)
                 case Sever(up_to):
@@ -376,7 +414,7 @@ class MemberRuntime:
     def _log_context(self) -> tuple[str, str, int, int]:
         """Return the job, group, rank and step that every log line names."""
         # The machine's step is -1 until the member knows the job's step. That is shown as 0.
-        step = self._replica.step if self._replica is not None else 0
+        step = self.replica.step if self._driver is not None else 0
         return (
             self._settings.job_id,
             self._config.replica_id,
@@ -432,6 +470,51 @@ class MemberRuntime:
             is_of_build = isinstance(error, BuildFailed)
             self.feed(CollectiveFailed(quorum_id, peer, first_line(error), is_of_build=is_of_build))
 
+    def cast_ballot(self, ballot: Ballot) -> VoteCast | None:
+        """Give the machine the ballot. Return the group's vote if this rank must send it now."""
+        vote: VoteCast | None = None
+
+        def cast(_now: float) -> list[Effect]:
+            nonlocal vote
+            vote, effects = self.replica.cast_ballot(ballot)
+            return effects
+
+        self._run(cast)
+        return vote
+
+    def wait_for_plan(self, quorum: Quorum) -> RecoveryPlan | None:
+        """Wait until all ranks of this group are through the barrier, and return the plan.
+
+        Return None if a failure or another quorum has come in between.
+        """
+        replica = self.replica
+        with self.parking, self.changed:
+            while replica.awaits_plan and replica.quorum == quorum:
+                self.check()
+                self.check_not_abandoned()
+                self.changed.wait(WAIT_SLICE_S)
+            is_current = replica.quorum is not None and replica.quorum.id == quorum.id
+            return replica.plan if is_current and not replica.is_frozen else None
+
+    def book_time(self) -> None:
+        """Let the machine choose the account to which the time from now on is added."""
+        with self.changed:
+            self.timekeeper.book(self.replica.next_move())
+
+    def correct_start_step(self, claimed: Lineage, step: int) -> None:
+        """Let the history that this member begins start at `step`, if its claim is still `claimed`.
+
+        A frozen machine has reported its step to the lighthouse, so nothing changes then.
+        """
+        with self.changed:
+            if not self.replica.is_frozen and self.replica.lineage == claimed:
+                self.feed(ReadyToJoin(step))
+
+    def note_own_count(self) -> None:
+        """Tell the lighthouse that this script's loop may run past the job's end."""
+        with self.changed:
+            self.replica.departure.counts_by_itself = True
+
     def log_if_back(self, step: int, contributors: Collection[MemberId]) -> None:
         """Log that this group is back, at its first committed contribution after rejoining."""
         member = self.replica.member
@@ -454,7 +537,7 @@ class MemberRuntime:
         """
         if self._error is not None:
             raise self._error
-        refusal = self.replica.refusal
+        refusal = self.replica.departure.refusal
         if refusal is not None and refusal.code is RefusalCode.REPLICAS_DIFFER:
             raise ReplicasDiffer(refusal.detail)
         if refusal is not None:

@@ -26,18 +26,18 @@ class Timekeeper:
 
     def __init__(self, replica: ReplicaState) -> None:
         self._replica = replica
-        self._stopwatch = replica.stopwatch
+        self.stopwatch = replica.stopwatch
         self._phases = Phases()
 
     def begin(self) -> None:
-        self._stopwatch.ledger.begin(time.monotonic())
+        self.stopwatch.ledger.begin(time.monotonic())
 
     def end(self) -> None:
         self._phases.end()
 
     def spent(self) -> Spent:
         """Return the time on each account since `begin`. Any thread may call this."""
-        return self._stopwatch.ledger.spent(time.monotonic())
+        return self.stopwatch.ledger.spent(time.monotonic())
 
     # ---- what the engine does
 
@@ -46,7 +46,7 @@ class Timekeeper:
 
         The activity says what the thread does now. Heartbeats and the rank monitor report it.
         """
-        self._stopwatch.mark(activity, time.monotonic())
+        self.stopwatch.mark(activity, time.monotonic())
         self._phases.mark(activity)
 
     def book(self, move: Move) -> None:
@@ -73,7 +73,7 @@ class Timekeeper:
         If a collective fails, the thread stays WAITING. That wait is the time in which the failure
         went undetected (`Stopwatch.note_failure`).
         """
-        before, _ = self._stopwatch.doing
+        before, _ = self.stopwatch.doing
         if before is Activity.WAITING:
             yield
             return
@@ -89,7 +89,7 @@ class Timekeeper:
 
     def step_ended(self) -> None:
         self._phases.step_ended()
-        self._stopwatch.step_ended()
+        self.stopwatch.step_ended()
 
     @contextlib.contextmanager
     def section(self, name: str) -> Iterator[None]:
@@ -100,11 +100,11 @@ class Timekeeper:
     @contextlib.contextmanager
     def _not_stuck(self, name: str) -> Iterator[None]:
         """Keep the lighthouse from treating this member as stuck while the block runs."""
-        self._stopwatch.open_section(name, time.monotonic())
+        self.stopwatch.open_section(name, time.monotonic())
         try:
             yield
         finally:
-            self._stopwatch.close_section(time.monotonic())
+            self.stopwatch.close_section(time.monotonic())
 
     # ---- what the script does
 
@@ -117,17 +117,17 @@ class Timekeeper:
     @contextlib.contextmanager
     def loading(self) -> Iterator[None]:
         """Count the block's time as the script's wait for a batch of data."""
-        self._stopwatch.load(time.monotonic(), is_over=False)
+        self.stopwatch.load(time.monotonic(), is_over=False)
         try:
             yield
         finally:
-            self._stopwatch.load(time.monotonic(), is_over=True)
+            self.stopwatch.load(time.monotonic(), is_over=True)
 
     def note_forward(self) -> None:
         """Note that a forward pass in training mode begins."""
-        self._stopwatch.train(time.monotonic())
+        self.stopwatch.train(time.monotonic())
 
     def note_evaluation(self) -> None:
         """Note that a forward pass in eval mode begins. Any thread may call this."""
-        self._stopwatch.evaluate(time.monotonic())
+        self.stopwatch.evaluate(time.monotonic())
         self._phases.evaluate()

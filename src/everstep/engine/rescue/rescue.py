@@ -25,9 +25,9 @@ from collections.abc import Callable
 
 import msgspec
 
+from everstep.engine.member.rescue_need import STANDSTILL_S, RescueNeed
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.rescue.committed_state import CommittedState
-from everstep.engine.rescue.rescue_need import STANDSTILL_S, RescueNeed
 from everstep.engine.rescue.rescue_ranks import RescueRanks
 from everstep.engine.state.live_state import Election, Rescuer
 from everstep.engine.state.wrapped_modules import WrappedModules
@@ -123,7 +123,7 @@ class Rescue:
             while self._thread.is_alive() and (self._is_failing or self._at_work.locked()):
                 time.sleep(_FINISH_POLL_S)
         step = self._state.step
-        if step is not None and step == self._saved_step and self._runtime.replica.is_departing:
+        if step is not None and step == self._saved_step and self._runtime.view().is_departing:
             agent_notes.note_saved(step)
 
     def close(self) -> None:
@@ -232,7 +232,7 @@ class Rescue:
         if is_saved:
             self._saved_step = step
             # Usually the next commit tells the status of a checkpoint, but none may come for hours.
-            self._runtime.replica.saved_at = time.monotonic()
+            self._runtime.status.note_rescue(time.monotonic())
         if is_saved and election is Election.WON:
             self._say(f"saved step {step}")
 

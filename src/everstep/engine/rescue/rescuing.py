@@ -8,11 +8,11 @@ from collections.abc import Callable
 
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.member.main_rank import MainRank
+from everstep.engine.member.rescue_need import RescueNeed
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.rescue.committed_state import WEIGHTS_CHANGED, CommittedState
 from everstep.engine.rescue.loader_errors import QuietWorkerDeaths, is_from_data_loader
 from everstep.engine.rescue.rescue import Rescue
-from everstep.engine.rescue.rescue_need import RescueNeed
 from everstep.engine.state.live_state import LiveState
 from everstep.engine.state.wrapped_modules import WrappedModules
 from everstep.errors import EverstepError
@@ -50,8 +50,7 @@ class Rescuing:
         if self._runtime is None or self.state.step is not None:
             return
         self._worker_deaths.install()
-        with self._runtime.changed:
-            step = self._runtime.replica.step
+        step = self._runtime.view().step
         # A joiner's script may have yet to register some parts of the state that it has received.
         if step >= 0 and not self._live_state.expects_more_parts:
             self.state.note(step)
@@ -69,7 +68,7 @@ class Rescuing:
     @property
     def has_left_with_changed_weights(self) -> bool:
         """Whether the group has left the job, and its weights are not those of the last step."""
-        if self._runtime is None or not self._runtime.replica.has_left:
+        if self._runtime is None or not self._runtime.view().has_left:
             return False
         return self.state.obstacle() == WEIGHTS_CHANGED
 
@@ -85,11 +84,11 @@ class Rescuing:
         and a resume must then be able to go back to an earlier checkpoint.
         """
         assert self._runtime is not None
-        replica = self._runtime.replica
+        view = self._runtime.view()
         if error is None or isinstance(error, SystemExit):
             # A group that has left without a vote does not know whether the writer of the last
             # checkpoint still lives (last_checkpoint.py).
-            return replica.has_left and replica.is_frozen
+            return view.has_left and view.is_frozen
         if isinstance(error, EverstepError):
             return False
         is_of_loader = error is self.error_of_draw or is_from_data_loader(error)

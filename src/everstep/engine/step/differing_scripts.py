@@ -82,7 +82,7 @@ def blame_odd_script(
         along.blame(operation)
     group = runtime.process_group
     odd_ranks, what = comparison.find_odd_scripts(group, quorum.member_ids, operation)
-    text = f"the scripts of the replica groups differ after step {runtime.replica.step}: {what}. "
+    text = f"the scripts of the replica groups differ after step {runtime.view().step}: {what}. "
     if group.rank in odd_ranks:
         raise ConfigError(text + _HOW_TO_KEEP_SCRIPTS_ALIKE) from None
     raise PeerLost(text, odd_ranks[0]) from None

@@ -150,8 +150,7 @@ class RunningAlong:
         """End the step's serving or catching up. Call this before the optimizer steps."""
         self._server.step_ended(is_state_requested=outcome.is_asked)
         if self.is_learner:
-            with self._runtime.changed:
-                is_full_member = outcome.committed and self._runtime.replica.holds_state
+            is_full_member = outcome.committed and self._runtime.view().holds_state
             self._catch_up.step_ended(outcome, is_full_member=is_full_member)
             if is_full_member:
                 self._recovery.held.note_whole()

@@ -47,8 +47,8 @@ from everstep.core.member.replica_events import Applied, ReadyToJoin, Returned, 
 from everstep.core.messages import Activity
 from everstep.core.types import Quorum
 from everstep.engine.divergence.comparison import Comparison
-from everstep.engine.joining.recovering import WAIT_SLICE_S, Recovery
-from everstep.engine.member.runtime import MemberRuntime
+from everstep.engine.joining.recovering import Recovery
+from everstep.engine.member.runtime import WAIT_SLICE_S, MemberRuntime
 from everstep.engine.reductions.buckets import GradientReduction
 from everstep.engine.reductions.header import Contribution, Contributions, StepHeader, merge_headers
 from everstep.engine.reductions.reduction_log import Reduction, ReductionLog
@@ -186,7 +186,7 @@ class Stepper:
             # - `has_left`: the group has left the job. Exception: a follower still begins an
             #   attempt that its leader has begun.
             if self._runtime.is_leave_requested or (
-                replica.has_left and not replica.has_leader_begun
+                replica.departure.has_left and not replica.has_leader_begun
             ):
                 raise GroupDrained
         if not self.has_ever_begun:
@@ -381,7 +381,7 @@ class Stepper:
             return move
         if self._is_decided() or is_reached(move):
             return None
-        if self._replica.has_left:
+        if self._replica.departure.has_left:
             raise GroupDrained
         return move
 
@@ -564,7 +564,7 @@ class Stepper:
             is_evicted = replica.evictions != attempt_id.evictions
             # If the vote has let joiners in, they wait until this member settles in the new quorum.
             lets_in = replica.lets_in and not replica.is_settled
-            is_state_requested = replica.is_state_requested
+            is_state_requested = replica.joining.is_state_requested
             members = () if replica.quorum is None else replica.quorum.members
         is_committed = not is_evicted and step == attempt_id.step + 1
         why = "" if is_committed else self._abort_reason(is_evicted)

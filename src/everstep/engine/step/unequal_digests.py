@@ -55,7 +55,7 @@ class UnequalDigests:
             self._runtime.feed(Compared(quorum.id, Difference.NONE, ""))
             return
         names = [member.replica_id for member in members]
-        finding = self._comparison.investigate(process_group, self._runtime.replica.step, names)
+        finding = self._comparison.investigate(process_group, self._runtime.view().step, names)
         if finding.text:
             self._runtime.log.warning("%s", finding.text)
         has_no_majority = finding.verdict is Verdict.NO_MAJORITY

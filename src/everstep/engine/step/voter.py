@@ -13,8 +13,7 @@ from collections.abc import Callable
 
 from everstep.core.member.attempts import Beginning
 from everstep.core.member.learners import CatchUpStage
-from everstep.core.member.moves import Ballot, VoteCast
-from everstep.core.messages import Effect
+from everstep.core.member.moves import Ballot
 from everstep.core.types import Quorum
 from everstep.engine.divergence.comparison import NOTHING, Comparison
 from everstep.engine.joining.serving import StateServer
@@ -84,7 +83,9 @@ class Voter:
             objection = f"{len(full_members.members)} replica groups are fewer than min_replicas"
         # A *stage* says how far a learner has got with copying the state.
         stage = self._along.before_vote(quorum)
-        vote = self._cast_ballot(self._ballot(begun, attempt, reduction_log, objection, stage))
+        vote = self._runtime.cast_ballot(
+            self._ballot(begun, attempt, reduction_log, objection, stage)
+        )
         if vote is None:
             return
         self._runtime.timekeeper.wait_for_vote()
@@ -98,18 +99,6 @@ class Voter:
             minimum, stages = process_group.least_and_each(END_OF_STEP, numbers, vote.stage)
             ended = decode_vote(quorum.id, minimum, stages)
         self._runtime.feed(ended)
-
-    def _cast_ballot(self, ballot: Ballot) -> VoteCast | None:
-        """Give the machine the ballot. Return the group's vote if this rank must send it now."""
-        vote: VoteCast | None = None
-
-        def cast_ballot(_now: float) -> list[Effect]:
-            nonlocal vote
-            vote, effects = self._runtime.replica.cast_ballot(ballot)
-            return effects
-
-        self._runtime.run(cast_ballot)
-        return vote
 
     def _ballot(
         self,

@@ -245,7 +245,7 @@ class Reducer:
         values = ModuleBuffers([*parameters_of(self._module), *buffers])
 
         def is_source(quorum: Quorum) -> bool:
-            return quorum.member_ids[0] == self._engine.runtime.replica.member
+            return quorum.member_ids[0] == self._engine.runtime.view().member
 
         self._engine.reduce(Broadcast(values.snapshot(), is_source, values.write))
         self._engine.complete_reductions()

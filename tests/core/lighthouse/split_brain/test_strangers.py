@@ -161,7 +161,7 @@ def test_the_record_of_an_earlier_jobs_end_does_not_end_a_healthy_job(end: tuple
     job.train("a'", "b", steps=3)
     job.blackout(restored)
     job.ask("a'", "b")
-    assert [job.actors[name].replica.refusal for name in ("a'", "b")] == [None, None]
+    assert [job.actors[name].replica.departure.refusal for name in ("a'", "b")] == [None, None]
     assert job.status["history"] == job.held("b").history
     assert not job.status["ended"]
 
@@ -184,7 +184,7 @@ def test_a_group_that_was_cut_off_while_the_others_finished_is_told_so() -> None
     job.do("leave a", "wait 1")
     job.blackout(dead="a")
     job.do("connect b")
-    assert job.actors["b"].replica.refusal.code is RefusalCode.JOB_ENDED
+    assert job.actors["b"].replica.departure.refusal.code is RefusalCode.JOB_ENDED
 
 
 def left_out_and_the_other_dies() -> Job:
@@ -444,7 +444,7 @@ def test_new_history_wins_over_both(rivals: Any) -> None:
     job.blackout()
     job.ask("b")
     for name in ("a'", "b"):
-        assert job.actors[name].replica.refusal.code is RefusalCode.JOB_ENDED
+        assert job.actors[name].replica.departure.refusal.code is RefusalCode.JOB_ENDED
 
 
 @pytest.mark.parametrize("journal", [WHOLE, DAMAGED])
@@ -575,7 +575,7 @@ def test_a_group_that_was_given_up_learns_when_it_wakes_that_the_job_has_ended()
     assert job.record.ended
     job.do("release a")
     job.ask("a")
-    assert job.actors["a"].replica.refusal.code is RefusalCode.JOB_ENDED
+    assert job.actors["a"].replica.departure.refusal.code is RefusalCode.JOB_ENDED
 
 
 def test_the_job_ends_when_its_last_member_adopts_a_lost_proposal_without_members():
@@ -616,7 +616,7 @@ def test_a_leaver_whose_last_vote_never_returns_ends_with_its_grace_period():
     leaver = job.actors["a"].replica
     leaver.receive(AskToLeave(grace_s=20.0), job.now)
     job.do("drain a", "reduce a b", "vote a ok", "vanish b", "new_history", "wait 19")
-    assert leaver.has_left
+    assert leaver.departure.has_left
     assert not leaver.is_frozen
     job.do("wait 2")
     assert leaver.is_frozen

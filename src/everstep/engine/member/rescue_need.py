@@ -96,9 +96,9 @@ class RescueNeed:
     def _does_a_holder_stay_in(self, quorum: Quorum | None) -> bool:
         """Return whether another holder surely lives on in this quorum, once this one has gone."""
         replica = self._replica
-        if replica.has_left and not replica.is_frozen:
+        if replica.departure.has_left and not replica.is_frozen:
             # A vote has let this group go, and has said whether others stay.
-            return replica.others_stay
+            return replica.departure.others_stay
         return replica.has_current_news and self._has_other_holder(quorum)
 
     def _has_other_holder(self, quorum: Quorum | None) -> bool:

@@ -1,0 +1,31 @@
+"""Whether and how a member's part in the job ends."""
+
+import dataclasses
+import math
+
+from everstep.core.messages import Refused
+
+
+@dataclasses.dataclass
+class Departure:
+    wants_to_leave: bool = False
+    # A member that is asked to leave does so at this time, even if no step boundary has come.
+    deadline: float | None = None
+    has_left: bool = False
+    # This member has left, and other groups either train on or have already finished the job.
+    others_stay: bool = False
+    # A group that has rejoined after a failure may still be in its loop when the others finish the
+    # job. The lighthouse then *relieves* the group, which leaves instead of voting (T6).
+    is_relieved: bool = False
+    # The script may count its steps by itself, and so have such a loop (engine/loop/own_count.py).
+    counts_by_itself: bool = False
+    # In a group of several ranks: the script has ended on one of them.
+    has_some_script_ended: bool = False
+    # The refusal that has ended this member's part in the job. The training thread raises it.
+    refusal: Refused | None = None
+
+    def ask(self, grace_s: float, now: float) -> None:
+        """Note a request to leave. A grace of 0 sets no deadline, and the earliest one counts."""
+        self.wants_to_leave = True
+        if grace_s > 0:
+            self.deadline = min(now + grace_s, self.deadline or math.inf)

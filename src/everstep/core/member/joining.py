@@ -1,0 +1,46 @@
+"""A member's own part in joins: how it serves its state, and how it fares as a joiner."""
+
+import dataclasses
+
+from everstep.core.member.learners import Setback, Setbacks
+from everstep.core.messages import Donor
+
+
+@dataclasses.dataclass
+class Joining:
+    # The addresses at which this group's ranks serve their state while they train.
+    serves_at: tuple[str, ...]
+    # Whether this process supports running along, both as a joiner and as a full member.
+    runs_along: bool = False
+    # `runs_along` was set after the first Hello. So the heartbeats carry `serves_at`.
+    has_allowed_late: bool = False
+    # At the latest vote, a group that has not joined yet wanted to read this group's state.
+    is_state_requested: bool = False
+
+    # This member has dropped its training state, but the tensors still hold the old values.
+    has_older_state: bool = False
+    # This joiner has stepped aside, or has left the quorum while it ran along. Unless a new history
+    # begins, it may join again only when its script begins another iteration.
+    is_away: bool = False
+    setbacks: Setbacks = dataclasses.field(default_factory=Setbacks)
+    # This joiner has failed to copy the state in pieces. So the others must pause while the joiner
+    # fetches the whole state.
+    needs_all_at_once: bool = False
+    # A joiner asks the lighthouse for a donor. These are the most recent answer, and how many have
+    # come. The training thread waits for the count to grow, since two answers may be equal.
+    donor: Donor = dataclasses.field(default_factory=Donor)
+    donors_named: int = 0
+
+    def note_donor(self, donor: Donor) -> None:
+        self.donor = donor
+        self.donors_named += 1
+
+    def step_aside(self, setback: Setback, detail: str) -> None:
+        self.setbacks.note(setback, detail)
+        self.needs_all_at_once = self.setbacks.needs_all_at_once
+        self.is_away = True
+
+    def succeed(self) -> None:
+        """Forget the earlier failures to join, now that this group is a full member."""
+        self.setbacks.clear()
+        self.needs_all_at_once = False

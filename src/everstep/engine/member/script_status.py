@@ -1,0 +1,77 @@
+"""What heartbeats tell people of the script. No rule of the protocol depends on it."""
+
+import sys
+import threading
+
+import msgspec
+
+from everstep.core.hangs.stacks import own_line
+from everstep.core.messages import SCRIPT_ACTIVITIES, Heartbeat
+
+# The line is only looked up once the script has been in one activity for this long, so that
+# ordinary steps pay nothing.
+PLACE_AFTER_S = 2.0
+
+
+class ScriptStatus:
+    """Any thread may call this. It needs no lock, since no field depends on another."""
+
+    def __init__(self) -> None:
+        self._final_step = 0
+        self._loss: tuple[int, float] | None = None
+        self._saved_at: float | None = None
+        self._failed_save: tuple[float, str] | None = None
+        self._expects_save_since: float | None = None
+
+    def note_final_step(self, step: int) -> None:
+        """Note the step after which the script's loop ends. 0 means that it is not known."""
+        self._final_step = step
+
+    def note_loss(self, step: int, loss: float) -> None:
+        self._loss = (step, loss)
+
+    def note_checkpoints(
+        self,
+        saved_at: float | None,
+        failed_save: tuple[float, str] | None,
+        expects_save_since: float | None,
+    ) -> None:
+        """Note these attributes of `Checkpoints` (engine/state/live_state.py)."""
+        self._saved_at = saved_at
+        self._failed_save = failed_save
+        self._expects_save_since = expects_save_since
+
+    def note_rescue(self, saved_at: float) -> None:
+        self._saved_at = saved_at
+
+    def added_to(self, beat: Heartbeat, now: float) -> Heartbeat:
+        """Return the machine's heartbeat with all this, and with the script's current line."""
+        is_lingering = beat.activity in SCRIPT_ACTIVITIES and beat.activity_s >= PLACE_AFTER_S
+        failed_save = None
+        if (failure := self._failed_save) is not None:
+            failed_at, reason = failure
+            failed_save = (_age(failed_at, now), reason)
+        return msgspec.structs.replace(
+            beat,
+            last_step=self._final_step,
+            place=_script_line() if is_lingering else "",
+            loss=self._loss,
+            saved_s_ago=_age(self._saved_at, now),
+            save_expected_s_ago=_age(self._expects_save_since, now),
+            failed_save=failed_save,
+        )
+
+
+def _age(moment: float | None, now: float) -> float:
+    """Return how long ago this moment was, or 0 for none, as heartbeats say it."""
+    return 0.0 if moment is None else max(0.0, now - moment)
+
+
+def _script_line() -> str:
+    """Return the line of the script that the main thread is running, as "train.py:48", or ""."""
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    places = []
+    while frame is not None:
+        places.append((frame.f_code.co_filename, str(frame.f_lineno)))
+        frame = frame.f_back
+    return own_line(places)
