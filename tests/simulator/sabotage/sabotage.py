@@ -305,8 +305,8 @@ class AbortsInsteadOfCommitting(ActsOtherwise):
 
 class _AbortsOnOneNo(FailureRounds):
     def _grant(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
-        assert self._state.round is not None
-        said = [self._state.round.reports[member] for member in survivors]
+        assert self._state.suspicions.round is not None
+        said = [self._state.suspicions.round.reports[member] for member in survivors]
         are_together = len({(report.step, report.attempt) for report in said}) == 1
         has_no = any(report.phase is Phase.VOTING and not report.vote for report in said)
         out = super()._grant(survivors, now)
@@ -327,12 +327,12 @@ class AbortsOnOneNo(SabotagedLighthouse):
 
 class _TakesEvictedBack(Admission):
     def _hello_with_state(self, peer: Peer, now: float) -> list[Effect]:
-        current = self._state.current
-        if current is not None and peer.member not in self._state.known_members:
-            self._state.current = self._state.new_quorum(
+        current = self._state.quorums.current
+        if current is not None and peer.member not in self._state.quorums.known_members:
+            self._state.quorums.current = self._state.quorums._issue(
                 {m.id: m for m in (*current.members, peer.address)}
             )
-        self._state.suspects.pop(peer.member, None)
+        self._state.suspicions.suspects.pop(peer.member, None)
         return super()._hello_with_state(peer, now)
 
 
@@ -345,13 +345,17 @@ class TakesEvictedBackAsSurvivors(SabotagedLighthouse):
 class _DoesNotHoldBack(FailureRounds):
     def try_grant(self, now: float) -> list[Effect]:
         state = self._state
-        if state.round is None or state.current is None or state.round.unanswered:
+        if (
+            state.suspicions.round is None
+            or state.quorums.current is None
+            or state.suspicions.round.unanswered
+        ):
             return []
         view = RoundView(
-            current=state.current,
+            current=state.quorums.current,
             proposals=(),
-            reports=state.round.reports,
-            suspects=state.suspects,
+            reports=state.suspicions.round.reports,
+            suspects=state.suspicions.suspects,
             is_founding=False,
         )
         decision = count_round(view)
@@ -383,14 +387,14 @@ class _SwitchesFoundersAgain(Admission):
     def _hello_without_state(self, peer: Peer, now: float) -> list[Effect]:
         state = self._state
         if (
-            state.is_founding
-            and state.round is None
-            and state.is_current(peer.member)
-            and state.current is not None
+            state.quorums.is_founding
+            and state.suspicions.round is None
+            and state.quorums.is_current(peer.member)
+            and state.quorums.current is not None
         ):
             return [
                 Send(
-                    Switch(state.current.id, full_list(state.current)),
+                    Switch(state.quorums.current.id, full_list(state.quorums.current)),
                     self._roster.links_of([peer.member]),
                 )
             ]

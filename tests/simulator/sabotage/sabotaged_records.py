@@ -19,7 +19,7 @@ class TakesARestartForProof(LighthouseMachine):
     """G10 without gaps: the record counts as knowing every id below its newest."""
 
     def start(self, now: float) -> list[Effect]:
-        self._state.gaps = ()
+        self._state.quorums.gaps = ()
         return super().start(now)
 
 
@@ -39,7 +39,7 @@ class ForgetsTheGapsOfEarlierStarts(LighthouseMachine):
 
 class _EvictsForTheDead(Strangers):
     def _is_held_by_member(self, branch: Branch) -> bool:
-        served = self._state.served
+        served = self._state.quorums.served
         return served is not None and served.continues(branch)
 
 
@@ -52,8 +52,8 @@ class EvictsForTheDead(SabotagedLighthouse):
 class _BelievesTheEnd(Strangers):
     def _is_obsolete(self, hello: Hello, branch: Branch) -> bool:
         return (
-            self._state.ended
-            or self._state.is_state_given_up
+            self._state.quorums.ended
+            or self._state.quorums.is_state_given_up
             or super()._is_obsolete(hello, branch)
         )
 
@@ -90,7 +90,9 @@ class OverwritesRivals(SabotagedLighthouse):
 
 class _BeginsBesideTheMissed(Founding):
     def _may_anybody_hold_state(self) -> bool:
-        return any(stranger.is_here(self._now) for stranger in self._state.strangers.values())
+        return any(
+            stranger.is_here(self._now) for stranger in self._state.holders.strangers.values()
+        )
 
     def try_found(self, now: float) -> list[Effect]:
         self._now = now
@@ -121,7 +123,8 @@ class WritesOnlyTheProposal(SabotagedLighthouse):
 
 class _JudgesBeforeItLearns(Admission):
     def _hello_with_state(self, peer: Peer, now: float) -> list[Effect]:
-        if peer.member in self._state.suspects and not self._state.is_current(peer.member):
+        state = self._state
+        if peer.member in state.suspicions.suspects and not state.quorums.is_current(peer.member):
             return self._evict_on_hello(peer)
         return super()._hello_with_state(peer, now)
 

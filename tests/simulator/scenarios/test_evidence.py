@@ -26,7 +26,7 @@ class _LetsTheLastEvidenceCount(FailureRounds):
         return []
 
     def _revise_cause(self, suspect, cause):
-        self._state.suspects[suspect] = cause
+        self._state.suspicions.suspects[suspect] = cause
 
 
 class LetsTheLastEvidenceCount(SabotagedLighthouse):
@@ -37,8 +37,11 @@ class LetsTheLastEvidenceCount(SabotagedLighthouse):
 
 class _KeepsANewcomerWarmingUp(FailureRounds):
     def _revise_cause(self, suspect, cause):
-        if cause is Cause.PROCESS_EXITED or self._state.suspects[suspect] in WEAK_EVIDENCE:
-            self._state.suspects[suspect] = cause
+        if (
+            cause is Cause.PROCESS_EXITED
+            or self._state.suspicions.suspects[suspect] in WEAK_EVIDENCE
+        ):
+            self._state.suspicions.suspects[suspect] = cause
 
 
 class KeepsANewcomerWarmingUp(Lighthouse, SabotagedLighthouse):
@@ -224,7 +227,7 @@ def test_a_silent_group_that_the_operator_gave_up_does_not_wait_without_end(ligh
 
 class _ForgetsTheStrangerWithTheMember(FailureRounds):
     def _note_death(self, member):
-        self._state.note_gone(member.replica_id)
+        self._state.holders.note_gone(member.replica_id)
 
 
 class ForgetsTheStrangerWithTheMember(SabotagedLighthouse):

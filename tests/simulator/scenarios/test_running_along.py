@@ -207,7 +207,7 @@ def test_a_group_keeps_its_donor_whichever_member_it_would_get_now() -> None:
 
     def ask() -> None:
         state = world.lighthouse.machine._state
-        for holder in state.holders():
+        for holder in state.connected_holders():
             name = str(holder.member)
             request = AskDonor(holder.hello.releases, replica_id="another", last_donor=name)
             # There is no donor while the members are too few to train.

@@ -134,7 +134,7 @@ class Admission:
             )
             return Refused(RefusalCode.BAD_CONFIG, detail)
         # Nobody is too late before the job's end. `Strangers.judge` handles a process with state.
-        if not state.ended or report.has_state:
+        if not state.quorums.ended or report.has_state:
             return None
         # The job has ended. If joiners wait already, a new run is starting, and this process
         # belongs to that run.
@@ -233,24 +233,24 @@ class Admission:
         is_new_process = member.incarnation == 0
         # A new process gets an incarnation. So does a process that has one from another lighthouse,
         # because this lighthouse may have given the same number to somebody else.
-        if is_new_process or hello.lighthouse != self._state.record_id:
+        if is_new_process or hello.lighthouse != self._state.quorums.record_id:
             member = MemberId(member.replica_id, self._state.new_incarnation(out))
         peer = self._add_peer(member, link, hello, now)
-        self._state.return_deadlines.pop(member, None)
+        self._state.note_back(member)
         welcome = Welcome(
             member=member,
-            lighthouse=self._state.record_id,
+            lighthouse=self._state.quorums.record_id,
             heartbeat_interval_s=self._config.heartbeat_interval_s,
             min_replicas=self._config.min_replicas,
-            gaps=self._state.gaps,
+            gaps=self._state.quorums.gaps,
         )
         out.append(Send(welcome, (link,)))
         self._shorten_wait_for(hello.gone, now)
         quorum_id = hello.report.quorum_id
         if hello.report.has_state and quorum_id is not None:
-            current = self._state.current
+            current = self._state.quorums.current
             is_current = current is not None and quorum_id == current.id
-            if is_current or quorum_id in self._state.proposals:
+            if is_current or quorum_id in self._state.quorums.proposals:
                 # The process has this quorum's member list, so it can be sent just the changes.
                 peer.known_lists.add(quorum_id)
             out += self._hello_with_state(peer, now)
@@ -277,7 +277,7 @@ class Admission:
 
     def _suspect_older_incarnations(self, member: MemberId, now: float) -> list[Effect]:
         out: list[Effect] = []
-        for older in list(self._state.known_as(member.replica_id)):
+        for older in list(self._state.quorums.known_as(member.replica_id)):
             if older.incarnation < member.incarnation:
                 self._detector.forget(older)
                 out += self._rounds.suspect(older, Cause.SUPERSEDED, f"{member} started", now)
@@ -312,27 +312,29 @@ class Admission:
         # This member may already train in a quorum that the journal lists only as a proposal. That
         # quorum then becomes the current one.
         has_quorum_changed = self._proposer.note_adoption(report.quorum_id, out)
-        assert state.current is not None
-        if not state.is_current(member):
+        assert state.quorums.current is not None
+        if not state.quorums.is_current(member):
             return self._evict_on_hello(peer)
         out += self._rounds.await_others_after_outage(member, now, has_new_link=True)
         out += clear_suspicion(self._state, member, "it connected again")
         # Bring the member up to date with what has happened while its link was down.
-        if state.round is not None and peer.hello.round > state.round.id:
+        if state.suspicions.round is not None and peer.hello.round > state.suspicions.round.id:
             # The member has answered a round with a higher id than the open round's, and would
             # ignore the open round. This can happen if the previous lighthouse's clock was ahead,
             # which made its epoch higher. Open a new round. The new id is high enough, since
             # `Strangers.judge` has already raised the epoch for this Hello.
             why = f"{member} knows round {peer.hello.round}"
             out += self._rounds.open_round(state.current_suspects(), Cause.OUT_OF_STEP, why, now)
-        elif state.round is not None:
+        elif state.suspicions.round is not None:
             if has_quorum_changed:
                 # The open round must now ask the members of the new quorum.
                 out += self._rounds.restate_round(now)
             else:
                 out += self._rounds.notice_again(member)
         elif (
-            report.is_unsettled or report.quorum_id != state.current.id or state.current_suspects()
+            report.is_unsettled
+            or report.quorum_id != state.quorums.current.id
+            or state.current_suspects()
         ):
             out += self._rounds.open_round(
                 state.current_suspects(),
@@ -350,9 +352,9 @@ class Admission:
     def _hello_without_state(self, peer: Peer, now: float) -> list[Effect]:
         state = self._state
         member = peer.member
-        if member in state.suspects or state.is_evicted(member):
+        if member in state.suspicions.suspects or state.is_evicted(member):
             return self._evict_on_hello(peer)
-        if state.is_current(member):
+        if state.quorums.is_current(member):
             return self._take_back_member_without_state(peer, now)
         return self._add_joiner(member)
 
@@ -364,20 +366,21 @@ class Admission:
         """
         state = self._state
         member = peer.member
-        assert state.current is not None
-        if state.round is not None:
+        assert state.quorums.current is not None
+        if state.suspicions.round is not None:
             return list(self._rounds.notice_again(member))
-        if state.is_founding:
+        if state.quorums.is_founding:
             # In a history's first quorum, all copy the initial state of one member, the founder.
             # If `member` is the founder and has missed its Switch, nobody holds the state. The
             # answers to a round show whether anybody does.
             why = f"{member} holds no state yet"
             return self._rounds.open_round(victims=(), cause=Cause.OUT_OF_STEP, detail=why, now=now)
         switch = Send(
-            Switch(state.current.id, full_list(state.current)), self._roster.links_of([member])
+            Switch(state.quorums.current.id, full_list(state.quorums.current)),
+            self._roster.links_of([member]),
         )
         # The process gets this quorum's member list with the Switch.
-        peer.known_lists.add(state.current.id)
+        peer.known_lists.add(state.quorums.current.id)
         return [switch, *self._proposer.resend_proposal(member)]
 
     def _add_joiner(self, member: MemberId) -> list[Effect]:
@@ -385,15 +388,15 @@ class Admission:
         # A group has at most one joiner, so this process replaces an earlier one.
         older = self._last_joiner_of.get(member.replica_id)
         if older is not None:
-            self._joiners.discard(older)
+            state.stop_joining(older)
         self._last_joiner_of[member.replica_id] = member
-        self._joiners.add(member)
+        state.begin_joining(member)
         # The lighthouse may be waiting for this group, in case it holds state. That wait ends,
         # since the group's present process has none.
-        state.note_gone(member.replica_id)
+        state.holders.note_gone(member.replica_id)
         out: list[Effect] = [of_member(EventKind.MEMBER_WAITING, member)]
-        if state.round is not None and state.round.why_undecided:
-            out += self._roster.send(Waiting(state.round.why_undecided), [member])
+        if state.suspicions.round is not None and state.suspicions.round.why_undecided:
+            out += self._roster.send(Waiting(state.suspicions.round.why_undecided), [member])
         # If the group is being kept out because it could not reach another member, tell it so.
         pause = state.paths.pause_of(member.replica_id)
         if pause is not None:
@@ -406,7 +409,10 @@ class Admission:
             "it recovers and joins again"
         )
         evicted = of_member(
-            EventKind.MEMBER_EVICTED, peer.member, quorum=self._state.current, evidence=detail
+            EventKind.MEMBER_EVICTED,
+            peer.member,
+            quorum=self._state.quorums.current,
+            evidence=detail,
         )
         return [*evict_without_event(self._state, peer.member, detail), evicted]
 

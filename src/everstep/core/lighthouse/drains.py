@@ -40,7 +40,7 @@ class Drains:
         """Have the group leave, while the job goes on if it can."""
         out: list[Effect] = []
         # `known_as` lists the group's incarnations that are in the quorum or in a proposal.
-        for member in list(self._state.known_as(group)):
+        for member in list(self._state.quorums.known_as(group)):
             peer = self._state.roster.of(member)
             grace_s = peer.hello.drain_grace_s if peer else 0.0
             out += self._drain(member, now, successor_wait_s=SUCCESSOR_WAIT_FACTOR * grace_s)
@@ -51,25 +51,25 @@ class Drains:
         state = self._state
         # When the operator stops the job, this method is called for each group, even an absent one.
         # Only a call for a group in the current quorum marks the job as stopped.
-        is_in_quorum = any(map(state.is_current, state.known_as(group)))
+        is_in_quorum = any(map(state.quorums.is_current, state.quorums.known_as(group)))
         if is_in_quorum:
             # From now on the proposer lets every member go, and admits no joiner.
             self._proposer.stop()
         out: list[Effect] = []
-        for member in list(state.known_as(group)):
+        for member in list(state.quorums.known_as(group)):
             out += self._drain(member, now, successor_wait_s=0.0)
         return out
 
     def give_up_group(self, group: str, now: float) -> list[Effect]:
         """Take an absent group for dead, so that the job no longer waits for its state."""
         state = self._state
-        if not state.known_as(group):
+        if not state.quorums.known_as(group):
             # The group is in no quorum or proposal. It is enough to note that it holds no state.
-            state.note_gone(group)
+            state.holders.note_gone(group)
             return [state.persist(), Log("group given up", {"group": group})]
         # The group is in the quorum or in a proposal. Act as if its process had exited.
         out: list[Effect] = []
-        for member in list(state.known_as(group)):
+        for member in list(state.quorums.known_as(group)):
             state.detector.forget(member)
             why = "the operator says that it is gone"
             out += self._rounds.suspect(member, Cause.PROCESS_EXITED, why, now)
@@ -106,19 +106,19 @@ class Drains:
         If all members are then leaving, a successor has `successor_wait_s` to connect.
         """
         state = self._state
-        if not state.is_current(member):
+        if not state.quorums.is_current(member):
             # A joiner that wants to leave needs no proposal, and leaves by itself.
             return []
         if member in state.leaving:
             # A repeated request has an effect only if it asks the member to leave without waiting.
             return self._cut_wait_short(now) if successor_wait_s == 0 else []
-        state.leaving.add(member)
-        assert state.current is not None
-        are_all_leaving = len(state.leaving) >= len(state.current.members)
+        state.begin_leaving(member)
+        assert state.quorums.current is not None
+        are_all_leaving = len(state.leaving) >= len(state.quorums.current.members)
         self._proposer.handover.successor_deadline = (
             now + successor_wait_s if are_all_leaving and successor_wait_s else None
         )
-        event = of_member(EventKind.DRAIN_ASKED, member, quorum=state.current)
+        event = of_member(EventKind.DRAIN_ASKED, member, quorum=state.quorums.current)
         # The request must survive a restart of the lighthouse, since the operator does not send it
         # again. Both paths below therefore write the journal.
         proposal_effects = self._proposer.propose(now)

@@ -17,7 +17,7 @@ This file receives every event, and hands most of the work on:
     rivals.py          the operator's choice between several training states
     job_end.py         the end of the job
 
-All these parts share one JobState (lighthouse_state.py), whose docstring explains its collections.
+All these parts share one JobState (lighthouse_state.py), and change it through its methods.
 """
 
 import msgspec
@@ -156,7 +156,9 @@ class LighthouseMachine:
         """
         self._state.begin(now)
         self._advice_withheld_until = now + self._config.return_timeout_s
-        started = JobEvent(kind=EventKind.LIGHTHOUSE_STARTED, evidence=f"epoch {self._state.epoch}")
+        started = JobEvent(
+            kind=EventKind.LIGHTHOUSE_STARTED, evidence=f"epoch {self._state.quorums.epoch}"
+        )
         return [self._state.persist(), Publish(started)]
 
     def receive(self, event: Event, now: float) -> list[Effect]:
@@ -192,7 +194,8 @@ class LighthouseMachine:
                 out += self._agents.ask_about(finding.member)
             else:
                 out += self._on_timeout(finding, now)
-        if self._state.round is not None and now >= self._state.round.deadline:
+        round_ = self._state.suspicions.round
+        if round_ is not None and now >= round_.deadline:
             out += self._rounds.give_up_waiting(now)
         if self._advice_withheld_until is not None and now >= self._advice_withheld_until:
             self._advice_withheld_until = None
@@ -213,7 +216,7 @@ class LighthouseMachine:
         self._strangers.stop_awaiting_outdated_state()
         out += self._founding.abandon_lost_history()
         out += self._founding.try_found(now)
-        if self._state.round is None:
+        if self._state.suspicions.round is None:
             out += self._stuck.probe(now)
         # To *fence* a member that a Grant has left out is to have its agent kill it.
         out += fence_left_out(self._state, self._workers, self._incidents)
@@ -242,13 +245,13 @@ class LighthouseMachine:
     @property
     def _is_advice_withheld(self) -> bool:
         """Whether people were told why the job waits, but not yet how they can end the wait."""
-        round_ = self._state.round
+        round_ = self._state.suspicions.round
         if round_ is not None:
             return round_.is_advice_withheld
         return self._founding.is_advice_withheld
 
     def next_deadline(self) -> float | None:
-        round_ = self._state.round
+        round_ = self._state.suspicions.round
         deadlines = [
             self._detector.next_deadline(),
             self._founding.next_deadline(),
@@ -287,7 +290,8 @@ class LighthouseMachine:
             case Heartbeat():
                 out += self._on_heartbeat(peer, message, now)
             case Ready():
-                if self._state.round is not None and message.round == self._state.round.id:
+                round_ = self._state.suspicions.round
+                if round_ is not None and message.round == round_.id:
                     if message.report.member != peer.member:
                         why = f"{peer.member} sent a Ready in the name of {message.report.member}"
                         return [Close(link, why)]
@@ -324,11 +328,15 @@ class LighthouseMachine:
             out += self._proposer.propose(now)
         # The step of a member that is recovering says nothing about the job's pace.
         shows_pace = beat.activity is not Activity.RECOVERING and not beat.is_partial
-        if shows_pace and state.current is not None and state.is_current(peer.member):
-            if self._pace.history != state.history:
-                self._pace = Pace(state.history)
-            self._pace.heard(beat, now, groups=len(state.current.members))
-            out += self._stragglers.heard(peer.member, beat, state.current, now)
+        if (
+            shows_pace
+            and state.quorums.current is not None
+            and state.quorums.is_current(peer.member)
+        ):
+            if self._pace.history != state.quorums.history:
+                self._pace = Pace(state.quorums.history)
+            self._pace.heard(beat, now, groups=len(state.quorums.current.members))
+            out += self._stragglers.heard(peer.member, beat, state.quorums.current, now)
         out += self._recoveries.heard(peer.member, beat.recovery)
         out += self._stuck.judge(peer, beat, now)
         return out
@@ -344,22 +352,26 @@ class LighthouseMachine:
         # - It only removes leavers. The other members train on, and no round is needed. A round
         #   would even be risky. A leaver could answer it with the step at which it has stopped. If
         #   the Grant went on from that step, the other members would lose their newer weights.
-        if message.has_joiners and self._is_lost_proposal(quorum_id) and state.round is None:
+        if (
+            message.has_joiners
+            and self._is_lost_proposal(quorum_id)
+            and state.suspicions.round is None
+        ):
             why = f"quorum {quorum_id} was adopted, whose proposal the journal has lost"
             return self._rounds.open_round(state.current_suspects(), Cause.OUT_OF_STEP, why, now)
         out: list[Effect] = []
         # The call appends its effects to `out`, and returns whether the current quorum has changed.
         if not self._proposer.note_adoption(quorum_id, out):
             return out
-        assert state.current is not None
-        if state.round is not None:
+        assert state.quorums.current is not None
+        if state.suspicions.round is not None:
             # The open round began in the previous quorum. It must now cover the new members too.
             return out + self._rounds.restate_round(now)
         # A joiner may have failed before the adoption, when it was no member and so caused no
         # round. Now that joiner is a member, and without a round the others would wait for it.
         dead = state.current_suspects()
         if dead:
-            cause = state.suspects[dead[0]]
+            cause = state.suspicions.suspects[dead[0]]
             return out + self._rounds.open_round(dead, cause, "died while joining", now)
         return out + self._proposer.switch_joiners() + self._proposer.propose(now)
 
@@ -369,30 +381,34 @@ class LighthouseMachine:
         The members can still adopt such a proposal, since they keep their proposals when another
         lighthouse takes the job over (strangers_quorum.py).
         """
-        current = self._state.current
+        current = self._state.quorums.current
         is_newer = current is not None and quorum_id > current.id
-        return is_newer and quorum_id not in self._state.proposals
+        return is_newer and quorum_id not in self._state.quorums.proposals
 
     def _on_failed(self, peer: Peer, message: Failed, now: float) -> list[Effect]:
         """Note the evidence of a failed collective, and open a round unless one is open."""
         state = self._state
-        if not state.is_current(peer.member):
+        if not state.quorums.is_current(peer.member):
             return []
         # With `steps_aside`, no collective has failed: a learner wants to leave the quorum.
         # In the round it will answer that it holds no training state, so the Grant leaves it out.
         # The cause WARMING_UP says that the member has not failed.
-        if message.steps_aside and state.round is None:
+        if message.steps_aside and state.suspicions.round is None:
             return self._rounds.open_round((peer.member,), Cause.WARMING_UP, message.detail, now)
         if message.peer is not None:
-            assert state.current is not None
-            self._blamed_in[message.peer] = state.current.id
+            assert state.quorums.current is not None
+            self._blamed_in[message.peer] = state.quorums.current.id
             # If the blamed member's link is closed too, it gets no more time to reconnect.
             self._detector.confirm(message.peer, now)
         cause = Cause.COLLECTIVE_FAILED
-        if message.is_unreachable and message.peer is not None and state.is_current(message.peer):
+        if (
+            message.is_unreachable
+            and message.peer is not None
+            and state.quorums.is_current(message.peer)
+        ):
             cause = Cause.BROKEN_PATH
             self._state.paths.complain(peer.member, message.peer)
-        if state.round is not None:
+        if state.suspicions.round is not None:
             return []
         named = f" (peer {message.peer})" if message.peer else ""
         failed_build = FailedBuild(peer.member, message.detail) if message.is_of_build else None
@@ -404,7 +420,7 @@ class LighthouseMachine:
 
         An earlier quorum does not count, since the member has answered a round since then.
         """
-        current = self._state.current
+        current = self._state.quorums.current
         return current is not None and self._blamed_in.get(member) == current.id
 
     def _on_diverged(self, peer: Peer, message: Diverged, now: float) -> list[Effect]:
@@ -414,13 +430,13 @@ class LighthouseMachine:
         """
         state = self._state
         member = peer.member
-        if not state.is_current(member):
+        if not state.quorums.is_current(member):
             return []
         event = of_member(
-            EventKind.REPLICAS_DIFFER, member, quorum=state.current, evidence=message.detail
+            EventKind.REPLICAS_DIFFER, member, quorum=state.quorums.current, evidence=message.detail
         )
         sender_deviates = message.is_odd
-        if not sender_deviates or state.round is not None:
+        if not sender_deviates or state.suspicions.round is not None:
             return [event]
         return [event, *self._rounds.open_round((member,), Cause.DIVERGED, message.detail, now)]
 
@@ -431,33 +447,34 @@ class LighthouseMachine:
         state = self._state
         peer.has_said_goodbye = True
         is_being_drained = peer.member in state.leaving
-        is_member = state.is_current(peer.member)
+        is_member = state.quorums.is_current(peer.member)
         has_finished = message.has_finished and is_member and not is_being_drained
         state.ending.note_goodbye(peer.member, has_finished=has_finished)
         was_joiner = peer.member in self._joiners
-        self._joiners.discard(peer.member)
+        state.stop_joining(peer.member)
         self._detector.forget(peer.member)
         out: list[Effect] = []
         # `known_members` are the members of the current quorum and of the proposals. A drained
         # group is no longer among them once the others have adopted a quorum without it. Its
         # MEMBER_LEFT was published at that adoption, and is not repeated here.
-        if peer.member in state.known_members or was_joiner:
+        if peer.member in state.quorums.known_members or was_joiner:
             left = of_member(
-                EventKind.MEMBER_LEFT, peer.member, quorum=state.current, evidence=message.reason
+                EventKind.MEMBER_LEFT,
+                peer.member,
+                quorum=state.quorums.current,
+                evidence=message.reason,
             )
             out.append(left)
-        if peer.member not in state.known_members:
+        if peer.member not in state.quorums.known_members:
             return out + self._proposer.propose(now)
-        # "Gone" means that the group holds no training state any more.
-        state.note_gone(peer.member.replica_id)
-        state.departed[peer.member] = message.had_state
+        state.depart(peer.member, had_state=message.had_state)
         # Wait `leave_grace_s` before opening a round for this member: if the training has ended,
         # the others are about to leave too. If the others train on, their next collective fails,
         # and their report of that failure opens a round at once.
         self._detector.expect_end(
             peer.member, f"left: {message.reason}", now + self._config.leave_grace_s
         )
-        if state.round is not None:
+        if state.suspicions.round is not None:
             # Exception: an open round must not wait for this member, so its deadline is now.
             self._detector.confirm(peer.member, now)
         return out
@@ -465,7 +482,7 @@ class LighthouseMachine:
     # ---- other events
 
     def _on_start_new_history(self) -> list[Effect]:
-        former_members = list(self._state.known_members)
+        former_members = list(self._state.quorums.known_members)
         self._strangers.give_all_up()
         out = self._founding.start_new_history()
         # That call has made joiners of the connected members that hold no training state. The
@@ -492,7 +509,7 @@ class LighthouseMachine:
         if peer is None:
             return []
         member = peer.member
-        is_known = member in self._state.known_members
+        is_known = member in self._state.quorums.known_members
         if is_known:
             # After a Goodbye the link is expected to close, and `_on_goodbye` has set the deadline.
             is_close_expected = member in self._state.departed and self._detector.is_watched(member)
@@ -505,7 +522,7 @@ class LighthouseMachine:
         else:
             self._detector.forget(member)
             self._roster.forget(member)
-        self._joiners.discard(member)
+        self._state.stop_joining(member)
         out = self._recoveries.gone(member, "its link to the lighthouse closed")
         if is_known:
             return out
@@ -518,16 +535,19 @@ class LighthouseMachine:
     def members(self) -> list[str]:
         """Return the names of the groups that may hold state: first the quorum's, in rank order."""
         state = self._state
-        names = [member.replica_id for member in state.known_members if state.is_current(member)]
+        known = state.quorums.known_members
+        names = [member.replica_id for member in known if state.quorums.is_current(member)]
         # `return_deadlines` lists the members that have not connected since the lighthouse's start.
-        unheard = [m.replica_id for m in state.known_members if m in state.return_deadlines]
-        return list(dict.fromkeys([*names, *unheard, *state.missed]))
+        unheard = [m.replica_id for m in known if m in state.return_deadlines]
+        return list(dict.fromkeys([*names, *unheard, *state.holders.missed]))
 
     def is_missed(self, group: str, now: float) -> bool:
         """Return whether this group is being waited for, or may hold state outside the quorum."""
         state = self._state
         # `known_as` lists the group's incarnations that are in the quorum or in a proposal.
-        may_hold_state_outside_quorum = group in state.missed and not state.known_as(group)
+        may_hold_state_outside_quorum = (
+            group in state.holders.missed and not state.quorums.known_as(group)
+        )
         if may_hold_state_outside_quorum:
             return True
         awaited_groups = operator_advice.awaited_groups(state, now)

@@ -136,15 +136,19 @@ def overview(
         row["recovery"] = recoveries.status(peer.member)
         rows.append(row)
     return {
-        "epoch": state.epoch,
-        "history": state.history,
-        "quorum": str(state.current.id) if state.current else None,
+        "epoch": state.quorums.epoch,
+        "history": state.quorums.history,
+        "quorum": str(state.quorums.current.id) if state.quorums.current else None,
         "members": sorted(rows, key=lambda row: str(row["replica_id"])),
-        "quorum_members": [str(m) for m in state.current.member_ids] if state.current else [],
-        "proposal": str(state.latest_proposal.id) if state.latest_proposal else None,
-        "round": str(state.round.id) if state.round else None,
-        "failures": state.failures,
-        "ended": state.ended,
+        "quorum_members": [str(m) for m in state.quorums.current.member_ids]
+        if state.quorums.current
+        else [],
+        "proposal": str(state.quorums.latest_proposal.id)
+        if state.quorums.latest_proposal
+        else None,
+        "round": str(state.suspicions.round.id) if state.suspicions.round else None,
+        "failures": state.suspicions.rounds_opened,
+        "ended": state.quorums.ended,
         "expected_groups": max((peer.hello.expected_replicas for peer in peers), default=0),
     }
 
@@ -178,9 +182,9 @@ def _row(peer: Peer, peer_state: str, pause: Pause | None, now: float) -> dict[s
 
 
 def _peer_state(peer: Peer, state: JobState, joiners: Collection[MemberId]) -> str:
-    if peer.member in state.suspects:
+    if peer.member in state.suspicions.suspects:
         return "suspect"
-    if state.is_current(peer.member):
+    if state.quorums.is_current(peer.member):
         return "leaving" if peer.member in state.leaving else "member"
     # The process is outside the quorum. A "joiner" is in line to enter it. "waiting" stands for any
     # other process, such as one that has left or was evicted, and is still connected.

@@ -21,7 +21,7 @@ class Successor(LighthouseMachine):
         state = self._state
         # The workers that no agent has reported as running yet, each with its member.
         self._unconfirmed_workers: dict[str, MemberId] = {}
-        for member in state.known_members:
+        for member in state.quorums.known_members:
             workers = state.workers_of(member)
             # A worker's name is "" if no agent started it. Nobody would report such a worker, so
             # its member keeps the long wait.

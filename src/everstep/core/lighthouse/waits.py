@@ -50,7 +50,7 @@ def waits(
                 "step": stranger.hello.report.step,
                 "is_training": not stranger.hello.report.is_unsettled,
             }
-            for group, stranger in state.strangers.items()
+            for group, stranger in state.holders.strangers.items()
             if stranger.is_here(now)
         ],
         "rivals": [msgspec.structs.asdict(rival) for rival in rivals],
@@ -59,6 +59,6 @@ def waits(
 
 
 def _why_waiting(state: JobState, founding: Founding, now: float) -> str:
-    if state.round is not None:
-        return operator_advice.describe_missed(state, now) or state.round.why_undecided
+    if state.suspicions.round is not None:
+        return operator_advice.describe_missed(state, now) or state.suspicions.round.why_undecided
     return founding.why_nothing_begins(now) or founding.why_waiting

@@ -595,7 +595,7 @@ def test_a_hung_member_that_the_operator_gave_up_does_not_block_the_restart():
     job.do("doing a computing", "doing b waiting", "wait 19")
     # b gets no Notice, and dies in the round that a's hang has opened.
     job.do("hold b", "wait 1.2")
-    assert job.lighthouse._state.stuck
+    assert job.lighthouse._state.suspicions.stuck
     job.do("kill b", "wait 3", "start b'")
     job.operator(DrainGroup("a"))
     job.ask("a")

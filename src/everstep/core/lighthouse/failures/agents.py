@@ -68,7 +68,6 @@ class Agents:
     ) -> None:
         self._state = state
         self._roster = state.roster
-        self._joiners = state.joiners
         self._detector = state.detector
         self._rounds = rounds
         self._book = book
@@ -137,9 +136,9 @@ class Agents:
 
     def _note_stranger_gone(self, ended_worker: str) -> None:
         """If the worker belonged to a stranger (strangers.py), note that its state is lost."""
-        for name, stranger in list(self._state.strangers.items()):
+        for name, stranger in list(self._state.holders.strangers.items()):
             if ended_worker in stranger.hello.workers:
-                self._state.note_gone(name)
+                self._state.holders.note_gone(name)
 
     def _unheard_member_ended(self, worker: str, now: float) -> list[Effect]:
         """Find the ended worker's member by the journal, and suspect that member.
@@ -150,7 +149,7 @@ class Agents:
         state = self._state
         # A member has a return deadline if it has not connected since this lighthouse began.
         for member in state.return_deadlines:
-            if member in state.known_members and worker in state.workers_of(member):
+            if member in state.quorums.known_members and worker in state.workers_of(member):
                 self._detector.forget(member)
                 why = self._book.why_ended([worker])
                 out = self._rounds.suspect(member, Cause.PROCESS_EXITED, why, now)
@@ -166,8 +165,8 @@ class Agents:
             out.append(Close(peer.link, f"the process has ended: {why}"))
             self._roster.disconnect(peer.link)
         self._detector.forget(member)
-        if member not in self._state.known_members:
-            self._joiners.discard(member)
+        if member not in self._state.quorums.known_members:
+            self._state.stop_joining(member)
             self._roster.forget(member)
         elif member in self._state.departed:
             # The member had said Goodbye, and then connected once more. It still counts as having

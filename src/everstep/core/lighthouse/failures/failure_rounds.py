@@ -23,10 +23,11 @@ from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.state import operator_advice
 from everstep.core.lighthouse.state.eviction import evict
 from everstep.core.lighthouse.state.failed_builds import FailedBuild, FailedBuilds
-from everstep.core.lighthouse.state.lighthouse_state import KNOWN_DEAD, JobState, OpenRound
+from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.suspects import clear_suspicion, may_return, note_suspect
+from everstep.core.lighthouse.state.suspicions import KNOWN_DEAD
 from everstep.core.messages import Effect, Notice, Send, Waiting
-from everstep.core.types import NAMES_MAX, Cause, FailureRound, Log, MemberId, OrderedSet, Report
+from everstep.core.types import NAMES_MAX, Cause, Log, MemberId, OrderedSet, Report
 
 # A suspect with one of these causes may be alive, so any later evidence replaces the cause.
 WEAK_EVIDENCE = (Cause.SILENT, Cause.NO_READY, Cause.STUCK)
@@ -57,20 +58,20 @@ class FailureRounds:
         The suspicion may still be cleared, until a Grant leaves the member out.
         """
         state = self._state
-        self._joiners.discard(member)
-        if cause in KNOWN_DEAD and member in state.known_members:
+        state.stop_joining(member)
+        if cause in KNOWN_DEAD and member in state.quorums.known_members:
             self._note_death(member)
-        if member in state.suspects:
+        if member in state.suspicions.suspects:
             return self._add_evidence(member, cause, now)
         # A joiner that is in no proposal yet can be evicted without a round.
-        if member not in state.known_members:
+        if member not in state.quorums.known_members:
             return evict(state, member, "contact was lost while it waited to join: " + detail)
         out = note_suspect(state, member, cause, detail)
-        if not state.is_current(member):
+        if not state.quorums.is_current(member):
             return out + self._evict_proposed_joiner(member, detail, now)
-        if state.round is None:
+        if state.suspicions.round is None:
             return out + self.open_round((member,), cause, detail, now)
-        _drop_from_round(state.round, member)
+        state.suspicions.round.drop(member)
         # The suspect may be alive. If it answers this Notice in time, it is cleared.
         out += self._notice([member], cause, detail)
         return out + self.try_grant(now)
@@ -81,18 +82,18 @@ class FailureRounds:
         Exception: a different process may have said Hello under the group's name, with weights of
         its own. That process is a stranger, and the group is then not marked.
         """
-        stranger = self._state.strangers.get(member.replica_id)
+        stranger = self._state.holders.strangers.get(member.replica_id)
         has_other_process = stranger is not None and stranger.hello.report.member != member
         if not has_other_process:
-            self._state.note_gone(member.replica_id)
+            self._state.holders.note_gone(member.replica_id)
 
     def _evict_proposed_joiner(self, joiner: MemberId, detail: str, now: float) -> list[Effect]:
         """Evict a suspect that is in an outstanding proposal, but not in the current quorum."""
         state = self._state
         out = evict(state, joiner, "suspected while joining: " + detail)
-        if state.round is None:
+        if state.suspicions.round is None:
             return out + self._proposer.propose(now)
-        _drop_from_round(state.round, joiner)
+        state.suspicions.round.drop(joiner)
         return out + self.try_grant(now)
 
     def _add_evidence(self, suspect: MemberId, cause: Cause, now: float) -> list[Effect]:
@@ -101,11 +102,11 @@ class FailureRounds:
         self._revise_cause(suspect, cause)
         # A round waits for a suspect only if all members have fallen silent together (rule G1b).
         # Evidence that the suspect will not return ends that wait.
-        if state.round is None or suspect not in state.round.unanswered:
+        if state.suspicions.round is None or suspect not in state.suspicions.round.unanswered:
             return []
         if cause not in WILL_NOT_RETURN:
             return []
-        del state.round.unanswered[suspect]
+        state.suspicions.round.stop_awaiting(suspect)
         return self.try_grant(now)
 
     def _revise_cause(self, suspect: MemberId, cause: Cause) -> None:
@@ -115,11 +116,11 @@ class FailureRounds:
         its agent reports its death. If that report were dropped, the member would still count as
         possibly alive. If no other member held the weights, the job would wait for it without end.
         """
-        earlier = self._state.suspects[suspect]
+        earlier = self._state.suspicions.suspects[suspect]
         # The signs of death are the causes in WILL_NOT_RETURN, and LINK_CLOSED.
         is_first_sign_of_death = cause in SIGNS_OF_DEATH and earlier not in SIGNS_OF_DEATH
         if cause is Cause.PROCESS_EXITED or is_first_sign_of_death or earlier in WEAK_EVIDENCE:
-            self._state.suspects[suspect] = cause
+            self._state.suspicions.suspect(suspect, cause)
 
     # ---- the Notice and its answers (G1, G2)
 
@@ -136,22 +137,19 @@ class FailureRounds:
         `victims` are only named in the Notice and in the event. They do not become suspects here.
         """
         state = self._state
-        assert state.current is not None
-        state.failures += 1
-        state.rounds_opened += 1
-        unanswered = OrderedSet(m for m in state.current.member_ids if m not in state.suspects)
-        state.round = OpenRound(
-            id=FailureRound(state.epoch, state.rounds_opened),
-            deadline=now + state.config.heartbeat_timeout_s,
-            opened_at=now,
-            unanswered=unanswered,
-            failed_build=failed_build,
+        assert state.quorums.current is not None
+        round_ = state.suspicions.open_round(
+            state.quorums.current,
+            state.quorums.epoch,
+            now,
+            state.config.heartbeat_timeout_s,
+            failed_build,
         )
-        out: list[Effect] = [*self._notice(state.known_members, cause, detail, victims)]
+        out: list[Effect] = [*self._notice(state.quorums.known_members, cause, detail, victims)]
         opened = JobEvent(
             kind=EventKind.ROUND_OPENED,
-            quorum_id=str(state.current.id),
-            round=str(state.round.id),
+            quorum_id=str(state.quorums.current.id),
+            round=str(round_.id),
             cause=cause,
             evidence=detail,
             left=tuple(map(str, victims[:NAMES_MAX])),
@@ -166,8 +164,9 @@ class FailureRounds:
         detail: str,
         victims: tuple[MemberId, ...] = (),
     ) -> list[Send]:
-        assert self._state.round is not None
-        return self._roster.send(Notice(self._state.round.id, victims, cause, detail), members)
+        round_ = self._state.suspicions.round
+        assert round_ is not None
+        return self._roster.send(Notice(round_.id, victims, cause, detail), members)
 
     def notice_again(self, member: MemberId) -> list[Send]:
         """Send the open round's Notice to a member that may have missed it."""
@@ -179,17 +178,17 @@ class FailureRounds:
         The caller has checked that the answer has this round's id.
         """
         state = self._state
-        assert state.round is not None
+        round_ = state.suspicions.round
+        assert round_ is not None
         member = report.member
-        if member in state.stuck:
+        if member in state.suspicions.stuck:
             # Its training thread makes no progress. Only its link thread has answered.
             return []
         out = self.await_others_after_outage(member, now, has_new_link=False)
-        if member in state.known_members:
+        if member in state.quorums.known_members:
             out += clear_suspicion(state, member, "it answered the round")
-        state.round.reports[member] = report
+        round_.note_answer(report)
         out += self._follow_adoption(report)
-        state.round.unanswered.discard(member)
         return out + self.try_grant(now)
 
     def await_others_after_outage(
@@ -209,11 +208,13 @@ class FailureRounds:
             wait_s = max(wait_s, state.config.return_timeout_s)
         else:
             silent = [other for other in silent if self._roster.is_connected(other)]
-        if state.round is None or not silent:
+        if state.suspicions.round is None or not silent:
             return []
-        state.round.unanswered.update(OrderedSet(silent))
-        state.round.deadline = now + wait_s
-        fields: dict[str, object] = {"round": str(state.round.id), "members": len(silent)}
+        state.suspicions.round.await_also(silent, until=now + wait_s)
+        fields: dict[str, object] = {
+            "round": str(state.suspicions.round.id),
+            "members": len(silent),
+        }
         return [Log("all were silent; the others get as long to come back", fields)]
 
     def _follow_adoption(self, report: Report) -> list[Effect]:
@@ -229,23 +230,23 @@ class FailureRounds:
     def give_up_waiting(self, now: float) -> list[Effect]:
         """Suspect the members that have not answered, now that the round's deadline has passed."""
         state = self._state
-        assert state.round is not None
-        # The round may stay open, so it needs a new deadline.
-        state.round.deadline = now + state.config.heartbeat_timeout_s
+        round_ = state.suspicions.round
+        assert round_ is not None
+        timeout_s = state.config.heartbeat_timeout_s
         out: list[Effect] = []
         # After a restart of the lighthouse, each member that has yet to reconnect has a return
         # deadline of its own. The round goes on waiting for such a member until that deadline.
         still_expected = OrderedSet(
-            m for m in state.round.unanswered if now < state.return_deadlines.get(m, now)
+            m for m in round_.unanswered if now < state.return_deadlines.get(m, now)
         )
-        for member in [m for m in state.round.unanswered if m not in still_expected]:
-            if member in state.suspects:
+        for member in [m for m in round_.unanswered if m not in still_expected]:
+            if member in state.suspicions.suspects:
                 self._revise_cause(member, Cause.NO_READY)
                 continue
-            timeout_s = state.config.heartbeat_timeout_s
-            why = f"no answer to round {state.round.id} within {timeout_s:g} s"
+            why = f"no answer to round {round_.id} within {timeout_s:g} s"
             out += note_suspect(state, member, Cause.NO_READY, why)
-        state.round.unanswered = still_expected
+        # The round may stay open, so it needs a new deadline.
+        round_.await_only(still_expected, until=now + timeout_s)
         return out + self.try_grant(now)
 
     def restate_round(self, now: float) -> list[Effect]:
@@ -255,10 +256,12 @@ class FailureRounds:
     def _await_missing_answers(self) -> list[Send]:
         """Send the Notice to the current members that have not answered, and wait for them."""
         state = self._state
-        assert state.round is not None
-        assert state.current is not None
-        waiting_for = [m for m in state.current.member_ids if m not in state.round.reports]
-        state.round.unanswered = OrderedSet(m for m in waiting_for if m not in state.suspects)
+        round_ = state.suspicions.round
+        assert round_ is not None
+        assert state.quorums.current is not None
+        waiting_for = [m for m in state.quorums.current.member_ids if m not in round_.reports]
+        unsuspected = [m for m in waiting_for if m not in state.suspicions.suspects]
+        round_.await_only(unsuspected, until=round_.deadline)
         return self._notice(waiting_for, Cause.OUT_OF_STEP, "a round is open")
 
     def _others_if_all_silent(self, member: MemberId) -> list[MemberId]:
@@ -273,14 +276,15 @@ class FailureRounds:
         sign that the members are coming back.
         """
         state = self._state
-        if state.current is None or not state.is_current(member):
+        if state.quorums.current is None or not state.quorums.is_current(member):
             return []
         # This method runs for every answer, so a cheap test comes before the loops over all
         # members. With 8 members, 2 suspects and 1 departed, at least 5 members are not silent.
-        if len(state.suspects) + len(state.departed) < len(state.current.members):
+        suspects = state.suspicions.suspects
+        if len(suspects) + len(state.departed) < len(state.quorums.current.members):
             return []
-        staying = [m for m in state.current.member_ids if m not in state.departed]
-        if any(m not in state.suspects for m in staying):
+        staying = [m for m in state.quorums.current.member_ids if m not in state.departed]
+        if any(m not in suspects for m in staying):
             return []
         return [m for m in may_return(state) if m != member]
 
@@ -290,18 +294,18 @@ class FailureRounds:
         """Decide the open round if no answer is missing, or tell the members why it has to wait."""
         state = self._state
         if (
-            state.round is None
-            or state.current is None
-            or state.round.unanswered
-            or not state.current.members
+            state.suspicions.round is None
+            or state.quorums.current is None
+            or state.suspicions.round.unanswered
+            or not state.quorums.current.members
         ):
             return []
         view = RoundView(
-            current=state.current,
-            proposals=tuple(state.proposals.values()),
-            reports=state.round.reports,
-            suspects=state.suspects,
-            is_founding=state.is_founding,
+            current=state.quorums.current,
+            proposals=tuple(state.quorums.proposals.values()),
+            reports=state.suspicions.round.reports,
+            suspects=state.suspicions.suspects,
+            is_founding=state.quorums.is_founding,
             departed=state.departed,
             # These suspects may still be alive. They matter only if a member has said Goodbye.
             may_return=may_return(state) if state.departed else (),
@@ -327,7 +331,7 @@ class FailureRounds:
                 return []
             case Won(survivors):
                 out = self._judge_paths(survivors, now) + self._judge_build(now)
-                remaining = tuple(m for m in survivors if m not in state.suspects)
+                remaining = tuple(m for m in survivors if m not in state.suspicions.suspects)
                 return out + self._grant(remaining, now)
         raise AssertionError("unreachable")
 
@@ -349,10 +353,12 @@ class FailureRounds:
         broken, one of the two must go (broken_paths.py).
         """
         state = self._state
-        assert state.round is not None
-        assert state.current is not None
-        reports = state.round.reports
-        answered = [m for m in state.current.member_ids if m in reports and m not in state.suspects]
+        round_ = state.suspicions.round
+        assert round_ is not None
+        assert state.quorums.current is not None
+        reports = round_.reports
+        suspects = state.suspicions.suspects
+        answered = [m for m in state.quorums.member_ids if m in reports and m not in suspects]
 
         def dispensability(member: MemberId) -> int:
             """Score a member. Of the two ends of a broken path, the higher score is left out."""
@@ -370,14 +376,16 @@ class FailureRounds:
     def _judge_build(self, now: float) -> list[Effect]:
         """Suspect the members with which no process group can be built (failed_builds.py)."""
         state = self._state
-        assert state.round is not None
-        assert state.current is not None
-        failed_build = state.round.failed_build
+        round_ = state.suspicions.round
+        assert round_ is not None
+        assert state.quorums.current is not None
+        failed_build = round_.failed_build
         if failed_build is None:
             return []
-        members = state.current.member_ids
-        answers = state.round.reports
-        if any(m not in answers or m in state.suspects or m in state.departed for m in members):
+        members = state.quorums.current.member_ids
+        answers = round_.reports
+        suspects = state.suspicions.suspects
+        if any(m not in answers or m in suspects or m in state.departed for m in members):
             # A member that has died or left explains the failure.
             return []
         out: list[Effect] = []
@@ -389,22 +397,15 @@ class FailureRounds:
 
     def _tell_why_undecided(self, why: str, *, is_advice_withheld: bool = False) -> list[Effect]:
         """Tell the members and joiners, once, why the round cannot be decided."""
-        assert self._state.round is not None
-        if self._state.round.why_undecided == why:
+        round_ = self._state.suspicions.round
+        assert round_ is not None
+        if not round_.stay_undecided(why, is_advice_withheld=is_advice_withheld):
             return []
-        self._state.round.why_undecided = why
-        self._state.round.is_advice_withheld = is_advice_withheld
         sends: list[Effect] = [
-            *self._roster.send(Waiting(why), [*self._state.known_members, *self._joiners])
+            *self._roster.send(Waiting(why), [*self._state.quorums.known_members, *self._joiners])
         ]
-        return [*sends, Log("round waits", {"round": str(self._state.round.id), "why": why})]
+        return [*sends, Log("round waits", {"round": str(round_.id), "why": why})]
 
     def _grant(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
         """Close the round with a Grant, and make the proposal that the round has held up."""
         return close_round(self._state, survivors, now) + self._proposer.propose(now)
-
-
-def _drop_from_round(open_round: OpenRound, member: MemberId) -> None:
-    """Forget the member's answer, or stop waiting for it."""
-    open_round.reports.pop(member, None)
-    open_round.unanswered.discard(member)

@@ -3,7 +3,7 @@
 That is called *fencing* (rule G7a of docs/protocol.md). It ends a silent or stuck member, which may
 not end by itself.
 
-A Grant puts the suspects that it evicts into JobState's `left_out`, and lighthouse.py calls
+A Grant notes the suspects that it evicts (suspicions.py), and lighthouse.py calls
 `fence_left_out` at each tick. A disconnected agent gets its order when it reconnects.
 """
 
@@ -23,7 +23,7 @@ NOT_FENCED = (Cause.LEFT, Cause.BROKEN_PATH, Cause.WARMING_UP)
 def fence_left_out(state: JobState, book: WorkerBook, incidents: Incidents) -> list[Effect]:
     """Have agents kill the members that the last Grant left out."""
     out: list[Effect] = []
-    for member, cause in state.left_out.items():
+    for member, cause in state.suspicions.take_left_out().items():
         # The job might finish before this group has restarted. Its name is kept, so that such a
         # late restart can be refused (late_restarts.py).
         book.late_restarts.left_out.add(member.replica_id)
@@ -36,9 +36,8 @@ def fence_left_out(state: JobState, book: WorkerBook, incidents: Incidents) -> l
             # is missing too, this reports the node as lost.
             incidents.note_how_others_went_on(member)
         # The book keeps the order to kill, in case an agent is not connected now.
-        living_workers = book.condemn(workers, state.history)
+        living_workers = book.condemn(workers, state.quorums.history)
         out += _fence(book, living_workers)
-    state.left_out.clear()
     return out
 
 
@@ -67,10 +66,10 @@ def fence_on_reconnect(state: JobState, book: WorkerBook, workers: Iterable[str]
     The workers are spared if the members that went on have died since, because the job then
     needs the workers' state.
     """
-    condemned = book.to_fence(workers, state.history)
+    condemned = book.to_fence(workers, state.quorums.history)
     if not condemned:
         return []
-    job_needs_their_state = not state.ended and not state.has_holder()
+    job_needs_their_state = not state.quorums.ended and not state.has_holder()
     return [] if job_needs_their_state else _fence(book, condemned)
 
 

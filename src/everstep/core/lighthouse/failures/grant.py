@@ -14,38 +14,33 @@ The argument `state` is always the lighthouse's knowledge of the job, not the tr
 from everstep.core.events import EventKind, of_quorum
 from everstep.core.lighthouse.failures.decision import contradicting, resolve
 from everstep.core.lighthouse.state.eviction import evict
-from everstep.core.lighthouse.state.lighthouse_state import JobState, OpenRound
+from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.suspects import note_suspect
+from everstep.core.lighthouse.state.suspicions import OpenRound
 from everstep.core.messages import Effect, Grant, Send
 from everstep.core.types import Cause, Log, MemberId, OrderedSet, Quorum
 
 
 def close_round(state: JobState, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
     """Make the survivors the next quorum, and send them the decision."""
-    assert state.round is not None
-    assert state.current is not None
-    old = state.current
-    round_ = state.round
-    old_and_proposed = state.known_members
+    assert state.suspicions.round is not None
+    assert state.quorums.current is not None
+    old = state.quorums.current
+    round_ = state.suspicions.round
+    old_and_proposed = state.quorums.known_members
     reports = [round_.reports[m] for m in survivors]
     out: list[Effect] = []
     # A member whose report contradicts the others is faulty, and is left out as well.
     for report in contradicting(reports):
         out += note_suspect(state, report.member, Cause.CONTRADICTORY, f"it reports {report}")
-    survivors = tuple(m for m in survivors if m not in state.suspects)
+    survivors = tuple(m for m in survivors if m not in state.suspicions.suspects)
     # The resolution says what becomes of the interrupted step.
     resolution = resolve([round_.reports[m] for m in survivors])
     kept = OrderedSet(survivors)
     left_out = [m for m in old_and_proposed if m not in kept]
-    new = state.new_quorum({m.id: m for m in old.members if m.id in kept})
-    state.current = new
-    state.round = None
-    state.is_founding = False
-    state.proposals.clear()
-    state.latest_proposal = None
+    new = state.quorums.go_on_with({m.id: m for m in old.members if m.id in kept})
     # For each suspect, the cause for which it was suspected.
-    causes = dict(state.suspects)
-    state.suspects.clear()
+    causes = state.suspicions.close_round(left_out, now)
     # A group that has rejoined after a failure must not train past the job's end. Once all older
     # members have finished the training, the Grant names it as *relieved*: it votes on no further
     # step (ending.py).
@@ -55,8 +50,7 @@ def close_round(state: JobState, survivors: tuple[MemberId, ...], now: float) ->
         if not has_said_goodbye:
             # Depending on the cause, this records that the member's group has failed.
             state.ending.note_left_out(member, causes.get(member))
-        state.departed.pop(member, None)
-        state.leaving.discard(member)
+        state.end_membership(member)
     out.append(state.persist())
     # Survivors that have the old member list get only the difference, and the others the whole
     # list. `change` is one of these two forms, and `links` are the connections that get it.
@@ -72,9 +66,6 @@ def close_round(state: JobState, survivors: tuple[MemberId, ...], now: float) ->
         )
         out.append(Send(grant, links))
     out += _leave_out(state, left_out, old, round_, causes)
-    took_ms = (now - round_.opened_at) * 1000
-    # No step is lost, because a Grant never takes a committed step back.
-    state.how_others_went_on = f"others went on after {took_ms:.0f} ms, 0 steps lost"
     changed = of_quorum(
         EventKind.QUORUM_CHANGED,
         new,
@@ -82,7 +73,7 @@ def close_round(state: JobState, survivors: tuple[MemberId, ...], now: float) ->
         round_id=round_.id,
         step=resolution.step,
         action=resolution.action.name.lower(),
-        evidence=state.how_others_went_on,
+        evidence=state.suspicions.how_others_went_on,
     )
     out.append(changed)
     return out
@@ -114,10 +105,8 @@ def _leave_out(
             # This joiner was only proposed. It stays a joiner.
             continue
         else:
-            state.joiners.discard(member)
+            state.stop_joining(member)
             evicted.append(member)
-    # Note the evicted suspects for fencing.py, which may have their processes killed.
-    state.left_out.update((member, causes[member]) for member in evicted if member in causes)
     out: list[Effect] = []
     for member in evicted:
         why = _why_left_out(state, member, causes.get(member))
@@ -126,9 +115,9 @@ def _leave_out(
 
 
 def _make_joiner_without_state(state: JobState, member: MemberId) -> None:
-    state.joiners.add(member)
+    state.begin_joining(member)
     # The member lives on. "Gone" means only that its group holds no training state.
-    state.note_gone(member.replica_id)
+    state.holders.note_gone(member.replica_id)
 
 
 def _why_left_out(state: JobState, member: MemberId, cause: Cause | None) -> str:
@@ -144,14 +133,13 @@ def _why_left_out(state: JobState, member: MemberId, cause: Cause | None) -> str
 
 def abandon_founding(state: JobState) -> list[Effect]:
     """Start the history again: all holders of the initial state died before any commit."""
-    assert state.round is not None
-    assert state.current is not None
-    out: list[Effect] = [Log("founding abandoned", {"quorum": str(state.current.id)})]
-    for member in state.current.member_ids:
-        if member in state.round.reports and state.roster.is_connected(member):
+    assert state.suspicions.round is not None
+    assert state.quorums.current is not None
+    out: list[Effect] = [Log("founding abandoned", {"quorum": str(state.quorums.current.id)})]
+    for member in state.quorums.current.member_ids:
+        if member in state.suspicions.round.reports and state.roster.is_connected(member):
             _make_joiner_without_state(state, member)
         else:
             out += evict(state, member, "the first quorum is formed again, without it")
-    state.forget_quorums()
-    state.history = ""
+    state.forget_history()
     return [*out, state.persist()]

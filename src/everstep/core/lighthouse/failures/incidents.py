@@ -73,7 +73,7 @@ class Incidents:
             return
         agent_of = self._book.agent_of
         link = next((agent_of[name] for name in worker_names if name in agent_of), None)
-        self._aftermaths[group] = _Aftermath(self._state.how_others_went_on, link)
+        self._aftermaths[group] = _Aftermath(self._state.suspicions.how_others_went_on, link)
         # No connected agent runs these workers, and no agent has reported their end.
         is_agent_missing = link is None and not self._book.why_ended(worker_names)
         if is_agent_missing and self._missing_agent_means_dead_node(member):
@@ -123,7 +123,7 @@ class Incidents:
         """Tell every agent of each failure, once it is known whether the others go on or wait."""
         if not self._pending_failures or not self._is_outcome_known():
             return []
-        round_ = self._state.round
+        round_ = self._state.suspicions.round
         out: list[Effect] = []
         has_job_stepped = any(map(_has_stepped, self._roster.peers()))
         connected = {
@@ -159,7 +159,7 @@ class Incidents:
 
     def _is_outcome_known(self) -> bool:
         """Return whether it is clear by now what the other groups do: go on, or wait."""
-        round_ = self._state.round
+        round_ = self._state.suspicions.round
         if round_ is None:
             return not any(map(self._is_awaited, self._pending_failures))
         # `why_undecided` is empty while the round still collects answers. It is set once the round
@@ -172,7 +172,7 @@ class Incidents:
         Suppose that a group fails while no lighthouse runs. The next lighthouse first gives all
         members time to reconnect, and opens a round for the group only after that time.
         """
-        current = self._state.current
+        current = self._state.quorums.current
         not_yet_reconnected = self._state.return_deadlines
         return current is not None and any(
             m.replica_id == failed.group and current.is_member(m) for m in not_yet_reconnected

@@ -20,7 +20,7 @@ from everstep.core.types import MemberId
 
 
 class StuckMembers:
-    """Follows the members' progress, and keeps JobState's `stuck`."""
+    """Follows the members' progress, and notes in the JobState which of them are stuck."""
 
     def __init__(self, state: JobState, rounds: FailureRounds, proposer: Proposer) -> None:
         self._state = state
@@ -35,7 +35,7 @@ class StuckMembers:
 
     def probe(self, now: float) -> list[Send]:
         """Ask the members that seem to be stuck for a heartbeat at once."""
-        self._progress.keep_only(self._state.current)
+        self._progress.keep_only(self._state.quorums.current)
         return self._roster.send(Probe(), self._progress.ask(now))
 
     def next_deadline(self) -> float | None:
@@ -46,11 +46,11 @@ class StuckMembers:
         """Suspect the member if this heartbeat shows that it is stuck, or too slow to warm up."""
         state = self._state
         member = peer.member
-        if not state.is_current(member) or member in state.suspects:
+        if not state.quorums.is_current(member) or member in state.suspicions.suspects:
             self._progress.forget(member)
             return self._clear_if_progressing(member, beat)
         self._progress.beat(member, beat, now)
-        if state.round is not None:
+        if state.suspicions.round is not None:
             return []
         # There are three reasons to go on without a member: it hangs, its first steps keep the
         # others from training, or its first steps keep the leavers from leaving.
@@ -68,12 +68,12 @@ class StuckMembers:
                 self._proposer.handover.stop_awaiting_joiners()
         if stuck is None:
             return []
-        state.stuck[member] = stuck.cause
+        state.suspicions.note_stuck(member, stuck.cause)
         return self._rounds.suspect(member, stuck.cause, stuck.detail, now)
 
     def _can_go_on_without(self, newcomer: Peer) -> bool:
         """Return whether enough members remain to commit without this one, which is warming up."""
-        members = self._state.current.member_ids if self._state.current is not None else ()
+        members = self._state.quorums.member_ids
         peers = [
             peer
             for peer in map(self._roster.of, members)
@@ -89,13 +89,15 @@ class StuckMembers:
         """
         state = self._state
         is_about_to_be_evicted = (
-            state.round is not None and state.is_current(member) and member in state.stuck
+            state.suspicions.round is not None
+            and state.quorums.is_current(member)
+            and member in state.suspicions.stuck
         )
         # WAITING means that the member has reached a collective, or awaits a decision.
         has_progressed = beat.activity is Activity.WAITING
         if not (is_about_to_be_evicted and has_progressed):
             return []
-        del state.stuck[member]
+        state.suspicions.note_progress(member)
         return [
             *clear_suspicion(self._state, member, "it moves on"),
             *self._rounds.notice_again(member),

@@ -19,7 +19,7 @@ def donor_for(state: JobState, request: AskDonor) -> Donor:
     """
     holders = [
         peer
-        for peer in state.holders()
+        for peer in state.connected_holders()
         if peer.member.replica_id != request.replica_id and peer.member not in state.leaving
     ]
     min_replicas = max(

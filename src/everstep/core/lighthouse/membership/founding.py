@@ -6,18 +6,19 @@ happens while some group may still hold the job's state in memory. So this file 
 the old history is given up: when all its holders are dead, or when the operator says so. This is
 rule G8 of docs/protocol.md.
 
-In this file, *members* are those in `JobState.known_members`: the members of the current quorum,
+In this file, *members* are those in `Quorums.known_members`: the members of the current quorum,
 and also the joiners that are proposed for the next quorum. A group is *missed* if it may hold
 training state outside of the quorum. Once a process of that group has connected and says that it
-does, the process is a *stranger*, and the group stays in `JobState.missed`.
+does, the process is a *stranger*, and the group stays in `Holders.missed`.
 """
 
 from collections.abc import Sequence
 
 from everstep.core.events import EventKind, JobEvent, Publish, of_quorum
 from everstep.core.lighthouse.state import operator_advice, releases
-from everstep.core.lighthouse.state.lighthouse_state import KNOWN_DEAD, JobState
+from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
+from everstep.core.lighthouse.state.suspicions import KNOWN_DEAD
 from everstep.core.messages import Close, Effect, Refused, Send, Switch, Waiting
 from everstep.core.types import Cause, Log, MemberId, OrderedSet, RefusalCode, genesis
 
@@ -57,7 +58,7 @@ class Founding:
         self._next_broadcast_at = 0.0
 
     def next_deadline(self) -> float | None:
-        return self._deadline if self._state.current is None else None
+        return self._deadline if self._state.quorums.current is None else None
 
     def extend_deadline(self, seconds: float) -> None:
         if self._deadline is not None:
@@ -66,7 +67,7 @@ class Founding:
     @property
     def why_waiting(self) -> str:
         """What a new history waits for, or "" if none is about to start."""
-        return self._why_waiting if self._joiners and self._state.current is None else ""
+        return self._why_waiting if self._joiners and self._state.quorums.current is None else ""
 
     @property
     def is_advice_withheld(self) -> bool:
@@ -79,15 +80,15 @@ class Founding:
     def try_found(self, now: float) -> list[Effect]:
         """Found a history if it is time, or tell the joiners what they wait for."""
         state = self._state
-        has_quorum = state.current is not None
-        has_unfinished_history = bool(state.history) and not state.ended
+        has_quorum = state.quorums.current is not None
+        has_unfinished_history = bool(state.quorums.history) and not state.quorums.ended
         if has_quorum or has_unfinished_history:
             self._deadline = None
             return []
         # After a damaged journal, it is unknown which groups hold training state. But once every
         # group of the job waits as a joiner, it is clear that none does.
-        if state.are_holders_unknown and self._are_all_groups_joiners():
-            state.are_holders_unknown = False
+        if state.holders.are_unknown and self._are_all_groups_joiners():
+            state.holders.rule_out_unknown()
         if self._joiners and self._may_anybody_hold_state():
             self._deadline = None
             why = self.why_nothing_begins(now)
@@ -139,18 +140,18 @@ class Founding:
 
     def _may_anybody_hold_state(self) -> bool:
         """Return whether some group may hold training state that is not known to be outdated."""
-        return bool(self._state.missed) or self._state.are_holders_unknown
+        return bool(self._state.holders.missed) or self._state.holders.are_unknown
 
     def why_nothing_begins(self, now: float) -> str:
         """Return who may hold state while there is no quorum, and what to do; "" if nobody may."""
         state = self._state
-        if state.current is not None or not self._may_anybody_hold_state():
+        if state.quorums.current is not None or not self._may_anybody_hold_state():
             return ""
         if operator_advice.has_just_begun(state, now):
             return operator_advice.JUST_BEGUN
         if text_about_missed := operator_advice.describe_missed(state, now):
             return f"{text_about_missed}. Nothing begins beside them"
-        if state.strangers:
+        if state.holders.strangers:
             return "the lighthouse is learning about the job from the groups that hold its state"
         return (
             "the lighthouse's journal could not be read, so nobody knows which groups hold the "
@@ -167,10 +168,10 @@ class Founding:
         # Judge only when a failure round is open and has all its answers. There must also be a
         # quorum with members to give up.
         if (
-            state.round is None
-            or state.round.unanswered
-            or state.current is None
-            or not state.current.members
+            state.suspicions.round is None
+            or state.suspicions.round.unanswered
+            or state.quorums.current is None
+            or not state.quorums.current.members
         ):
             return []
         if not self._has_every_member_lost_state():
@@ -179,24 +180,26 @@ class Founding:
         # Dropping the dead quorum is of use only if somebody is here to take its place. Joiners and
         # stateless members can found a new history. Or the quorum that a stranger has trained in
         # can become the current one (strangers_quorum.py).
-        can_somebody_take_over = bool(self._joiners or stateless or state.strangers)
+        can_somebody_take_over = bool(self._joiners or stateless or state.holders.strangers)
         if not can_somebody_take_over:
             return []
         # Record that the members' groups hold no training state any more. Exception: a group still
         # holds state if one of its processes is a stranger.
-        for member in state.known_members:
-            if member.replica_id not in state.strangers:
-                state.note_gone(member.replica_id)
+        for member in state.quorums.known_members:
+            if member.replica_id not in state.holders.strangers:
+                state.holders.note_gone(member.replica_id)
         why = "every member that held the state is dead"
-        lost = JobEvent(kind=EventKind.HISTORY_LOST, quorum_id=str(state.current.id), evidence=why)
+        lost = JobEvent(
+            kind=EventKind.HISTORY_LOST, quorum_id=str(state.quorums.current.id), evidence=why
+        )
         return [Publish(lost), *self.forget_history(keep=stateless)]
 
     def _has_every_member_lost_state(self) -> bool:
         """Return whether each member either is alive without state, or counts as dead."""
         # The names of the joiners' groups. The loop collects them when it first needs them.
         joining_groups: OrderedSet[str] = OrderedSet()
-        for member in self._state.known_members:
-            cause = self._state.suspects.get(member)
+        for member in self._state.quorums.known_members:
+            cause = self._state.suspicions.suspects.get(member)
             if self._is_stateless(member) or cause in self.known_dead:
                 continue
             if cause not in SIGNS_OF_DEATH:
@@ -210,7 +213,9 @@ class Founding:
         return True
 
     def _stateless_members(self) -> list[MemberId]:
-        return [member for member in self._state.known_members if self._is_stateless(member)]
+        return [
+            member for member in self._state.quorums.known_members if self._is_stateless(member)
+        ]
 
     def _is_stateless(self, member: MemberId) -> bool:
         """Return whether the member is known to hold no training state.
@@ -220,7 +225,7 @@ class Founding:
         - The member has told the open failure round that it has no state.
         - The member is so far only proposed for the next quorum, and still waits as a joiner.
         """
-        round_ = self._state.round
+        round_ = self._state.suspicions.round
         report = round_.reports.get(member) if round_ is not None else None
         return member in self._joiners or (report is not None and not report.has_state)
 
@@ -233,8 +238,8 @@ class Founding:
         stateless = self._stateless_members()
         lost = JobEvent(kind=EventKind.HISTORY_LOST, evidence="the operator starts a new history")
         out: list[Effect] = [Publish(lost)]
-        given_up = [m for m in state.known_members if m not in stateless]
-        state.is_state_given_up = True
+        given_up = [m for m in state.quorums.known_members if m not in stateless]
+        state.quorums.give_state_up()
         out += self.forget_history(keep=stateless)
         for member in given_up:
             out += self._roster.send(Refused(RefusalCode.JOB_ENDED, GIVEN_UP, member), [member])
@@ -246,14 +251,13 @@ class Founding:
         The members in `keep` become joiners if they are connected. All other members are evicted.
         """
         state = self._state
-        self._joiners.update(OrderedSet(filter(self._roster.is_connected, keep)))
-        for member in state.known_members:
+        for member in filter(self._roster.is_connected, keep):
+            state.begin_joining(member)
+        for member in state.quorums.known_members:
             if member not in keep:
                 state.evict(member)
         closing = self._close_links_of_the_dead()
-        state.forget_quorums()
-        state.history = ""
-        state.ended = False
+        state.forget_history()
         return [state.persist(), *closing]
 
     def _close_links_of_the_dead(self) -> list[Close]:
@@ -271,8 +275,8 @@ class Founding:
         # A member that the operator has declared dead also has the cause PROCESS_EXITED.
         dead = [
             member
-            for member, cause in state.suspects.items()
-            if cause is Cause.PROCESS_EXITED and member not in state.stuck
+            for member, cause in state.suspicions.suspects.items()
+            if cause is Cause.PROCESS_EXITED and member not in state.suspicions.stuck
         ]
         why = "this member was taken for dead: say Hello again"
         return [Close(link, why) for link in self._roster.links_of(dead)]
@@ -293,7 +297,7 @@ class Founding:
         if founders and not outdated:
             return self._found(founders) + releases.warn_kept_out(self._state, self._joiners)
         for member in outdated:
-            del self._joiners[member]
+            self._state.stop_joining(member)
         self._deadline = now + self._state.config.join_timeout_s
         return list(self._roster.send(releases.OUTLIVED, outdated))
 
@@ -309,35 +313,26 @@ class Founding:
         # among them.
         steps = {peer.member: peer.hello.start_step for peer in peers}
         start_step = max(steps.values())
-        first = state.new_quorum(members)
+        first = state.found_history(members, start_step)
         furthest = next(member for member in first.member_ids if steps[member] == start_step)
         # `init_sync` is an option of the scripts. With it, all members copy the training state of
         # `furthest`. Without it, each member keeps its own.
         init_sync = any(peer.hello.init_sync for peer in peers)
         for peer in peers:
             peer.holds_state = peer.member == furthest or not init_sync
-        state.history = f"{state.config.history}-{first.id}"
-        state.enter(first)
-        state.ending.history_begins(members)
-        state.is_founding = True
-        state.ended = False
-        state.is_state_given_up = False
-        state.start_step = start_step
-        for member in members:
-            del self._joiners[member]
         self._deadline = None
         self._why_waiting = ""
         self._is_advice_withheld = False
         # The job may later begin again with fewer groups.
         self._reset_group_counts()
-        lineage = genesis(state.history, start_step)
+        lineage = genesis(state.quorums.history, start_step)
         out: list[Effect] = [state.persist()]
         source = furthest if init_sync else None
         # Switch tells the members to enter the quorum. With `base=None` it lists all the members.
         lists_and_links = self._roster.member_lists_for(first, base=None, members=first.member_ids)
         for member_list, links in lists_and_links:
             out.append(Send(Switch(first.id, member_list, lineage, source), links))
-        why = f"history {state.history}, initial state from {source or 'each member'}"
+        why = f"history {state.quorums.history}, initial state from {source or 'each member'}"
         return [
             *out,
             of_quorum(EventKind.JOB_FOUNDED, first, before=None, step=start_step, evidence=why),

@@ -1,6 +1,7 @@
 """Ends a job once its members have left on purpose (rule G9 of docs/protocol.md).
 
-lighthouse.py calls `end_if_all_left` at each tick. The decision rests on these fields of JobState:
+lighthouse.py calls `end_if_all_left` at each tick. The decision rests on these parts of the
+JobState:
 
     current     the current quorum
     departed    maps each member that has said Goodbye to whether it held the weights then
@@ -60,27 +61,27 @@ class JobEnd:
     def _has_everybody_gone(self) -> bool:
         """Return whether nobody remains to train, and at least one member has left on purpose."""
         state = self._state
-        if state.current is None:
+        if state.quorums.current is None:
             return False
-        if not state.current.members:
+        if not state.quorums.current.members:
             # The last members have all left at one step boundary.
             return True
         # This method runs at every tick. So first try a cheap test, which rules out the end
         # without iterating over the members.
-        if self._gone_at_most() < len(state.current.members):
+        if self._gone_at_most() < len(state.quorums.current.members):
             return False
         # At least one member must have said Goodbye while it held the weights. If all holders have
         # failed instead, the job has not ended, and founding.py decides how it goes on.
         if not any(state.departed.values()):
             return False
-        members = state.current.member_ids
+        members = state.quorums.current.member_ids
         is_job_finished = any(map(self._has_finished, members))
         # A member is gone if it has said Goodbye, or shows a sign of death. Silence is not such a
         # sign. In a finished job, a member that still waits for the weights counts as gone too,
         # since it has nothing left to train.
         return all(
             m in state.departed
-            or state.suspects.get(m) in SIGNS_OF_DEATH
+            or state.suspicions.suspects.get(m) in SIGNS_OF_DEATH
             or (is_job_finished and self._waits_for_weights(m))
             for m in members
         )
@@ -91,8 +92,8 @@ class JobEnd:
         Every member that is gone is in at least one of the three collections that are counted here.
         """
         state = self._state
-        reports = state.round.reports if state.round is not None else ()
-        return len(state.departed) + len(state.suspects) + len(reports)
+        reports = state.suspicions.round.reports if state.suspicions.round is not None else ()
+        return len(state.departed) + len(state.suspicions.suspects) + len(reports)
 
     def _has_finished(self, member: MemberId) -> bool:
         """Return whether the member has said Goodbye with the weights, and was not asked to leave.
@@ -109,7 +110,8 @@ class JobEnd:
         At the job's end this happens as follows. The vote on the final step lets a joiner in. The
         other members then leave, so nobody sends the weights to the new member.
         """
-        report = self._state.round.reports.get(member) if self._state.round is not None else None
+        round_ = self._state.suspicions.round
+        report = round_.reports.get(member) if round_ is not None else None
         return report is not None and not report.has_state
 
     def _end_job(self, now: float) -> list[Effect]:
@@ -117,7 +119,7 @@ class JobEnd:
         state = self._state
         self._ends_at = None
         out: list[Effect] = []
-        members = state.current.member_ids if state.current is not None else ()
+        members = state.quorums.member_ids
         finishers = OrderedSet(m.replica_id for m in members if self._has_finished(m))
         # A group may have finished while the others trained on. It is no longer in `members`.
         earlier_finishers = state.ending.finished
@@ -135,20 +137,18 @@ class JobEnd:
             if member not in state.departed and self._waits_for_weights(member)
         ]
         out += self._roster.send(JOB_FINISHED if finishers else ENDED_MEANWHILE, refused)
-        for member in state.known_members:
+        for member in state.quorums.known_members:
             # Stop watching the disconnected members only. A connected one may still send messages.
             if not self._roster.is_connected(member):
                 self._detector.forget(member)
         for member in refused:
-            self._joiners.discard(member)
-        ended_history = state.history
+            state.stop_joining(member)
+        ended_history = state.quorums.history
         # The weights of all quorums of this history (`issued`) are obsolete now.
-        state.mark_obsolete(state.issued)
+        state.holders.mark_obsolete(state.quorums.issued)
         out += self._founding.forget_history(keep=tuple(self._joiners))
-        # `forget_history` has cleared `history` and `ended`. Set both, because the journal must say
-        # which history has ended.
-        state.history = ended_history
-        state.ended = True
+        # The journal must say which history has ended.
+        state.quorums.note_end_of(ended_history)
         return [
             *out,
             state.persist(),

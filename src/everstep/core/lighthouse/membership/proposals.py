@@ -58,13 +58,13 @@ class Proposer:
         joiner is ready in time. Then all members leave at the same step, and the job ends.
         """
         state = self._state
-        current = state.current
+        current = state.quorums.current
         self._is_proposal_deferred = False
         self.handover.expire(now)
         # No proposal is made during a round. This method is called again after the Grant.
-        if state.round is not None or current is None or not current.members:
+        if state.suspicions.round is not None or current is None or not current.members:
             return []
-        if not (self._joiners or state.leaving or state.latest_proposal or self.is_stopped):
+        if not (self._joiners or state.leaving or state.quorums.latest_proposal or self.is_stopped):
             return []
         if now < self._propose_at:
             self._is_proposal_deferred = True
@@ -75,16 +75,14 @@ class Proposer:
             # An older incarnation of a joiner is still a member. The news of its death is on the
             # way.
             return []
-        latest = state.latest_proposal or current
+        latest = state.quorums.latest_proposal or current
         if set(members) == set(latest.member_ids):
             return []
         # A current member hosts the new quorum's store, since a joiner's may not be up yet.
         store = next((m.store for m in current.members if m.id in members), current.store)
         pause_s = state.config.proposal_pause_s * len(current.members)
         self._propose_at = now + pause_s if pause_s >= PROPOSAL_PAUSE_MIN_S else 0.0
-        new = state.new_quorum(members, store=store)
-        state.proposals[new.id] = new
-        state.latest_proposal = new
+        new = state.quorums.propose(members, store)
         out: list[Effect] = [state.persist()]
         for change, links in self._roster.member_lists_for(new, current, current.member_ids):
             out.append(Send(Proposal(new.id, change), links))
@@ -111,7 +109,7 @@ class Proposer:
                 continue
             # A group that was evicted for failing to reach a member must pause before it returns.
             is_paused = self._state.paths.pause_of(member.replica_id) is not None
-            if is_paused or member in self._state.suspects:
+            if is_paused or member in self._state.suspicions.suspects:
                 continue
             if not self._runs_release(peer, job_releases):
                 continue
@@ -131,19 +129,21 @@ class Proposer:
 
     def resend_proposal(self, member: MemberId) -> list[Effect]:
         """Send the latest proposal to a member that may have missed it."""
-        proposal = self._state.latest_proposal
+        proposal = self._state.quorums.latest_proposal
         if proposal is None:
             return []
-        member_lists = self._roster.member_lists_for(proposal, self._state.current, [member])
+        member_lists = self._roster.member_lists_for(
+            proposal, self._state.quorums.current, [member]
+        )
         return [Send(Proposal(proposal.id, change), links) for change, links in member_lists]
 
     def stop(self) -> None:
         """Make every member leave, including any that is just joining, and admit no new ones."""
-        self._stopped_history = self._state.history
+        self._stopped_history = self._state.quorums.history
 
     @property
     def is_stopped(self) -> bool:
-        return self._stopped_history == self._state.history
+        return self._stopped_history == self._state.quorums.history
 
     # ---- its adoption (G4)
 
@@ -154,22 +154,13 @@ class Proposer:
         """
         state = self._state
         if (
-            state.current is None
-            or quorum_id <= state.current.id
-            or quorum_id not in state.proposals
+            state.quorums.current is None
+            or quorum_id <= state.quorums.current.id
+            or quorum_id not in state.quorums.proposals
         ):
             return False
-        old = state.current
-        new = state.proposals[quorum_id]
-        state.enter(new)
-        state.is_founding = False
-        # Any change that is still pending is proposed again under a new id, because the members
-        # that have just entered never got the earlier proposal.
-        state.latest_proposal = None
-        for other in [q for q in state.proposals if q <= quorum_id]:
-            del state.proposals[other]
-        for member in new.member_ids:
-            self._joiners.discard(member)
+        old = state.quorums.current
+        new = state.adopt_proposal(quorum_id)
         announcements: list[Effect] = [of_quorum(EventKind.QUORUM_CHANGED, new, old)]
         for member in [m for m in old.member_ids if not new.is_member(m)]:
             # A member that has said Goodbye has had its MEMBER_LEFT event already.
@@ -179,11 +170,9 @@ class Proposer:
                 announcements.append(
                     of_member(EventKind.MEMBER_LEFT, member, quorum=old, evidence=why)
                 )
-            state.leaving.discard(member)
-            state.suspects.pop(member, None)
-            state.departed.pop(member, None)
+            state.end_membership(member)
             state.evict(member)
-            state.note_gone(member.replica_id)
+            state.holders.note_gone(member.replica_id)
             refusal = Refused(
                 RefusalCode.DRAINED, "the others went on without it, as requested", member
             )
@@ -197,8 +186,8 @@ class Proposer:
 
         The Switch tells a joiner, which is a member since the adoption, to enter the quorum now.
         """
-        state = self._state
-        assert state.current is not None
-        unaware = self._roster.unaware_of(state.current)
-        member_lists = self._roster.member_lists_for(state.current, base=None, members=unaware)
-        return [Send(Switch(state.current.id, change), links) for change, links in member_lists]
+        current = self._state.quorums.current
+        assert current is not None
+        unaware = self._roster.unaware_of(current)
+        member_lists = self._roster.member_lists_for(current, base=None, members=unaware)
+        return [Send(Switch(current.id, change), links) for change, links in member_lists]

@@ -6,7 +6,7 @@ calls these functions for each Hello that it judges.
 
 `state` is always the lighthouse's JobState. A process's state is its training state: the weights.
 
-Each record has an id, which messages call `lighthouse`. `state.record_id` is the id of this
+Each record has an id, which messages call `lighthouse`. `state.quorums.record_id` is the id of this
 record. `hello.lighthouse` is the id of the record under which the process was last welcomed. An old
 copy has the same id as its original, but a lighthouse that has lost its record makes a new id.
 
@@ -37,15 +37,15 @@ def is_outdated(state: JobState, hello: Hello, branch: Branch | None) -> bool:
     of quorum 7 connect. Its quorum does not descend from the new one, so the result is False. The
     job now has two training states, and the operator chooses between them (rivals.py).
     """
-    served = state.served
-    if served is None or hello.lighthouse != state.record_id:
+    served = state.quorums.served
+    if served is None or hello.lighthouse != state.quorums.record_id:
         return False
     # The process's weights descend from the current quorum, and have reached a quorum that is
     # missing from the record. `has_issued` is True for the quorum ids that the record knows.
     has_later_state = (
         branch is not None
         and branch.continues(served)
-        and not state.has_issued(hello.lighthouse, branch.newest)
+        and not state.quorums.has_issued(hello.lighthouse, branch.newest)
     )
     # Even a process without weights may have heard of a later quorum.
     return has_later_state or _knows_later_quorum(state, hello, served)
@@ -68,13 +68,12 @@ def drop_quorums(state: JobState, hello: Hello, now: float) -> list[Effect]:
 
     The members of those quorums count as missed, since each of them may hold later weights.
     """
-    served = state.served
+    served = state.quorums.served
     why = f"{hello.report.member} knows quorum {hello.report.newest}, which the journal never had"
-    for member in state.known_members:
-        state.note_missed(member.replica_id, now, served)
+    for member in state.quorums.known_members:
+        state.holders.note_missed(member.replica_id, now, served)
     closing = close_links(state, "the lighthouse's journal is out of date: say Hello again")
-    state.forget_quorums()
-    state.history = ""
+    state.forget_history()
     return [state.persist(), Log("journal is out of date", {"why": why}), *closing]
 
 
@@ -82,15 +81,15 @@ def _brings_news(state: JobState, hello: Hello) -> bool:
     """Return whether the newest quorum that the process has heard of is news to the lighthouse.
 
     A quorum from another record is always news. A quorum from this record is news if the record
-    lacks it, and its id is above `state.highest_id_seen`.
+    lacks it, and its id is above `state.quorums.highest_id_seen`.
     """
     newest = hello.report.newest
-    if newest is None or state.has_issued(hello.lighthouse, newest):
+    if newest is None or state.quorums.has_issued(hello.lighthouse, newest):
         return False
-    is_from_other_record = hello.lighthouse != state.record_id
+    is_from_other_record = hello.lighthouse != state.quorums.record_id
     # `highest_id_seen` is the highest quorum id of this record that the lighthouse has read, in the
     # journal or in an earlier Hello. The comparison keeps a repeated Hello from being news again.
-    return is_from_other_record or newest > state.highest_id_seen
+    return is_from_other_record or newest > state.quorums.highest_id_seen
 
 
 def miss_peers_of(state: JobState, hello: Hello, now: float) -> list[Effect]:
@@ -102,10 +101,10 @@ def miss_peers_of(state: JobState, hello: Hello, now: float) -> list[Effect]:
     Nobody is marked if the operator has given the job's weights up, or if a connected member holds
     the current quorum's weights (`has_holder`).
     """
-    if not _brings_news(state, hello) or state.is_state_given_up or state.has_holder():
+    if not _brings_news(state, hello) or state.quorums.is_state_given_up or state.has_holder():
         return []
     others = (name for name in hello.peers if name != hello.report.member.replica_id)
-    are_newly_missed = [state.note_missed(name, now, branch=None) for name in others]
+    are_newly_missed = [state.holders.note_missed(name, now, branch=None) for name in others]
     return [state.persist()] if any(are_newly_missed) else []
 
 
@@ -113,36 +112,28 @@ def advance_ids_past(state: JobState, hello: Hello) -> None:
     """Begin a later epoch if needed, so that the next ids exceed all that the process knows.
 
     The id of a quorum or of a failure round is a pair: an *epoch* and a sequence number. The
-    lighthouse issues ids of `state.epoch`, so a later epoch gives higher ids.
+    lighthouse issues ids of `state.quorums.epoch`, so a later epoch gives higher ids.
 
-    This function also keeps `state.highest_id_seen` up to date.
+    This function also keeps `state.quorums.highest_id_seen` up to date.
     """
     newest = hello.report.newest or QuorumId(0, 0)
-    if hello.lighthouse == state.record_id:
-        state.highest_id_seen = max(state.highest_id_seen, newest)
+    if hello.lighthouse == state.quorums.record_id:
+        state.quorums.note_seen(newest)
         # The process's ids come from this record. A new epoch is needed only if they exceed the
         # most recent ids that the lighthouse has issued.
-        quorum_limit = QuorumId(state.epoch, state.seq)
-        round_limit = FailureRound(state.epoch, state.rounds_opened)
+        quorum_limit = QuorumId(state.quorums.epoch, state.quorums.seq)
+        round_limit = FailureRound(state.quorums.epoch, state.suspicions.rounds_opened)
     else:
         # The process's ids come from another record, so they could collide with any id of the
         # present epoch. A new epoch is needed if they belong to the present epoch or a later one.
-        quorum_limit = QuorumId(state.epoch, 0)
-        round_limit = FailureRound(state.epoch, 0)
+        quorum_limit = QuorumId(state.quorums.epoch, 0)
+        round_limit = FailureRound(state.quorums.epoch, 0)
     if newest > quorum_limit or hello.round > round_limit:
-        state.begin_epoch(max(newest.epoch, hello.round.epoch) + 1)
+        state.quorums.begin_epoch(max(newest.epoch, hello.round.epoch) + 1)
 
 
 def close_links(state: JobState, why: str) -> list[Effect]:
     """Forget every process. Those that live say Hello again, which is judged as usual."""
-    out: list[Effect] = []
-    for peer in list(state.roster.peers()):
-        if peer.link is not None:
-            out.append(Close(peer.link, why))
-        state.detector.forget(peer.member)
-        state.roster.forget(peer.member)
-    for member in state.known_members:
-        state.detector.forget(member)
-    state.joiners.clear()
-    state.return_deadlines.clear()
-    return out
+    links = [peer.link for peer in state.roster.peers() if peer.link is not None]
+    state.forget_processes()
+    return [Close(link, why) for link in links]

@@ -40,24 +40,24 @@ class Rivals:
     def states(self, now: float) -> list[Rival]:
         """Return the states between which the operator has to choose, the served one first."""
         job = self._state
-        served = job.served
+        served = job.quorums.served
         # The *holders* are the connected members that hold the served state.
-        if served is None or not job.strangers or not job.has_holder():
+        if served is None or not job.holders.strangers or not job.has_holder():
             return []
         # A stranger *is here* if the lighthouse has heard from it recently.
         rival_strangers = [
             stranger
-            for stranger in job.strangers.values()
+            for stranger in job.holders.strangers.values()
             if stranger.is_here(now) and not served.continues(stranger.branch)
         ]
         if not rival_strangers:
             return []
-        holders = list(job.holders())
+        holders = list(job.connected_holders())
         step = max(max(peer.heartbeat.step, peer.hello.report.step) for peer in holders)
         names = [peer.member.replica_id for peer in holders]
         # The operator chooses a state by naming one of its groups. A member and a stranger may have
         # the same name, and `keep` then picks the stranger. So leave such names out here.
-        rivals = [Rival([name for name in names if name not in job.strangers], step)]
+        rivals = [Rival([name for name in names if name not in job.holders.strangers], step)]
         # If one stranger's state descends from another's, only the descendant is listed.
         for branch in strangers_quorum.newest_branches(rival_strangers):
             reports = [s.hello.report for s in rival_strangers if s.branch == branch]
@@ -83,7 +83,9 @@ class Rivals:
         if not choice or self._has_warned:
             return []
         self._has_warned = True
-        sends = self._roster.send(Waiting(choice, is_warning=True), self._state.known_members)
+        sends = self._roster.send(
+            Waiting(choice, is_warning=True), self._state.quorums.known_members
+        )
         return [*sends, Log("two states", {"why": choice})]
 
     def can_keep(self, group: str, now: float) -> bool:
@@ -94,7 +96,7 @@ class Rivals:
         """
         if not any(group in rival.groups for rival in self.states(now)):
             return False
-        stranger = self._state.strangers.get(group)
+        stranger = self._state.holders.strangers.get(group)
         return (
             stranger is None or strangers_quorum.quorum_of(self._state, stranger.branch) is not None
         )
@@ -111,26 +113,21 @@ class Rivals:
         job = self._state
         if not self.can_keep(group, now):
             return []
-        chosen_stranger = job.strangers.get(group)
-        kept = chosen_stranger.branch if chosen_stranger is not None else job.served
+        chosen_stranger = job.holders.strangers.get(group)
+        kept = chosen_stranger.branch if chosen_stranger is not None else job.quorums.served
         assert kept is not None
-        for stranger in job.strangers.values():
+        for stranger in job.holders.strangers.values():
             has_diverged = not (kept.continues(stranger.branch) or stranger.branch.continues(kept))
             if has_diverged:
                 # `report.newest` is the stranger's own quorum, or a later one that was proposed to
                 # it. The stranger may enter the proposed quorum before its next Hello, and its
                 # state must still count as obsolete then. So extend the branch to that quorum.
                 newest = stranger.hello.report.newest or stranger.branch.newest
-                job.mark_obsolete(msgspec.structs.replace(stranger.branch, newest=newest))
+                job.holders.mark_obsolete(msgspec.structs.replace(stranger.branch, newest=newest))
         out: list[Effect] = [Log("state chosen", {"group": group, "history": kept.history})]
-        # Remember only the strangers that hold the kept state or an ancestor of it. The others are
-        # judged again at their next Hello.
-        job.strangers = {n: s for n, s in job.strangers.items() if kept.continues(s.branch)}
-        # `missed` names the groups that the job waits for, because they may hold state outside the
-        # quorum. Now that the operator has chosen, stop waiting for them.
-        job.missed.clear()
+        job.holders.keep_only(kept)
         if chosen_stranger is None:
             return [job.persist(), *out]
         # The served state is given up. `issued` is its branch, including the proposed quorums.
-        job.mark_obsolete(job.issued)
+        job.holders.mark_obsolete(job.quorums.issued)
         return out + strangers_quorum.adopt_branch(job, kept, now)

@@ -24,10 +24,11 @@ depends on the *served* state, which is the state of the lighthouse's current qu
   that quorum the current one in its record (strangers_quorum.py).
 
 States are compared by their *branch*, the sequence of quorums that led to them (core/branches.py).
-`a.continues(b)` is true if branch a equals branch b, or is b plus later quorums. `state.served` is
-the branch that ends with the current quorum. `state.issued` also includes the proposed quorums.
+`a.continues(b)` is true if branch a equals branch b, or is b plus later quorums.
+`state.quorums.served` is the branch that ends with the current quorum. `state.quorums.issued` also
+includes the proposed quorums.
 
-A group is *missed* if the job waits for it, because it may hold state (JobState's `missed`).
+A group is *missed* if the job waits for it, because it may hold state (holders.py).
 """
 
 import msgspec
@@ -37,7 +38,7 @@ from everstep.core.events import EventKind, of_member
 from everstep.core.lighthouse.membership.founding import GIVEN_UP
 from everstep.core.lighthouse.split_brain import old_record, strangers_quorum
 from everstep.core.lighthouse.split_brain.rivals import Rivals
-from everstep.core.lighthouse.state.lighthouse_state import JobState, Missed, Stranger
+from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.messages import Effect, Hello, Refused
 from everstep.core.types import Log, QuorumId, RefusalCode
 
@@ -101,8 +102,7 @@ class Strangers:
             # act only on an id that was not seen before.
             old_record.advance_ids_past(state, hello)
             return None, out
-        # This group holds training state. Remove it from `gone`, the groups known to hold none.
-        state.gone.discard(hello.report.member.replica_id)
+        state.holders.note_holding(hello.report.member.replica_id)
         verdict = self._judge_state(hello, branch, now)
         old_record.advance_ids_past(state, hello)
         return verdict
@@ -113,13 +113,13 @@ class Strangers:
         name = hello.report.member.replica_id
         is_member = self._is_member(hello, branch)
         if not is_member and self._is_obsolete(hello, branch):
-            state.stop_missing(name)
+            state.holders.stop_missing(name)
             return self._refuse_obsolete(hello)
         out = self._drop_record_if_outdated(hello, branch, now)
-        if state.current is not None and (is_member or self._is_held_by_member(branch)):
+        if state.quorums.current is not None and (is_member or self._is_held_by_member(branch)):
             # No state is at risk, so admission.py takes over. It lets a member keep its place, and
             # evicts any other process, which then joins again.
-            state.stop_missing(name)
+            state.holders.stop_missing(name)
             return None, out
         out += self._note_stranger(hello, branch, now)
         newest, why = self._branch_to_adopt(now)
@@ -150,33 +150,33 @@ class Strangers:
         """Return whether the process is in the current quorum, or has entered a proposed one."""
         state = self._state
         member = hello.report.member
-        served = state.served
+        served = state.quorums.served
         # `branch.newest` is the quorum that the process is in. The process can be a member only if
         # that quorum was issued in the current history.
-        if served is None or not state.issued.continues(branch):
+        if served is None or not state.quorums.issued.continues(branch):
             return False
-        if branch.newest in state.proposals:
+        if branch.newest in state.quorums.proposals:
             # The process has entered a quorum that the lighthouse still lists as a proposal.
-            return state.proposals[branch.newest].is_member(member)
+            return state.quorums.proposals[branch.newest].is_member(member)
         # A member reports the current quorum, or an earlier one if it has not yet switched.
-        return served.continues(branch) and state.is_current(member)
+        return served.continues(branch) and state.quorums.is_current(member)
 
     def _is_held_by_member(self, branch: Branch) -> bool:
         """Return whether a connected member holds this state, or a later step of it."""
-        served = self._state.served
+        served = self._state.quorums.served
         return served is not None and served.continues(branch) and self._state.has_holder()
 
     def _is_obsolete(self, hello: Hello, branch: Branch) -> bool:
         """Return whether the process's training state is obsolete, as defined at the file's top."""
         state = self._state
-        if any(obsolete.continues(branch) for obsolete in state.obsolete_branches):
+        if any(obsolete.continues(branch) for obsolete in state.holders.obsolete_branches):
             return True
         # The process's quorum is *known* if it was issued under this lighthouse's record.
-        is_quorum_known = state.has_issued(hello.lighthouse, branch.newest)
+        is_quorum_known = state.quorums.has_issued(hello.lighthouse, branch.newest)
         if is_quorum_known:
             # `is_state_given_up` is true from the operator's order `everstep new-history` until the
             # new history begins.
-            return state.is_state_given_up or self._is_in_checkpoint(hello, branch)
+            return state.quorums.is_state_given_up or self._is_in_checkpoint(hello, branch)
         return self._is_unknown_state_given_up(hello.report.member.replica_id)
 
     def _is_unknown_state_given_up(self, group: str) -> bool:
@@ -188,7 +188,7 @@ class Strangers:
         # Until the new history begins, the operator's order covers every group. But the order must
         # have been given to this very lighthouse process. An order that was only read from the
         # journal may be older than the group's training state.
-        if self._state.is_state_given_up and self._was_told_to_give_up:
+        if self._state.quorums.is_state_given_up and self._was_told_to_give_up:
             return True
         # Once the new history has begun, the order covers only the groups that were absent when the
         # operator gave it.
@@ -199,18 +199,18 @@ class Strangers:
         """Return whether the job resumes from a checkpoint that has all of this process's steps."""
         state = self._state
         report = hello.report
-        if state.current is None:
+        if state.quorums.current is None:
             # The next history will begin at the newest checkpoint that a joiner has loaded.
             joiners = filter(None, map(self._roster.of, state.joiners))
             start_step = max((peer.hello.start_step for peer in joiners), default=_NO_CHECKPOINT)
-        elif branch.history == state.history:
+        elif branch.history == state.quorums.history:
             # The process belongs to the current history. That history began at the checkpoint, so
             # the checkpoint has none of the steps made since.
             return False
         else:
             # The process belongs to another history. Compare its step with the checkpoint from
             # which the current history began.
-            start_step = state.start_step
+            start_step = state.quorums.start_step
         # Suppose that the checkpoint is of step 100, and the process reports step 100 too. If the
         # process still trains, it may have reached step 101 by now. So an equal step counts only if
         # the process cannot train at the moment (`is_unsettled`).
@@ -220,12 +220,12 @@ class Strangers:
         """Refuse a process whose state is obsolete. It ends, or joins again without state."""
         state = self._state
         member = hello.report.member
-        if state.is_state_given_up:
+        if state.quorums.is_state_given_up:
             return Refused(RefusalCode.JOB_ENDED, GIVEN_UP), []
         # An evicted process joins again, and needs another group's state. That state comes from the
         # current quorum, or else from joiners that are about to found a new history.
-        is_history_about_to_begin = bool(state.joiners) and not state.ended
-        if state.current is None and not is_history_about_to_begin:
+        is_history_about_to_begin = bool(state.joiners) and not state.quorums.ended
+        if state.quorums.current is None and not is_history_about_to_begin:
             # End the process. If it were evicted, it would found a new history itself, with the
             # stale weights that it has in memory.
             return Refused(RefusalCode.JOB_ENDED, "the job ended while this group was away"), []
@@ -240,29 +240,16 @@ class Strangers:
         report = hello.report
         name = report.member.replica_id
         out: list[Effect] = []
-        before = state.strangers.get(name)
-        if before is None:
+        if name not in state.holders.strangers:
             fields = {"group": name, "step": report.step, "quorum": str(report.quorum_id)}
             out.append(Log("stranger refused", {**fields, "its_lighthouse": hello.lighthouse}))
-        came_at = before.came_at if before else now
-        state.strangers[name] = Stranger(hello, branch, heard_at=now, came_at=came_at)
-        if state.ended:
+        if state.quorums.ended:
             # The record says that the job has ended. The state of that ended run is obsolete, but a
             # stranger's state is not. So the stranger is of a later run than the record. Forget the
             # earlier run's end and its history.
-            state.ended = False
-            state.history = ""
-        # The stranger names its peers, so the lighthouse now knows which groups may hold state.
-        state.are_holders_unknown = False
-        # The first Hello of a stranger names only a few members of its quorum, in `hello.peers`.
-        # After a refusal, its Hellos name all members, in `hello.quorum`.
-        peers = [m.replica_id for m in hello.quorum.member_ids] if hello.quorum else hello.peers
-        # `note_missed` adds a group to `state.missed`, and returns whether it has done so. It
-        # leaves an existing entry as it is.
-        are_new = [state.note_missed(group, now, branch) for group in (name, *peers)]
-        # Overwrite the stranger's own entry, since its branch may have changed.
-        state.missed[name] = Missed(now, branch)
-        return [state.persist(), *out] if any(are_new) else out
+            state.forget_history()
+        are_more_missed = state.holders.note_stranger(hello, branch, now)
+        return [state.persist(), *out] if are_more_missed else out
 
     # ---- state that is no longer waited for
 
@@ -272,41 +259,33 @@ class Strangers:
         This is called often, but acts only when the current quorum has changed.
         """
         state = self._state
-        quorum_id = state.current.id if state.current is not None else None
+        quorum_id = state.quorums.current.id if state.quorums.current is not None else None
         if quorum_id == self._last_checked_quorum:
             return
         self._last_checked_quorum = quorum_id
-        if state.ended:
+        if state.quorums.ended:
             # The operator's order to give up unseen state expires with the job.
             self._given_up_unseen = None
         # A missed group's training state is no longer needed if its branch is part of one of these:
         # - An obsolete branch.
         # - The served branch, provided that a connected member holds the served state.
-        covering = list(state.obsolete_branches)
-        if state.served is not None and state.missed and state.has_holder():
-            covering.append(state.served)
-        for name, missed in list(state.missed.items()):
+        covering = list(state.holders.obsolete_branches)
+        if state.quorums.served is not None and state.holders.missed and state.has_holder():
+            covering.append(state.quorums.served)
+        for name, missed in list(state.holders.missed.items()):
             if missed.branch is not None and any(b.continues(missed.branch) for b in covering):
-                state.stop_missing(name)
+                state.holders.stop_missing(name)
 
     def give_all_up(self) -> None:
         """Mark all existing state as obsolete, since the operator starts a new history."""
         state = self._state
         self._was_told_to_give_up = True
-        if state.are_holders_unknown or state.missed:
+        if state.holders.are_unknown or state.holders.missed:
             self._given_up_unseen = _UnseenState(
-                missed=None if state.are_holders_unknown else frozenset(state.missed),
+                missed=None if state.holders.are_unknown else frozenset(state.holders.missed),
                 started_anew={joiner.replica_id for joiner in state.joiners},
             )
-        branches = [state.issued, *(missed.branch for missed in state.missed.values())]
-        branches += [stranger.branch for stranger in state.strangers.values()]
-        # A group may have trained on since the lighthouse learned its branch. So mark each branch's
-        # whole history, which includes any later quorums.
-        for branch in dict.fromkeys(filter(None, branches)):
-            state.mark_obsolete(branch.whole_history())
-        state.strangers.clear()
-        state.missed.clear()
-        state.are_holders_unknown = False
+        state.holders.give_all_up(state.quorums.issued)
 
 
 def _branch_of(hello: Hello) -> Branch | None:

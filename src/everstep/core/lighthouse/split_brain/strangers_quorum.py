@@ -15,7 +15,8 @@ from everstep.core.branches import Branch
 from everstep.core.lighthouse.split_brain import old_record
 from everstep.core.lighthouse.state import operator_advice
 from everstep.core.lighthouse.state.eviction import evict_without_event
-from everstep.core.lighthouse.state.lighthouse_state import JobState, Stranger
+from everstep.core.lighthouse.state.holders import Stranger
+from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.messages import Effect, Persist
 from everstep.core.types import Log, Quorum
 
@@ -26,11 +27,11 @@ def branch_to_adopt(state: JobState, now: float) -> tuple[Branch | None, str]:
     Call this only if there is at least one stranger. Do not call it while the operator has to
     choose between rival states (rivals.py).
     """
-    strangers = list(state.strangers.values())
+    strangers = list(state.holders.strangers.values())
     # `served` is the branch of the current quorum, or None if there is no current quorum.
-    if state.served is not None:
+    if state.quorums.served is not None:
         # Ignore the strangers that only hold the current quorum's state, or an earlier step of it.
-        strangers = [s for s in strangers if not state.served.continues(s.branch)]
+        strangers = [s for s in strangers if not state.quorums.served.continues(s.branch)]
         # The current quorum stays if no stranger is left. It also stays while any member in the
         # record may still reconnect.
         if not strangers or not _are_all_members_overdue(state, now):
@@ -49,10 +50,10 @@ def branch_to_adopt(state: JobState, now: float) -> tuple[Branch | None, str]:
     absent = _first_absent_group(state, quorum, now)
     if absent is not None:
         # Add the absent group to those that the job waits for because they may hold state.
-        state.note_missed(absent, now, branch)
+        state.holders.note_missed(absent, now, branch)
         return None, _explain_wait(state, now, members_unheard)
     first_came_at = min(stranger.came_at for stranger in strangers)
-    is_in_record = state.has_issued(branch.lighthouse, branch.newest)
+    is_in_record = state.quorums.has_issued(branch.lighthouse, branch.newest)
     # Suppose that other groups trained on without the strangers, saved a checkpoint, and died.
     # Those groups restart, connect as joiners, and report the checkpoint. The job should resume
     # from that checkpoint, so wait a while for a first joiner. The wait is of use only if the
@@ -84,7 +85,7 @@ def quorum_of(state: JobState, branch: Branch) -> Quorum | None:
     A stranger's first Hello has only the quorum's id. The lighthouse refuses that Hello, and the
     stranger then repeats it with the whole quorum.
     """
-    quorums = (s.hello.quorum for s in state.strangers.values() if s.branch == branch)
+    quorums = (s.hello.quorum for s in state.holders.strangers.values() if s.branch == branch)
     return next((q for q in quorums if q is not None and q.id == branch.newest), None)
 
 
@@ -109,13 +110,13 @@ def _may_newer_state_come(state: JobState, quorum: Quorum, now: float) -> bool:
     """
     if not state.has_lost_quorums or now >= state.returns_due_at:
         return False
-    heard = {stranger.hello.report.member for stranger in state.strangers.values()}
+    heard = {stranger.hello.report.member for stranger in state.holders.strangers.values()}
     return not heard.issuperset(quorum.member_ids)
 
 
 def _are_all_members_overdue(state: JobState, now: float) -> bool:
     """Return whether every member in the record has missed its deadline to reconnect."""
-    deadlines = [state.return_deadlines.get(member) for member in state.known_members]
+    deadlines = [state.return_deadlines.get(member) for member in state.quorums.known_members]
     return all(deadline is not None and now >= deadline for deadline in deadlines)
 
 
@@ -125,9 +126,9 @@ def _first_absent_group(state: JobState, quorum: Quorum, now: float) -> str | No
     It waits until a group is here as a stranger, or is *gone*: known to hold no state any more.
     """
     for member in quorum.member_ids:
-        stranger = state.strangers.get(member.replica_id)
+        stranger = state.holders.strangers.get(member.replica_id)
         is_here = stranger is not None and stranger.is_here(now)
-        if not is_here and member.replica_id not in state.gone:
+        if not is_here and member.replica_id not in state.holders.gone:
             return member.replica_id
     return None
 
@@ -137,7 +138,7 @@ def adopt_branch(state: JobState, branch: Branch, now: float) -> list[Effect]:
     config = state.config
     quorum = quorum_of(state, branch)
     assert quorum is not None
-    hellos = [s.hello for s in state.strangers.values() if branch.continues(s.branch)]
+    hellos = [s.hello for s in state.holders.strangers.values() if branch.continues(s.branch)]
     members = [*quorum.member_ids, *(hello.report.member for hello in hellos)]
     state.raise_incarnations(max(member.incarnation for member in members))
     out: list[Effect] = []
@@ -151,11 +152,15 @@ def adopt_branch(state: JobState, branch: Branch, now: float) -> list[Effect]:
         old_record.advance_ids_past(state, hello)
     state.adopt_branch(quorum, branch)
     for member in quorum.member_ids:
-        is_gone = member.replica_id in state.gone
+        is_gone = member.replica_id in state.holders.gone
         timeout_s = config.gone_return_timeout_s if is_gone else config.return_timeout_s
         state.expect_back(member, now + timeout_s)
-    fields = {"quorum": str(quorum.id), "members": len(quorum.members), "epoch": state.epoch}
-    taken_over = Log("job taken over", {**fields, "history": state.history})
+    fields = {
+        "quorum": str(quorum.id),
+        "members": len(quorum.members),
+        "epoch": state.quorums.epoch,
+    }
+    taken_over = Log("job taken over", {**fields, "history": state.quorums.history})
     # The evictions above may have put a Persist into `out`, with the record from before the
     # adoption. Leave that Persist out, or it would overwrite the new record in the journal.
     notices = [effect for effect in out if not isinstance(effect, Persist)]

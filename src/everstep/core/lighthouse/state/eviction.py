@@ -28,7 +28,7 @@ def evict_without_event(state: JobState, member: MemberId, detail: str) -> list[
     if not state.roster.is_connected(member):
         return []
     out: list[Effect] = []
-    if state.stuck.get(member) is Cause.STUCK:
+    if state.suspicions.stuck.get(member) is Cause.STUCK:
         refusal = Refused(RefusalCode.STUCK, "it stood still while the others waited", member)
     else:
         # `new_incarnation` may append a Persist to `out`, which must come before the refusal.

@@ -14,7 +14,8 @@ import msgspec
 
 from everstep.core.commands import everstep_command
 from everstep.core.lighthouse.state.job_config import JobConfig
-from everstep.core.lighthouse.state.lighthouse_state import KNOWN_DEAD, JobState
+from everstep.core.lighthouse.state.lighthouse_state import JobState
+from everstep.core.lighthouse.state.suspicions import KNOWN_DEAD
 from everstep.core.types import MemberId
 
 LISTED_NAMES_MAX = 8
@@ -32,25 +33,26 @@ class Rival(msgspec.Struct, frozen=True):
 
 def awaited_groups(state: JobState, now: float) -> dict[str, float]:
     """Return the missed groups that the job waits for, and when each of them went missing."""
-    if state.current is None:
-        # There is no quorum. The job waits for the groups in `state.missed`, which may hold state.
-        missed = {name: entry.since for name, entry in state.missed.items()}
+    if state.quorums.current is None:
+        # There is no quorum. The job waits for the groups in `state.holders.missed`, which may hold
+        # state.
+        missed = {name: entry.since for name, entry in state.holders.missed.items()}
         # A stranger is a group that has said Hello with state, and was told to wait. A stranger
         # that keeps repeating its Hello is present (`is_here`). One that falls silent is missed.
-        for name, stranger in state.strangers.items():
+        for name, stranger in state.holders.strangers.items():
             if stranger.is_here(now):
                 missed.pop(name, None)
             else:
                 missed[name] = stranger.heard_at
         return missed
     # A job with a quorum waits for a group only during a failure round.
-    if state.round is None:
+    if state.suspicions.round is None:
         return {}
-    reports = state.round.reports
+    reports = state.suspicions.round.reports
     has_holder_answered = any(report.has_state for report in reports.values())
     missed = {}
-    for member in state.known_members:
-        cause = state.suspects.get(member)
+    for member in state.quorums.known_members:
+        cause = state.suspicions.suspects.get(member)
         # Skip a member that has answered the round, waits to join without state, or is proven dead.
         if member in reports or member in state.joiners or cause in KNOWN_DEAD:
             continue
@@ -58,7 +60,7 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
             continue
         # `unanswered` lists the members whose answers the round still waits for. A round normally
         # stops waiting for a *suspect*, which is a member that seems to have failed.
-        is_answer_needed = member in state.round.unanswered
+        is_answer_needed = member in state.suspicions.round.unanswered
         # Skip a member if another one has answered with the state, and the round does not wait for
         # this one's answer.
         if has_holder_answered and not is_answer_needed:
@@ -70,14 +72,14 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
         #    outstanding, one of them may show that another member has the state.
         has_never_connected = member in state.return_deadlines
         is_suspect = cause is not None
-        are_all_answers_in = not state.round.unanswered
+        are_all_answers_in = not state.suspicions.round.unanswered
         if has_never_connected or (is_suspect and are_all_answers_in):
             peer = state.roster.of(member)
             heard_at = peer.heard_at if peer is not None else state.began_at
             # The time at which a member went missing is usually the time of its latest message.
             # Exception: a suspect whose training hangs still sends heartbeats. For such a suspect,
             # take the time at which the round opened.
-            missed[member.replica_id] = min(heard_at, state.round.opened_at)
+            missed[member.replica_id] = min(heard_at, state.suspicions.round.opened_at)
     return missed
 
 
@@ -99,20 +101,22 @@ def has_just_begun(state: JobState, now: float) -> bool:
 
     Their silence proves nothing yet, so the operator must not be advised to give them up.
     """
-    if state.ended or now >= state.began_at + state.config.return_timeout_s:
+    if state.quorums.ended or now >= state.began_at + state.config.return_timeout_s:
         return False
-    if state.current is None:
-        if state.are_holders_unknown:
+    if state.quorums.current is None:
+        if state.holders.are_unknown:
             # The lighthouse cannot tell which groups hold the state, as after a damaged journal. So
             # it waits even if no group is missed by name.
             return True
         # Groups have to find this lighthouse only if it replaces an earlier one. The job's first
         # lighthouse has the epoch 1, and a successor normally has a higher epoch. If the journal is
         # lost, the only sign of a successor is that groups arrive with state, as strangers.
-        is_successor = state.epoch > 1 or bool(state.strangers)
+        is_successor = state.quorums.epoch > 1 or bool(state.holders.strangers)
         return is_successor and bool(awaited_groups(state, now))
     # There is a quorum. A member has a return deadline until it connects to this lighthouse.
-    have_all_connected = all(member not in state.return_deadlines for member in state.known_members)
+    have_all_connected = all(
+        member not in state.return_deadlines for member in state.quorums.known_members
+    )
     if have_all_connected:
         return False
     is_any_group_missed = bool(awaited_groups(state, now))

@@ -29,7 +29,7 @@ def of_job(state: JobState) -> tuple[str, ...] | None:
     A Hello lists each release that the group's ranks run. All members have the same list, so the
     first one that is found will do.
     """
-    members = state.current.member_ids if state.current is not None else ()
+    members = state.quorums.member_ids
     heard = (peer for peer in map(state.roster.of, members) if peer is not None)
     return next((peer.hello.releases for peer in heard), None)
 
@@ -84,9 +84,10 @@ def _has_mixed_releases(peer: Peer) -> bool:
 
 
 def _is_training(state: JobState) -> bool:
-    members = state.current.member_ids if state.current is not None else ()
+    members = state.quorums.member_ids
     return any(
-        state.roster.is_connected(member) and member not in state.suspects for member in members
+        state.roster.is_connected(member) and member not in state.suspicions.suspects
+        for member in members
     )
 
 

@@ -1,7 +1,7 @@
 """Begins and ends the suspicion against a member, and publishes the events that say so.
 
 A member that seems to have failed is a *suspect* until it is cleared, or a Grant leaves it out.
-JobState's `suspects` has each suspect with its cause. What a suspicion leads to is decided in
+suspicions.py has each suspect with its cause. What a suspicion leads to is decided in
 failure_rounds.py.
 """
 
@@ -13,7 +13,7 @@ from everstep.core.types import Cause, MemberId
 
 def note_suspect(state: JobState, member: MemberId, cause: Cause, detail: str) -> list[Effect]:
     """Make the member a suspect. This opens no round."""
-    state.suspects[member] = cause
+    state.suspicions.suspect(member, cause)
     if cause is Cause.LEFT:
         # Leaving is not a failure, and MEMBER_LEFT was published when the Goodbye came.
         return []
@@ -21,7 +21,7 @@ def note_suspect(state: JobState, member: MemberId, cause: Cause, detail: str) -
         of_member(
             EventKind.MEMBER_FAILED,
             member,
-            quorum=state.current,
+            quorum=state.quorums.current,
             cause=cause,
             evidence=detail,
         )
@@ -30,13 +30,13 @@ def note_suspect(state: JobState, member: MemberId, cause: Cause, detail: str) -
 
 def clear_suspicion(state: JobState, member: MemberId, why: str) -> list[Effect]:
     """End the suspicion against a member that has answered, unless the member is stuck."""
-    if member in state.stuck:
+    if member in state.suspicions.stuck:
         # Its training makes no progress. The answer shows only that its link works.
         return []
-    cause = state.suspects.pop(member, None)
+    cause = state.suspicions.stop_suspecting(member)
     if cause is None or cause is Cause.LEFT:
         return []
-    return [of_member(EventKind.MEMBER_CLEARED, member, quorum=state.current, evidence=why)]
+    return [of_member(EventKind.MEMBER_CLEARED, member, quorum=state.quorums.current, evidence=why)]
 
 
 def may_return(state: JobState) -> list[MemberId]:
@@ -46,8 +46,9 @@ def may_return(state: JobState) -> list[MemberId]:
     """
     return [
         member
-        for member in (state.current.member_ids if state.current is not None else ())
-        if state.suspects.get(member) in (Cause.LINK_CLOSED, Cause.SILENT, Cause.NO_READY)
+        for member in state.quorums.member_ids
+        if state.suspicions.suspects.get(member)
+        in (Cause.LINK_CLOSED, Cause.SILENT, Cause.NO_READY)
         and member not in state.departed
         and not state.roster.is_replaced(member)
     ]
