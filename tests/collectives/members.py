@@ -22,7 +22,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from everstep.collectives import gloo_work
 from everstep.collectives.gloo import GlooProcessGroup
-from everstep.collectives.process_group import Membership, ReduceOp, Work
+from everstep.collectives.membership import Membership
+from everstep.collectives.process_group import ReduceOp, Work
 from everstep.collectives.store import HostedStore, connect_store
 from everstep.collectives.torch_private import backends
 from everstep.core.types import QuorumId, host_and_port

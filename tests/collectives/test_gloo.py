@@ -11,7 +11,8 @@ import pytest
 import torch
 
 from everstep.collectives.gloo import GlooProcessGroup
-from everstep.collectives.process_group import Membership, ReduceOp
+from everstep.collectives.membership import Membership
+from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.store import HostedStore
 from everstep.core.types import LocalProtocolError, QuorumId
 from everstep.errors import ConfigError, PeerLost, StepInterrupted

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from everstep.collectives.gloo import GlooProcessGroup
-from everstep.collectives.process_group import Membership
+from everstep.collectives.membership import Membership
 from everstep.collectives.store import HostedStore
 from everstep.core.types import QuorumId
 from everstep.errors import StepInterrupted

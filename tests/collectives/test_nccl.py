@@ -14,9 +14,10 @@ import torch
 from everstep.collectives import nccl
 from everstep.collectives.by_device import ProcessGroupByDevice
 from everstep.collectives.gloo import GlooProcessGroup
+from everstep.collectives.membership import Membership
 from everstep.collectives.nccl_gpu import Gpu
 from everstep.collectives.nccl_group import NcclGroup
-from everstep.collectives.process_group import Membership, ReduceOp, Work, nothing
+from everstep.collectives.process_group import ReduceOp, Work, nothing
 from everstep.collectives.quorum_group import PENDING_MAX
 from everstep.collectives.rebuilt import RebuiltProcessGroup
 from everstep.collectives.store import HostedStore
@@ -470,7 +471,8 @@ import devices
 devices.backend("cuda")
 import torch
 from everstep.collectives.nccl import NcclProcessGroup
-from everstep.collectives.process_group import Membership, ReduceOp
+from everstep.collectives.membership import Membership
+from everstep.collectives.process_group import ReduceOp
 from everstep.core.types import QuorumId
 from everstep.errors import StepInterrupted
 

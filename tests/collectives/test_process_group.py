@@ -2,7 +2,7 @@
 
 import pytest
 
-from everstep.collectives.process_group import Membership
+from everstep.collectives.membership import Membership
 from everstep.core.types import QuorumId
 
 

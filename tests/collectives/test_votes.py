@@ -8,7 +8,8 @@ import pytest
 import torch
 
 from everstep.collectives.gloo import GlooProcessGroup
-from everstep.collectives.process_group import Membership, ReduceOp, Work
+from everstep.collectives.membership import Membership
+from everstep.collectives.process_group import ReduceOp, Work
 from everstep.collectives.store import HostedStore
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.types import QuorumId

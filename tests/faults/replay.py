@@ -21,7 +21,8 @@ from torch.utils.data import default_collate
 
 import everstep as es
 from everstep.collectives.gloo import GlooProcessGroup
-from everstep.collectives.process_group import Membership, ReduceOp
+from everstep.collectives.membership import Membership
+from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.store import HostedStore
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.types import Lineage, LineageEntry, Member, MemberId, Quorum, QuorumId, genesis

@@ -10,7 +10,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.collectives.process_group import Membership
+from everstep.collectives.membership import Membership
 from everstep.collectives.store import (
     PURPOSE,
     AskMissing,

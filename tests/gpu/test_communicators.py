@@ -7,8 +7,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 import pytest
 import torch
 
+from everstep.collectives.membership import Membership
 from everstep.collectives.nccl import NcclProcessGroup, check_nccl
-from everstep.collectives.process_group import Membership, ReduceOp
+from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.store import HostedStore, connect_store
 from everstep.core.types import QuorumId, host_and_port
 from everstep.engine.reductions.buckets import BUCKET_BYTES

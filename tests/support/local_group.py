@@ -4,13 +4,8 @@ from collections.abc import Callable
 
 from torch import Tensor
 
-from everstep.collectives.process_group import (
-    Membership,
-    ReconfigurableProcessGroup,
-    ReduceOp,
-    Work,
-    nothing,
-)
+from everstep.collectives.membership import Membership
+from everstep.collectives.process_group import ReconfigurableProcessGroup, ReduceOp, Work, nothing
 from everstep.core.types import LocalProtocolError, QuorumId
 from everstep.errors import StepInterrupted
 

@@ -5,13 +5,9 @@ engine/member/runtime.py makes it from a Gloo and an NCCL process group.
 
 from torch import Tensor
 
+from everstep.collectives.membership import Membership
 from everstep.collectives.nccl import NcclProcessGroup
-from everstep.collectives.process_group import (
-    Membership,
-    ReconfigurableProcessGroup,
-    ReduceOp,
-    Work,
-)
+from everstep.collectives.process_group import ReconfigurableProcessGroup, ReduceOp, Work
 from everstep.collectives.wires import Wires
 from everstep.core.types import QuorumId
 

@@ -27,7 +27,8 @@ from torch import Tensor
 from everstep.collectives.alone import Alone
 from everstep.collectives.gloo_sockets import GlooSockets
 from everstep.collectives.gloo_work import GlooWork, free_parked, park
-from everstep.collectives.process_group import Membership, ReduceOp, Work
+from everstep.collectives.membership import Membership
+from everstep.collectives.process_group import ReduceOp, Work
 from everstep.collectives.quorum_group import QuorumGroup
 from everstep.collectives.rebuilt import RebuiltProcessGroup
 from everstep.collectives.sockets import open_sockets, route_to

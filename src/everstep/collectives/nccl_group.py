@@ -22,8 +22,9 @@ from torch import Tensor
 
 from everstep.collectives.alone import Alone
 from everstep.collectives.confirmation import Confirmations
+from everstep.collectives.membership import Membership
 from everstep.collectives.nccl_gpu import Gpu, check_tensor
-from everstep.collectives.process_group import Ended, Membership, ReduceOp, Work, nothing
+from everstep.collectives.process_group import Ended, ReduceOp, Work, nothing
 from everstep.collectives.quorum_group import QuorumGroup
 from everstep.collectives.torch_private import backends
 from everstep.collectives.torch_private.backends import Store, TorchNccl, TorchWork

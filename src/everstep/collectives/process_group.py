@@ -19,15 +19,13 @@ and nccl.py implement the interface, both on top of rebuilt.py.
 import enum
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from torch import Tensor
 
+from everstep.collectives.membership import Membership
+from everstep.collectives.wires import Wires
 from everstep.core.types import LocalProtocolError, QuorumId
-
-if TYPE_CHECKING:
-    from everstep.collectives.wires import Wires
 
 
 class ReduceOp(enum.Enum):
@@ -36,35 +34,6 @@ class ReduceOp(enum.Enum):
     SUM = "sum"
     MIN = "min"
     MAX = "max"
-
-
-@dataclass(frozen=True, kw_only=True)
-class Membership:
-    """This member's position in a quorum, and where the members meet."""
-
-    quorum_id: QuorumId
-    rank: int
-    size: int
-    # This is the `host:port` of a store (store.py) that a member hosts. A group of one needs none.
-    store: str = ""
-    # The timeout for building the group, and for each operation. It can be long, since other parts
-    # of Everstep notice a member's death and call `abort`.
-    timeout_s: float = 1800.0
-    # Part of every store key, so that several process groups of one quorum can share a store.
-    prefix: str = ""
-    # The job's shared secret, with which the members authenticate each other.
-    token: bytes = field(default=b"", repr=False)
-
-    def __post_init__(self) -> None:
-        if not 0 <= self.rank < self.size:
-            raise ValueError(f"rank {self.rank} is not within a group of {self.size}")
-        if not self.timeout_s > 0:
-            raise ValueError(f"timeout_s must be positive, not {self.timeout_s}")
-
-    @property
-    def key_prefix(self) -> str:
-        """The prefix of all keys that this group uses in the store. It is unique to the quorum."""
-        return f"{self.quorum_id}/{self.prefix}/"
 
 
 def nothing() -> None:
@@ -172,7 +141,7 @@ class ReconfigurableProcessGroup(ABC):
         """
 
     @property
-    def wires(self) -> "Wires":
+    def wires(self) -> Wires:
         """The TCP connections beside the current group, over which the members vote on a step.
 
         Raises StepInterrupted if they have been shut down.

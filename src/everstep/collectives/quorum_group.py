@@ -21,7 +21,8 @@ from typing import Generic, Protocol, TypeVar
 
 from torch import Tensor
 
-from everstep.collectives.process_group import Membership, ReduceOp, Work
+from everstep.collectives.membership import Membership
+from everstep.collectives.process_group import ReduceOp, Work
 from everstep.collectives.store import StoreClient, connect_store
 from everstep.collectives.wires import Wires
 from everstep.core.types import host_and_port

@@ -20,12 +20,8 @@ from typing import Any
 
 from torch import Tensor
 
-from everstep.collectives.process_group import (
-    Membership,
-    ReconfigurableProcessGroup,
-    ReduceOp,
-    Work,
-)
+from everstep.collectives.membership import Membership
+from everstep.collectives.process_group import ReconfigurableProcessGroup, ReduceOp, Work
 from everstep.collectives.quorum_group import QuorumGroup
 from everstep.collectives.store import MEMBERS_MAX
 from everstep.collectives.wires import Wires

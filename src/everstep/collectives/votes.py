@@ -17,9 +17,9 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
+from everstep.collectives.membership import Membership
 from everstep.collectives.process_group import (
     Ended,
-    Membership,
     ReconfigurableProcessGroup,
     ReduceOp,
     Work,

@@ -26,7 +26,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from everstep.collectives.process_group import Membership
+from everstep.collectives.membership import Membership
 from everstep.core.types import LocalProtocolError
 from everstep.errors import OperationsDiffer, PeerLost, StepInterrupted
 from everstep.net.call import Call, wait_for

@@ -16,8 +16,9 @@ import torch
 from torch import Tensor
 
 from everstep.collectives.gloo import GlooProcessGroup
+from everstep.collectives.membership import Membership
 from everstep.collectives.nccl import NcclProcessGroup
-from everstep.collectives.process_group import Ended, Membership, ReduceOp, Work, nothing
+from everstep.collectives.process_group import Ended, ReduceOp, Work, nothing
 from everstep.collectives.torch_private.backends import allreduce_options, broadcast_options
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.collectives.wires import CONTENT_MAX

@@ -13,7 +13,7 @@ import itertools
 import logging
 import secrets
 import time
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -35,12 +35,11 @@ from everstep.core.rendezvous.rendezvous import RendezvousConfig, RendezvousMach
 from everstep.core.rendezvous.rendezvous_events import AdmitNode, NodeMessage, StopAssigning
 from everstep.core.rendezvous.vacancies import Vacancies
 from everstep.core.types import REPLICA_ID_CHARS_MAX
+from everstep.lighthouse.event_stream import EventStreams
 from everstep.lighthouse.job import Job
+from everstep.lighthouse.orders import Orders
 from everstep.link.websocket.server import LinkServer
 from everstep.settings.config import LighthouseSettings
-
-if TYPE_CHECKING:
-    from everstep.lighthouse.jobs import Jobs
 
 # The maximum number of rendezvous, over all jobs.
 GROUPS_MAX = 20_000
@@ -65,13 +64,26 @@ class _SharedByGroups(NamedTuple):
     vacancies: Vacancies
 
 
+class ServedJobs(Protocol):
+    """What the rendezvous need of the lighthouse's Jobs (jobs.py)."""
+
+    streams: EventStreams
+    restored_at: dict[str, float]
+
+    def admit(self, job_id: str) -> Refused | None: ...
+
+    def orders(self, job_id: str) -> Orders: ...
+
+    def on_agent_event(self, job_id: str, event: LinkMessage | LinkClosed) -> None: ...
+
+
 class RendezvousServer:
     """Passes the events of nodes' links to the rendezvous that each node names.
 
     It is the server's LinkListener for nodes. Use it on the server's loop only.
     """
 
-    def __init__(self, settings: LighthouseSettings, jobs: "Jobs") -> None:
+    def __init__(self, settings: LighthouseSettings, jobs: ServedJobs) -> None:
         self._settings = settings
         self._jobs = jobs
         self._server: LinkServer | None = None

@@ -12,14 +12,20 @@ calls and in loops. So never put a call or a loop between the assignments in tho
 """
 
 from time import monotonic_ns as clock
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from everstep.errors import ConfigError
 from everstep.monitor import page
-from everstep.monitor.track import NO_THRESHOLD, Track
+from everstep.monitor.track import NO_THRESHOLD, Publish, Track
 
-if TYPE_CHECKING:
-    from everstep.monitor.beats import Beats
+
+class PageWriter(Protocol):
+    """What a section needs of its process's Beats (beats.py)."""
+
+    # The page may be replaced at any time, so a section looks it up for each write.
+    words: page.Words
+
+    def publisher(self, count_word: int, flags_word: int | None = None) -> Publish: ...
 
 
 class SectionHandle:
@@ -41,7 +47,7 @@ class SectionHandle:
         "track",
     )
 
-    def __init__(self, beats: "Beats", name: str, row_start: int, thread: "ThreadState") -> None:
+    def __init__(self, beats: PageWriter, name: str, row_start: int, thread: "ThreadState") -> None:
         """`row_start` is the index of the first word of the section's row in the page."""
         self._beats = beats
         self._row_start = row_start
@@ -111,7 +117,7 @@ class UnwatchedSection(SectionHandle):
     __slots__ = ("_shared_row_start",)
 
     def __init__(
-        self, beats: "Beats", name: str, shared_row_start: int, thread: "ThreadState"
+        self, beats: PageWriter, name: str, shared_row_start: int, thread: "ThreadState"
     ) -> None:
         # The base class needs a row to write to, so it gets the dummy, which the agent ignores.
         super().__init__(beats, name, page.DUMMY_ROW_START, thread)

@@ -25,7 +25,8 @@ import torch
 from torch import Tensor
 
 from everstep.collectives.gloo import GlooProcessGroup
-from everstep.collectives.process_group import Membership, ReduceOp, Work
+from everstep.collectives.membership import Membership
+from everstep.collectives.process_group import ReduceOp, Work
 from everstep.errors import ConfigError, RecoveryFailed, RemoteProtocolError, StepInterrupted
 from everstep.net.peer_auth import sign
 from everstep.recovery import (

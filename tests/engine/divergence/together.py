@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
 from everstep.collectives.gloo import GlooProcessGroup
-from everstep.collectives.process_group import Membership
+from everstep.collectives.membership import Membership
 from everstep.collectives.store import HostedStore
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.types import QuorumId

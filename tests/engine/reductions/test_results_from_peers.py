@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 import torch
 
-from everstep.collectives.process_group import Membership
+from everstep.collectives.membership import Membership
 from everstep.core.types import Member, MemberId, Quorum, QuorumId
 from everstep.engine.reductions.buckets import Bucket, GradientReduction
 from everstep.engine.reductions.header import Contribution, StepHeader

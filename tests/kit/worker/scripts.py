@@ -23,7 +23,8 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.collectives.process_group import Membership, ReduceOp, Work, nothing
+from everstep.collectives.membership import Membership
+from everstep.collectives.process_group import ReduceOp, Work, nothing
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.member.replica_events import CollectiveFailed
 from everstep.core.types import QuorumId

@@ -17,7 +17,8 @@ from torch import Tensor
 from torch._C import _distributed_c10d as _c10d
 from torch._C._distributed_c10d import Store as Store
 
-from everstep.collectives.process_group import Membership, ReduceOp
+from everstep.collectives.membership import Membership
+from everstep.collectives.process_group import ReduceOp
 
 _POLL_INTERVAL_S = 0.001
 

@@ -16,7 +16,7 @@ import contextlib
 import time
 from collections.abc import Iterator, Sequence
 
-from everstep.collectives.process_group import Membership
+from everstep.collectives.membership import Membership
 from everstep.core.member.replica_events import BarrierEnded
 from everstep.core.recovery import Claim, RecoveryPlan
 from everstep.core.types import NO_ROUND, Quorum, genesis

@@ -18,7 +18,8 @@ import select
 from collections.abc import Callable, Iterator, Mapping
 from typing import Protocol
 
-from everstep.collectives.process_group import Membership, Work, nothing
+from everstep.collectives.membership import Membership
+from everstep.collectives.process_group import Work, nothing
 from everstep.collectives.store import StoreClient, connect_store
 from everstep.collectives.within_group import GpuWork, WithinGroup
 from everstep.core.types import QuorumId, host_and_port

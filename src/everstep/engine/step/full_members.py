@@ -13,7 +13,8 @@ from collections.abc import Collection, Sequence
 import torch
 from torch import Tensor
 
-from everstep.collectives.process_group import Membership, ReduceOp, Work
+from everstep.collectives.membership import Membership
+from everstep.collectives.process_group import ReduceOp, Work
 from everstep.collectives.votes import ProcessGroupWithVotes
 
 # The neutral element of a MIN over int64.
