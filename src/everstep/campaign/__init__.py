@@ -11,6 +11,10 @@ strikes.py    causes the failures
 storage.py    provides a disk for the checkpoints that can be made to fail
 judge/        reads what was written down, and knows nothing of Everstep
 results.py    writes the judge's findings as JSON, as tables (table.py) and as SVG (picture.py)
+
+A *contender* is a launcher with its script, which the campaign puts through failures: Everstep, or
+a baseline such as torchft. A failure is *total* if it takes all nodes down, so that no copy of the
+weights survives.
 """
 
 from everstep.campaign.probe import note_batch

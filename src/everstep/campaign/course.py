@@ -1,8 +1,8 @@
 """Runs a campaign from beginning to end: puts each contender through the failures, and judges it.
 
-A *contender* is Everstep, or a baseline that it is compared with, such as torchft. probe.py is
-loaded into every worker, and records its steps. The *judge* (judge/) checks those records. With
-`--replay` it also trains the recorded steps again in plain PyTorch, and compares the weights.
+probe.py is loaded into every worker, and records its steps. The *judge* (judge/) checks those
+records. With `--replay` it also trains the recorded steps again in plain PyTorch, and compares the
+weights.
 """
 
 import concurrent.futures

@@ -1,7 +1,7 @@
 """One contender's job on its machines: starts it, follows its steps, and waits for conditions.
 
-A *contender* is a launcher with its script, which the campaign puts through failures. Each worker
-loads probe.py, which writes the worker's steps to a file and obeys the campaign's orders.
+Each worker loads probe.py, which writes the worker's steps to a file and obeys the campaign's
+orders.
 """
 
 import collections

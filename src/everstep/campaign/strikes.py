@@ -43,7 +43,6 @@ class Strikes:
             self._method_of(planned.kind)(planned, node)
             job.until_all_train()
 
-        # A failure is *total* if all nodes lose power, so that no copy of the weights survives.
         is_total = planned.kind in ("damage", "everything")
         hits_one_node = not is_total and planned.kind != "storage"
         victim = node if hits_one_node else ""

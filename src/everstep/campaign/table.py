@@ -1,7 +1,7 @@
 """Turns the results of a campaign into Markdown tables.
 
-A campaign puts a job through failures. There is a Verdict for each *contender*, which is a system
-under test such as Everstep or torchrun. A verdict has one Cost for each failure.
+A campaign puts a job through failures. There is a Verdict for each contender. A verdict has one
+Cost for each failure.
 """
 
 import statistics

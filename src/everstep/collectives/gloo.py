@@ -1,7 +1,7 @@
 """The reconfigurable process group over Gloo, for tensors on the CPU.
 
-Each quorum has a Gloo group of its own, which rebuilt.py builds on a helper thread. A *group*
-here is such a communicator, not a replica group. A group ends in stages (quorum_group.py):
+Each quorum has a Gloo group of its own, which rebuilt.py builds on a helper thread. A group ends in
+stages (quorum_group.py):
 
     condemn      no more operations start
     cut          the operations under way are made to fail
@@ -12,8 +12,8 @@ Gloo's own abort does nothing. So we cut a group by *severing* its sockets: we c
 on their receiving side, which wakes the threads that wait on them. gloo_sockets.py finds and severs
 the sockets.
 
-Even severing does not wake every operation. An operation that stays asleep is *stuck*, and sleeps
-until its own timeout (gloo_work.py).
+Even severing does not wake every operation. A stuck one sleeps until its own timeout
+(gloo_work.py).
 """
 
 import re
@@ -39,8 +39,7 @@ from everstep.core.types import host_and_port, joined
 from everstep.errors import PeerLost
 
 # When its sockets are severed, an operation usually fails within milliseconds. An operation that is
-# still running after this time counts as stuck. It is *given up*: it keeps its tensor, and the
-# member goes on without waiting for it.
+# still running after this time counts as stuck, and is given up.
 GIVE_UP_AFTER_S = 0.05
 # How long `take_down` waits for the group's operations. Training goes on meanwhile.
 TAKE_DOWN_TIMEOUT_S = 1.0
@@ -57,7 +56,7 @@ class _Introduction(msgspec.Struct, frozen=True, array_like=True):
     gloo: bytes
     # Where this member accepts the connections for votes (wires.py).
     votes: VotePort
-    # The member's *payload*: bytes for the other members, passed to `configure` (rebuilt.py).
+    # The member's payload, as passed to `configure` (rebuilt.py).
     said: bytes
 
 
@@ -240,8 +239,8 @@ class GlooGroup(QuorumGroup[GlooWork]):
             park(self._gloo, stuck)
         # Break the reference cycle with the operations. It would keep sockets and a thread alive.
         self._pending.clear()
-        # Dropping these references frees torch's objects, unless the group was parked above.
-        # Gloo's *device* is the object that owns the listening socket.
+        # Dropping these references frees torch's objects, unless the group was parked above. Gloo's
+        # device owns the listening socket.
         self._sockets.device = None
         self._gloo = None
         if self.wires is not None:

@@ -1,7 +1,5 @@
 """Finds, watches and severs the sockets of one Gloo group, for the GlooGroup in gloo.py.
 
-To *sever* a socket is to call `shutdown()` on it, which wakes the threads that wait on it.
-
 torch does not expose the sockets, so we have to find them. Each group listens on a port of its
 own, and the members exchange these ports through the store. Every connection of the group was
 either accepted at our port or leads to a peer's port. So the group's sockets are known exactly,
@@ -53,7 +51,7 @@ class GlooSockets:
     """
 
     def __init__(self) -> None:
-        # Gloo's *device* owns the listener. gloo.py sets this to None to free the device.
+        # Gloo's device owns the listener. gloo.py sets this to None to free the device.
         self.device: object = None
         self._listen_socket: OpenSocket | None = None
         self.listen_address: Address | None = None

@@ -6,9 +6,8 @@ cases (seen in pair.cc of torch 2.13):
 - a send whose bytes Gloo has queued, because the socket was full or had just been reset;
 - a receive whose data has partly arrived.
 
-Such an operation is *stuck*: its thread sleeps until the operation's timeout, and nothing can wake
-it. So it is *given up* soon after its group is aborted: it keeps its tensor, and the member goes on
-without waiting for it. Its group cannot be freed meanwhile, and is *parked* instead.
+Such an operation is stuck, and is given up soon after its group is aborted. Its group cannot be
+freed meanwhile, and is *parked* instead.
 """
 
 import contextlib

@@ -4,8 +4,7 @@ NCCL waits in kernels on the GPU, and `ncclCommAbort` is the only way to end the
 take some hundreds of milliseconds, so a helper thread makes it. The aborted kernels leave garbage
 in their output, and in that of other members. confirmation.py decides which results count.
 
-A *group* here is a communicator, not a replica group. quorum_group.py describes the stages in which
-it ends: condemn, cut, drain and take down.
+quorum_group.py describes the stages in which a group ends: condemn, cut, drain and take down.
 
 This has run on emulated GPUs only (docs/gpu.md).
 """

@@ -12,8 +12,7 @@ The training thread uses it in this order:
 At any time, the thread that talks to the lighthouse may call `abort(up_to=quorum 1)`. Every wait on
 that quorum's group then raises StepInterrupted within milliseconds.
 
-In this file a *group* is a communicator between the quorum's members, not a replica group. gloo.py
-and nccl.py implement the interface, both on top of rebuilt.py.
+gloo.py and nccl.py implement the interface, both on top of rebuilt.py.
 """
 
 import enum

@@ -1,6 +1,5 @@
 """The base class of the communicator that Gloo or NCCL provides for one quorum.
 
-In this file a *group* is such a communicator between the quorum's members, not a replica group.
 gloo.py and nccl_group.py have the subclasses. rebuilt.py makes a group for each quorum, in its
 method `configure`, and takes the group through its life.
 
@@ -51,8 +50,8 @@ class QuorumGroup(ABC, Generic[WorkT]):
 
     def __init__(self, membership: Membership) -> None:
         self.membership = membership
-        # A *payload* is the bytes that a member passes to `configure`, to tell the other members.
-        # Before the build, this list holds only our own. After Gloo's build it holds all, by rank.
+        # Before the build, this list holds only our own payload. After Gloo's build it holds all,
+        # by rank.
         self.payloads = [b""]
         # Plain TCP connections between the members. Beside Gloo they carry the vote on whether a
         # step commits, and beside NCCL the confirmations of its results.

@@ -1,13 +1,10 @@
 """The base class of the Gloo and NCCL process groups, which are rebuilt for each quorum.
 
-In this file a *group* is a communicator between one quorum's members (a `QuorumGroup`), not a
-replica group. A `RebuiltProcessGroup` outlives the quorums. It builds a group for each, sends
-operations to the newest, and frees those that have failed or are released. A build may block within
-torch. So it runs on a helper thread, and `configure` can stop waiting for it.
+A `RebuiltProcessGroup` outlives the quorums. It builds a group for each, sends operations to the
+newest, and frees those that have failed or are released. A build may block within torch. So it runs
+on a helper thread, and `configure` can stop waiting for it.
 
-To *abort* a group is to *condemn* it, so that no more operations start, and to *cut* it, so that
-those under way fail. It is then *drained*, which waits for those operations, and *taken down*,
-which frees it. quorum_group.py defines these stages.
+quorum_group.py defines the stages in which a group ends.
 """
 
 import ctypes

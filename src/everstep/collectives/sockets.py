@@ -1,6 +1,5 @@
 """Finds this process's TCP sockets through /proc, and severs some of them. It needs Linux.
 
-To *sever* a socket is to call `shutdown()` on it, which wakes every thread that is blocked on it.
 torch does not expose the descriptors of its sockets. So a socket is recognised by its two *ends*,
 the local and the remote address. It is remembered by descriptor and inode, because the descriptor
 alone may have been reused for another file.

@@ -1,8 +1,7 @@
 """The store through which a quorum's members build their process group.
 
-A *store* is the place where the ranks of a process group exchange their addresses. This small
-server does for Everstep's process groups what torch's TCPStore does for the script's own, but it
-has its own protocol, so neither can serve the other's clients.
+This small server does for Everstep's process groups what torch's TCPStore does for the script's
+own, but it has its own protocol, so neither can serve the other's clients.
 
 It offers one operation, an all-gather or *gathering*: each member sends some bytes under a key,
 and gets everybody's. Building a group needs no more than that, in one round trip.

@@ -1,8 +1,7 @@
 """The process group that the engine uses. It checks that all members issue the same operations.
 
-It also carries *votes*: MIN-reductions of a few integers, by which the members agree on a step.
-Large reductions go over Gloo or NCCL. Votes, barriers and small tensors go over direct
-connections (wires.py), which are much quicker for tiny messages.
+It also carries votes. Large reductions go over Gloo or NCCL. Votes, barriers and small tensors go
+over direct connections (wires.py), which are much quicker for tiny messages.
 
 Before a reduction the members compare its name, size and dtype (a *comparison*). Without that, a
 mismatch would make Gloo hang, add up nonsense, or end the process that receives too many bytes.

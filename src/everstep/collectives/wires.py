@@ -1,6 +1,6 @@
 """Plain TCP connections between members (*wires*), for a fast MIN-allreduce of a few integers.
 
-The *vote* on whether a step commits uses them, because Gloo is slow for tiny messages. Gloo passes
+The vote on whether a step commits uses them, because Gloo is slow for tiny messages. Gloo passes
 an operation between threads three times on each member, and on busy cores each pass may wait for a
 tick of the scheduler. A one-element allreduce took 0.3 ms in the median and 1 ms on average. Two
 processes that exchanged 24 bytes on their own threads took 0.045 ms.

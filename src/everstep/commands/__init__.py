@@ -1,1 +1,4 @@
-"""The subcommands of `everstep`: their options, and what they print. cli.py is the entry point."""
+"""The subcommands of `everstep`: their options, and what they print. cli.py is the entry point.
+
+Begin with declaration.py, which says how a subcommand is declared.
+"""

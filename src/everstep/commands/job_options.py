@@ -1,7 +1,6 @@
 """The options by which a subcommand of `everstep` finds a job and the job's lighthouse.
 
-The *lighthouse* is the server that coordinates a job. The functions here import what they need only
-when they run, so that `--help` answers at once.
+The functions here import what they need only when they run, so that `--help` answers at once.
 """
 
 from argparse import Namespace

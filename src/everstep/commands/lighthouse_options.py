@@ -1,6 +1,6 @@
 """The options of `everstep lighthouse`, and how they become the lighthouse's settings.
 
-The *lighthouse* is the server that coordinates jobs. The command itself is in cli.py.
+The command itself is in cli.py.
 """
 
 import argparse

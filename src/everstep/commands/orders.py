@@ -1,8 +1,8 @@
 """The subcommands of `everstep` that change a running job, such as `stop`, `restart` and `drain`.
 
-Each sends a request to the job's lighthouse, the server that coordinates it, and prints the answer.
-A function's docstring is its help text. Imports are inside the functions, so that `--help` answers
-at once. cli.py lists the commands.
+Each sends a request to the job's lighthouse, and prints the answer. A function's docstring is its
+help text. Imports are inside the functions, so that `--help` answers at once. cli.py lists the
+commands.
 """
 
 from argparse import Namespace

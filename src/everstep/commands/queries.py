@@ -1,7 +1,7 @@
 """The subcommands of `everstep` that show a job, such as `status`, `why` and `events`.
 
-They ask the job's lighthouse, the server that coordinates it. For a job that has ended, `jobs`,
-`why` and `report` read what was kept on this machine. status.py lays out the tables.
+They ask the job's lighthouse. For a job that has ended, `jobs`, `why` and `report` read what was
+kept on this machine. status.py lays out the tables.
 
 A function's docstring is its help text. Imports are inside the functions, so that `--help` answers
 at once. cli.py lists the commands.

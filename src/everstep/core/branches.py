@@ -5,7 +5,7 @@ only grow, but a higher id does not prove a newer state. Suppose the lighthouse 
 up to 3.7, and the journal loses its latest records. The lighthouse starts again from a record that
 ends at 3.5, and issues 4.1. That id is higher than 3.7, but its quorum does not descend from 3.7.
 
-So each start of the lighthouse notes a *gap*: the ids between the record's newest id and the new
+So each start of the lighthouse notes a gap: the ids between the record's newest id and the new
 epoch. Here those are the ids above 3.5 and below epoch 4. Later a member connects with the state of
 quorum 3.7. The id 3.7 lies in the gap, which shows that the record does not know this quorum.
 This works even after many more starts.
@@ -37,10 +37,10 @@ class Gap(msgspec.Struct, frozen=True, array_like=True):
 class Branch(msgspec.Struct, frozen=True, array_like=True):
     """The quorums that a history has gone through: every id up to `newest` that is in no gap."""
 
-    # Despite its name, this is the id of a *record*, which is what the journal keeps of the job.
-    # The id stays the same when the lighthouse restarts from its journal, even from an old copy.
-    # A lighthouse that has lost its journal begins a record with a new id. A lighthouse that takes
-    # over a branch from another record takes over that record's id too.
+    # Despite its name, this is the id of the job's record. The id stays the same when the
+    # lighthouse restarts from its journal, even from an old copy. A lighthouse that has lost its
+    # journal begins a record with a new id. A lighthouse that takes over a branch from another
+    # record takes over that record's id too.
     lighthouse: str
     # The name of the history within that record.
     history: str

@@ -2,10 +2,9 @@
 
 The file also has JournalRecord, which the lighthouse stores so that it survives a restart.
 
-A *link* is a connection to the lighthouse. An *effect* is an instruction that a state machine
-returns to its *shell*, the code that does I/O. A *round* is a failure round, of three messages:
+A round here is a failure round, of three messages:
 
-1. The lighthouse sends Notice. It *freezes* the members, so that their steps cannot advance.
+1. The lighthouse sends Notice. It freezes the members, so that their steps cannot advance.
 2. Each member answers with Ready, which says how far it has come.
 3. The lighthouse sends Grant, which names the survivors and says how they go on.
 
@@ -71,8 +70,8 @@ class Activity(enum.IntEnum):
 # During these activities the training thread runs the user's script, and waits for nobody.
 SCRIPT_ACTIVITIES = (Activity.COMPUTING, Activity.EVALUATING)
 # These are keys of `Heartbeat.computed_ms`, which splits up the computing time. Its other keys are
-# the names of *sections*: parts of the code that are marked by name, as with `Manager.section`.
-# The keys go on the wire and are also shown to people, so they must not be reworded.
+# the names of sections, as with `Manager.section`. The keys go on the wire and are also shown
+# to people, so they must not be reworded.
 LOADING = "loading data"
 MODEL = "the forward and backward pass"
 EVALUATION = "evaluation"
@@ -338,7 +337,7 @@ class Grant(msgspec.Struct, frozen=True, tag="grant"):
     action: Action
     # These survivors must leave the job instead of voting on another step. A group that restarts
     # after a failure may count its steps from 0 again, and would train past the job's end. So the
-    # group is *relieved* once all older members have finished (core/lighthouse/state/ending.py).
+    # group is relieved once all older members have finished (core/lighthouse/state/ending.py).
     relieved: tuple[MemberId, ...] = ()
 
 
@@ -443,7 +442,7 @@ class JournalRecord(msgspec.Struct, frozen=True):
     # The operator has discarded the members' state, and the new history has not begun yet.
     gives_up: bool = False
     # The groups that may hold training state outside of `current`. The lighthouse's code calls them
-    # *missed* groups, and only the stored field is named `forgotten`. There are three cases:
+    # missed groups, and only the stored field is named `forgotten`. There are three cases:
     # - None: there is no such group.
     # - A tuple of names: these are the groups.
     # - An empty tuple: there may be such groups, but the lighthouse does not know their names.

@@ -4,8 +4,7 @@ In a quorum's first collective, the *barrier*, each member sends all others a Cl
 state it has. From these claims every member computes the same RecoveryPlan (rule T1 of
 docs/protocol.md). A member that fetches the state shows its progress in a RecoveryReport.
 
-A *holder* is a member that has the state, and a *donor* is a holder that sends it to a joiner. A
-joiner *runs along* if it takes part in steps while it still fetches the state (member/learners.py).
+A joiner that runs along takes part in steps while it still fetches the state (member/learners.py).
 Otherwise the whole quorum waits until the transfer is done. In a plan, a rank is a member's
 position in the quorum.
 """

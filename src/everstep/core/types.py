@@ -1,8 +1,6 @@
 """The basic types of the protocol: members, quorums, steps, and the identity of weights.
 
-A *member* is a replica group in the *quorum*, the groups that train together. A *history* is an
-unbroken run of steps, from initial weights or from a checkpoint. Hello, Ready and Grant are
-messages between a member and the lighthouse (messages.py).
+Hello, Ready and Grant are messages between a member and the lighthouse (messages.py).
 
 The structs are immutable, and are sent as they are (msgspec, MessagePack). The frequent ones are
 encoded as arrays, so the order of their fields is part of the wire format.
@@ -149,8 +147,8 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     """A member's id and its addresses."""
 
     id: MemberId
-    # The `host:port` of this member's *store*, a small server at which the members of a quorum can
-    # meet to build their process group (collectives/store.py).
+    # The `host:port` of this member's store, at which the members of a quorum can meet to build
+    # their process group (collectives/store.py).
     store: str = ""
     # The URL of the server from which joiners fetch its state.
     recovery: str = ""

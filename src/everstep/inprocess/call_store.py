@@ -1,7 +1,7 @@
 """The TCPStore from which a restartable function makes its process groups.
 
-A *call* is one run of the function on all ranks. Before each, restartable.py has rank 0 host the
-store, and the other ranks connect to it. The function's `init_process_group()` then uses it.
+Before each call, restartable.py has rank 0 host the store, and the other ranks connect to it. The
+function's `init_process_group()` then uses it.
 
 The last call's store is kept if its host is still there, because connecting is slow: torch makes
 DNS lookups for each new connection, one connection after the other.

@@ -1,8 +1,7 @@
 """Tells people why a call of a restartable function has failed, and that it is called again.
 
-restartable.py uses this. A *call* is one run of the function on all ranks, and `Begin` is the
-message that announces one (core/restarts/calls.py). `Begin.culprit` is the rank whose failure has
-ended the previous call.
+restartable.py uses this. `Begin` is the message that announces a call (core/restarts/calls.py).
+`Begin.culprit` is the rank whose failure has ended the previous call.
 """
 
 import logging

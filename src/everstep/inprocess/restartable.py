@@ -2,10 +2,9 @@
 
 No process is restarted. The idea comes from `inprocess.Wrapper` in NVIDIA's resiliency extension.
 
-A *call* is one run of the function on all ranks. Scripts know it as an `Attempt`.
-A small server (meeting.py) makes the ranks begin and end each call together, by the rules in
-core/restarts/calls.py. interrupt.py ends a running function. call_store.py has the store from which
-the function makes its process groups.
+Scripts know a call as an `Attempt`. A small server (meeting.py) makes the ranks begin and end each
+call together, by the rules in core/restarts/calls.py. interrupt.py ends a running function.
+call_store.py has the store from which the function makes its process groups.
 
 Each rank sends the server `Ready`, and gets `Begin`. Rank 0 then sends the store's address in
 `StoreAt`, which the server passes on. Each rank calls the function, and sends `Finished` or

@@ -1,5 +1,9 @@
 """The launcher, `everstep run`, starts, watches and restarts the workers of a job.
 
-The `everstep run` process on a node is called the *agent*. Begin reading with run.py and agent.py.
-No module here imports torch, except for workers/store_host.py in its own process.
+Begin with run.py and agent.py. No module here imports torch, except for workers/store_host.py in
+its own process.
+
+A *standby* is an interpreter that has imported torch in advance, and waits to become a worker.
+Groups are *named* if the command line says which this node runs, by `--replica-groups N` or
+`--replica-group-id`, and *automatic* if the lighthouse assigns them.
 """

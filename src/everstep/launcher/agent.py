@@ -1,17 +1,16 @@
 """The agent's loop, which starts, watches and restarts the workers of one node.
 
-The *agent* is the process of `everstep run`. In it, run.py makes an Agent for the node's groups.
+run.py makes one Agent for the node's groups.
 
 The state machine in core/restarts/restart_policy.py decides, and this file carries out its actions,
 in order. One loop on the calling thread feeds the machine with events from a queue. They come from
 the threads that watch workers, from the threads that wait for rendezvous rounds, and from signals.
 
-Each replica group of this node has its own link to the lighthouse, the server that coordinates the
-job. The workers keep running while the lighthouse is down, and the links reconnect by themselves.
+Each replica group of this node has its own link to the lighthouse. The workers keep running while
+the lighthouse is down, and the links reconnect by themselves.
 
-A *plain world* is a job without replica groups, as under torchrun. It is handled as one group with
-an empty name. If its script asks for replica groups, the world is *regrouped*: the Agent stops the
-workers and returns, and run.py starts them again as groups.
+A plain world is handled as one group with an empty name. If its script asks for replica groups, the
+world is regrouped: the Agent stops the workers and returns, and run.py starts them again as groups.
 """
 
 import contextlib
@@ -247,8 +246,8 @@ class Agent:
 
         - Workers that have a Checkpointer, or are writing a checkpoint.
         - In a plain world: a script's request for replica groups.
-        - Under `--replica-groups auto`: the end of the job, and a change of this node's *group
-          assignment*, which is the group number that the lighthouse has given the node.
+        - Under `--replica-groups auto`: the end of the job, and a change of this node's group
+          assignment.
         """
         self.signals.may_workers_save = any(it.offers_to_save() for it in self._workers.values())
         for name, workers in list(self._workers.items()):

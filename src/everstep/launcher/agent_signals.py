@@ -1,8 +1,8 @@
-"""Decides what a signal to the agent (a node's `everstep run`) means for its workers.
+"""Decides what a signal to the agent means for its workers.
 
 A *notice* is a signal that announces a shutdown in advance (`sbatch --signal=USR1@120`).
 
-The first signal of any kind *drains* the node: its workers are asked to leave, and are not
+The first signal of any kind drains the node: its workers are asked to leave, and are not
 restarted. The workers are killed once two signals other than notices have arrived. For example:
 
     SIGUSR1, a notice   begins the drain

@@ -1,8 +1,7 @@
 """Runs one replica group's rendezvous on a thread, since the agent's loop must never block.
 
-In a rendezvous *round*, the group's nodes agree on their ranks and their TCPStore, through the
-lighthouse (the job's coordinating server). The agent's calls return at once. The thread waits for
-each round, watches it, and turns what happens into events for the agent (agent.py).
+The agent's calls return at once. The thread waits for each round, watches it, and turns what
+happens into events for the agent (agent.py).
 """
 
 import dataclasses

@@ -1,15 +1,13 @@
 """The course of `everstep run` on one node, from its settings to its exit code.
 
-cli.py calls `run`. That finds or starts the *lighthouse*, the server that coordinates the job. It
-then settles which replica groups this node runs, and has an Agent (agent.py) run their workers.
-There are three cases:
+cli.py calls `run`. That finds or starts the lighthouse. It then settles which replica groups this
+node runs, and has an Agent (agent.py) run their workers. There are three cases:
 
 - The command line names the groups, or their number.
 - With `--replica-groups auto` each node is a group, or each worker if the job has only one node
   (automatic_groups.py).
-- Otherwise the job is a *plain world*: it has no replica groups, as under torchrun. If its script
-  asks for them, the world is *regrouped*: the first Agent stops the workers, and a second one
-  starts them again as automatic groups.
+- Otherwise the job is a plain world. If its script asks for replica groups, the world is regrouped:
+  the first Agent stops the workers, and a second one starts them again as automatic groups.
 """
 
 import contextlib
@@ -52,7 +50,7 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
     `budget` sets the pace of restarts, and `settings` their maximum number. Raises ConfigError.
 
     When called on the main thread, this handles shutdown signals such as SIGTERM. Such a signal
-    *drains* the node: its workers leave, and are not restarted.
+    drains the node.
     """
     if settings.run_as is RunAs.SCRIPT:
         _check_script(settings.options.script)

@@ -3,7 +3,7 @@
 The agent (`everstep run`, see starter.py) starts an interpreter that calls `main`. The interpreter
 waits until the agent tells it what to run: a script, a module or any program. From then on it
 behaves as `python script.py` does, with the same `__main__`, argv, path, tracebacks and exit
-status. A *standby* is such an interpreter that imports torch before it waits, for a quick restart.
+status. A standby imports torch before it waits, for a quick restart.
 
 The agent and this process talk over a SOCK_SEQPACKET socket, the channel:
 

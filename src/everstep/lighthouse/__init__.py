@@ -1,7 +1,6 @@
 """The lighthouse as a server. Its decisions are made in `core/lighthouse` and `core/rendezvous`.
 
-The lighthouse coordinates a job: it decides which replica groups train together. A *link* is a
-client's WebSocket to it, and a *journal* is the stored record from which it resumes a job.
+Begin with app.py, and then jobs.py.
 
 - `app` is the aiohttp app, and `http_api` has its routes. `own_port` binds its port, and `listener`
   serves it.
@@ -11,9 +10,11 @@ client's WebSocket to it, and a *journal* is the stored record from which it res
   `etcd_client`. `journal_formats` encodes it.
 - `orders` passes an operator's requests on to the agents. `same_user` recognises requests of the
   lighthouse's own user.
-- `failover` lets the lighthouse run in any *agent*, which is a node's `everstep run`. `proxy` is
-  the agent's port that forwards to the lighthouse. `cluster_state` replicates the journal among
-  agents.
+- `failover` lets the lighthouse run in any agent, and `proxy` forwards to it. `cluster_links`
+  connects the agents, and `cluster_state` replicates the journal among them.
 - `event_stream` and `site` show the jobs to programs and to people. `metrics` serves Prometheus,
   and `announcer` sends the alarms.
+
+A job is *served* while the lighthouse runs its state machine. The lighthouse may *drop* an idle
+job, and then no longer serves it.
 """

@@ -1,8 +1,8 @@
 """The lighthouse, the server that coordinates jobs. It is one aiohttp app on one port.
 
-Its clients are replica groups (*members*) and *agents*, which are the nodes' `everstep run`.
+Its clients are members and agents.
 
-    /link                           the WebSockets (*links*) of members and agents (link/websocket/server.py)
+    /link                           the links of members and agents (link/websocket/server.py)
     /api/v1/, /metrics, /healthz    status, events and an operator's requests (http_api.py)
     /, /jobs/NAME                   the web page (site.py)
 

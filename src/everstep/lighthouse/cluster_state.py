@@ -1,8 +1,8 @@
 """Under failover, stores a job's state by replicating it among the job's nodes with Raft.
 
-A *record* is the stored state of the job. It counts as written once a majority of the voters (the
-agents that run Raft, see core/failover/) holds it. A message that depends on a new record is sent
-only after that is written. So a leader that is cut off from the majority sends no such message.
+A record counts as written once a majority of the voters (core/failover/) holds it. A message that
+depends on a new record is sent only after that is written. So a leader that is cut off from the
+majority sends no such message.
 
 A ClusterState lasts for one Raft term of one leader. It is used like a StateDir or an EtcdState,
 which store the records in a directory or in etcd.

@@ -7,8 +7,8 @@ key remembers the revision in which it was created, and the one in which it was 
 The lighthouse that creates the key PREFIX/leader leads until that key's lease expires. The others
 stand by. The leader also tracks the lease on its own clock, and sends nothing after it has expired.
 
-A *record* is the stored state of one job, under the key PREFIX/jobs/JOB. Messages that depend on a
-record are sent only after it is written, and only the leader can write it (`EtcdState.write`).
+A job's record is stored under the key PREFIX/jobs/JOB. Messages that depend on a record are sent
+only after it is written, and only the leader can write it (`EtcdState.write`).
 
 The requests go through etcd_client.py, in the JSON form of etcd's API.
 """

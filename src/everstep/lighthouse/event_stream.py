@@ -7,9 +7,9 @@
 The header Last-Event-ID does the same as `after`. With `&follow=0` the stream does not wait for new
 events. The format is defined in the HTML standard, under "Server-sent events".
 
-For each reader the lighthouse keeps a *cursor* (a position in the log), and no queue. So a slow
-reader costs only the write buffer of one connection. If the log has already discarded a reader's
-next event, the reader gets a `resync` event with the job's present state.
+For each reader the lighthouse keeps a cursor (core/events.py), and no queue. So a slow reader costs
+only the write buffer of one connection. If the log has already discarded a reader's next event, the
+reader gets a `resync` event with the job's present state.
 """
 
 import asyncio
@@ -65,8 +65,7 @@ class Feed:
 class EventStreams:
     """The feeds of all jobs. Use it on the server's loop only.
 
-    A job is *served* while the lighthouse runs its state machine. The lighthouse may *drop* an idle
-    job (jobs.py), and then no longer serves it. `kept_max` limits the events in each job's log.
+    `kept_max` limits the events in each job's log.
     """
 
     def __init__(self, snapshot: Snapshot, kept_max: int) -> None:

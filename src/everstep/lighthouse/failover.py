@@ -1,9 +1,9 @@
-"""Lets this node run the lighthouse (the job's coordinating server) if the present host fails.
+"""Lets this node run the lighthouse if the present host fails.
 
-The job's agents (the nodes' `everstep run`) form a *Raft cluster*, which elects a leader
-(core/failover/raft_cluster.py). While this agent leads, it runs a lighthouse, which starts from the
-job state that Raft has replicated. Each Raft term gets a new lighthouse. The agent's port forwards
-to the lighthouse, wherever that runs (proxy.py). All of this runs on one thread of the agent.
+The job's agents form a Raft cluster, which elects a leader (core/failover/raft_cluster.py). While
+this agent leads, it runs a lighthouse, which starts from the job state that Raft has replicated.
+Each Raft term gets a new lighthouse. The agent's port forwards to the lighthouse, wherever that
+runs (proxy.py). All of this runs on one thread of the agent.
 """
 
 import asyncio

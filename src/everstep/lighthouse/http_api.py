@@ -1,8 +1,7 @@
 """The lighthouse's HTTP API: its routes, and who may use them.
 
-app.py adds these routes to the lighthouse's app. They are called by commands such as `everstep
-status` (link/operate.py), by the web page, and by *agents*, which are the nodes' `everstep run`. A
-*group* is a replica group.
+app.py adds these routes to the lighthouse's app. They are called by commands such as
+`everstep status` (link/operate.py), by the web page, and by agents.
 
     /api/v1/status        JSON with every job's quorum, round and members
     /api/v1/events        a job's event log, as server-sent events

@@ -1,8 +1,7 @@
 """Runs the state machine of one job or rendezvous: writes its journal, and keeps effects in order.
 
-An *effect* is an action that the machine returns, such as a message to send. The *journal* stores
-the job's state (a *record*) across restarts of the lighthouse. The effect Persist writes a record
-to the journal, and all later effects wait until that record is on disk.
+The effect Persist writes a record to the journal, and all later effects wait until that record is
+on disk.
 
 Writes run in an executor, one at a time. Of the records that arrive meanwhile only the newest is
 written, since each replaces the one before. Other jobs do not wait.
@@ -36,8 +35,8 @@ WRITE_RETRY_S = 0.5
 GONE_RETURN_WITH_STANDBYS_S = 0.5
 _REMEDIES = dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "free the disk")
 # A quorum id must never be used twice, even if a restarted lighthouse has an outdated journal. So
-# the id begins with an *epoch*, a number that grows with the clock. A restarted lighthouse counts
-# the seconds since START_OF_2026 (a Unix time), and takes an epoch above that count.
+# the id begins with an epoch that grows with the clock. A restarted lighthouse counts the seconds
+# since START_OF_2026 (a Unix time), and takes an epoch above that count.
 START_OF_2026 = 1_767_225_600
 # Those seconds are capped, so that a clock that is far ahead leaves room for later epochs.
 CLOCK_EPOCH_MAX = 1 << 30

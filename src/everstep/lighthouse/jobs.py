@@ -1,10 +1,10 @@
 """The jobs that a lighthouse serves: routes clients' messages and operators' requests to them.
 
-A job's state machine is started when its first *link* (a client's WebSocket) opens. After a bug it
-is started again from the last *record*, the job's state as its journal has stored it.
+A job's state machine is started when its first link opens. After a bug it is started again from the
+last record in its journal.
 
 A job stays in memory after its links have closed. Only when the lighthouse has reached its limit of
-jobs does it *drop* an idle one, to make room for a new one.
+jobs does it drop an idle one, to make room for a new one.
 """
 
 import asyncio
@@ -201,8 +201,7 @@ class Jobs:
                 raise LookupError(
                     f"no group {name!r} in the quorum of job {job_id!r}; its groups: {known}"
                 )
-            # A *missed* group is one that the job waits for, or one outside the quorum that may
-            # hold state. To drain it is to give it up.
+            # To drain a missed group is to give it up.
             case "drain" if job.machine.is_missed(name, time.monotonic()):
                 job.receive(DrainGroup(name))
                 answer = f"group {name} is given up: the job does not wait for it any more"

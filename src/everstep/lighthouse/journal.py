@@ -1,7 +1,6 @@
 """Stores each job's last record in a file of its own, so that it survives the lighthouse.
 
-A *record* holds all that a restarted lighthouse needs to know of a job, and replaces earlier ones.
-The file is called the job's *journal*.
+A record holds all that a restarted lighthouse needs to know of a job, and replaces earlier ones.
 
 Each record is written to a new file, which atomically replaces the old one. So a crash leaves the
 old or the new record, intact. journal_formats.py defines the bytes.

@@ -1,6 +1,6 @@
-"""Encodes and decodes a *journal*, the file from which a restarted lighthouse resumes a job.
+"""Encodes and decodes the file of a job's journal.
 
-A journal begins with a line that names its format. A *record* is a JournalRecord in MessagePack.
+A journal begins with a line that names its format. A record is a JournalRecord in MessagePack.
 Give a new field of JournalRecord a default, so that no new format is needed.
 
 After the first line come:

@@ -25,7 +25,7 @@ from everstep.net.tcp_options import set_tcp_options
 BACKLOG = 4096
 # aiohttp closes a connection that is idle for this long after a response. In addition, `Connection`
 # gives a client twice this time to send each request, including its first one. Neither limit
-# applies to event streams, or to *links*, the WebSockets of replica groups and agents.
+# applies to event streams, or to links.
 KEEPALIVE_TIMEOUT_S = 15.0
 # The maximum size of one request. The client of a link may also send only this much until it is
 # authenticated.

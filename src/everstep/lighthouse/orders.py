@@ -1,9 +1,8 @@
 """Passes an operator's requests on to the agents, which alone can end and start processes.
 
-An *order* tells an agent (a node's `everstep run`) to kill, restart or end a group's workers. The
-kinds of orders are in core/node_news.py. An order travels over a *link*, a connection that
-is known by its number. An agent has one link for each group that it runs. torchrun and the agents
-of release 0.2.0 get no orders.
+An *order* tells an agent to kill, restart or end a group's workers. The kinds of orders are in
+core/node_news.py. An order travels over a link. An agent has one link for each group that it runs.
+torchrun and the agents of release 0.2.0 get no orders.
 
 A job without replica groups counts as one group, whose name is the empty string.
 

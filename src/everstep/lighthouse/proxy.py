@@ -1,7 +1,6 @@
-"""The *proxy*: under failover, a port on each node that forwards to the job's lighthouse.
+"""Under failover, each agent's proxy forwards connections to the job's lighthouse.
 
-An *agent* is a node's `everstep run`. The agents elect a *leader*, which runs the lighthouse
-(core/failover/raft_cluster.py). The first bytes of a connection decide where it goes:
+The first bytes of a connection decide where it goes:
 
     a connection between agents         to this agent's election traffic (cluster_links.py)
     the operator's `force-lead`         to this agent's own HTTP handlers (failover.py)

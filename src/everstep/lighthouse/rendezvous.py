@@ -1,8 +1,7 @@
 """Serves the rendezvous of all jobs, in which nodes agree on their ranks and their store.
 
 Each (job, replica group) has one rendezvous, which starts when its first node connects. The clients
-are *agents*, each a node's `everstep run`. A *link* is an agent's WebSocket, known by its number.
-An agent has one link for each group that it runs.
+are agents. An agent has one link for each group that it runs.
 
 This file only routes messages. The rules of a rendezvous are in core/rendezvous/rendezvous.py.
 """

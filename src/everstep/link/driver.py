@@ -1,8 +1,8 @@
 """Runs one state machine of `core/` on an event loop.
 
-The driver passes events and the time to the machine. The machine returns *effects*, such as
-messages to send, which the driver performs. The machine also has a next deadline, at which the
-driver's one timer calls `tick` (the idea is aioquic's).
+The driver passes events and the time to the machine. The machine returns effects, which the driver
+performs. The machine also has a next deadline, at which the driver's one timer calls `tick` (the
+idea is aioquic's).
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Asks the lighthouse for this node's *group assignment*: the number of its replica group.
+"""Asks the lighthouse for this node's group assignment.
 
 This serves `--replica-groups auto`, where each node is a group. A node keeps its assignment only
 while it is connected, so `everstep run` keeps this connection open until it exits. The lighthouse's

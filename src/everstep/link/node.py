@@ -1,7 +1,6 @@
-"""The rendezvous client of an *agent*, which is a node's `everstep run`.
+"""The rendezvous client of an agent.
 
-A *round* is one agreement of the nodes on their ranks and their store, as in torchrun. The calls
-here block. The *link*, which is the connection to the lighthouse, runs on a thread of its own.
+The calls here block. The link runs on a thread of its own.
 
 An agent calls `next_round`, which blocks until there is a round. It then runs its workers until
 `needs_new_round` is true. Nothing is polled: the lighthouse pushes each change, which wakes up

@@ -1,8 +1,6 @@
 """What a node says to people when it gets no place: a warning if it waits, an error if refused.
 
-The rendezvous clients of a node (node.py, group_assignment.py) use these texts. A *round* is one
-agreement of the nodes on their ranks. A *spare* is a node for which there is no place until another
-fails.
+The rendezvous clients of a node (node.py, group_assignment.py) use these texts.
 """
 
 import functools

@@ -1,7 +1,9 @@
 """The rank monitor detects hung workers. Each worker writes heartbeats, which its agent reads.
 
-The *agent* is the node's `everstep run` process. Heartbeats go into the *page*, a block of memory
-that a worker shares with its agent (page.py).
+Begin with beats.py for the worker's side, and with reader.py for the agent's.
+
+Heartbeats go into the *page*, a block of memory that a worker shares with its agent (page.py).
+core/hangs/ explains intervals and their limits.
 
     in the worker    beats.py, sections.py, track.py, client.py, agent_pipe.py, error_file.py,
                      step_hook.py

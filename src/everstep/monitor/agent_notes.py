@@ -1,4 +1,4 @@
-"""Notes from workers to their agent (the node's `everstep run`), which acts on them or prints them.
+"""Notes from workers to their agent, which acts on them or prints them.
 
 Each note is a file in the agent's folder, which EVERSTEP_AGENT_FOLDER names. So a note outlives the
 worker, and arrives even if the agent has started the script through a shell. This module imports

@@ -1,8 +1,8 @@
 """Records this process's heartbeats and sections, from which its agent detects hangs.
 
-They go into the *page*: memory that this process shares with its agent, the node's `everstep run`.
-Each `with es.section(name):` has a row in it (page.py). This file allocates the rows, and writes
-the heartbeats. A section's start and end are written by its SectionHandle, in sections.py.
+They go into the page. Each `with es.section(name):` has a row in it (page.py). This file allocates
+the rows, and writes the heartbeats. A section's start and end are written by its SectionHandle, in
+sections.py.
 
 A process begins with a private page that nobody reads. Its first heartbeat or section switches to
 the agent's page, if there is an agent (`attach`). A forked child, such as a DataLoader worker, goes
@@ -11,9 +11,9 @@ back to a private page, so that its activity cannot hide a hang of its parent.
 Three operations are frequent: a heartbeat, a section's start, and a section's end. Each writes
 its time into the page as one 64-bit word. That write is atomic, and so needs no lock.
 
-The agent learns its timeouts from past *intervals*, such as the time between two heartbeats. A
-Track (track.py) writes their count and the longest recent one into the page. The first few
-intervals are the *warm-up*, which the agent does not learn from.
+The agent learns its timeouts from past intervals. A Track (track.py) writes their count and the
+longest recent one into the page. The first few intervals are the *warm-up*, which the agent does
+not learn from.
 """
 
 import functools
@@ -159,8 +159,6 @@ class Beats:
         has_own_timeout: bool = False,
     ) -> None:
         """Set the flags of a section. Call this before the section's first use.
-
-        A *learned limit* is a timeout that the agent derives from the section's past durations.
 
         - `waits`: the thread waits for other ranks in it.
         - `is_mixed`: any kind of work may happen in it, so its learned limit has a higher minimum.

@@ -1,10 +1,9 @@
 """Hang detection with the API of the RankMonitorClient in NVIDIA's resiliency extension.
 
-The script sends heartbeats, and marks named sections of its code. The agent, which is the node's
-`everstep run`, ends a rank that exceeds a time limit. Limits come from the *intervals* seen so far:
-the times between heartbeats, in each section, and outside of sections. The agent *learns* limits
-from them by itself. With this client a script can also *calculate* limits, and send them to the
-agent. core/hangs/limits.py says which limit then applies.
+The script sends heartbeats, and marks named sections of its code. The agent ends a rank that
+exceeds a time limit. Limits come from the intervals seen so far. The agent learns limits from them
+by itself. With this client a script can also calculate limits, and send them to the agent.
+core/hangs/limits.py says which limit then applies.
 
 This client differs from NVIDIA's on purpose:
 

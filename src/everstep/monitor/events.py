@@ -1,8 +1,8 @@
 """Defines a script's requests to its agent, and the events that the rank monitor reports.
 
-The *agent* is the node's `everstep run` process. A *finding* is an event about one rank, which the
-monitor reports to the agent. The findings Suspected and Cleared are in core/hangs/findings.py.
-A rank's number here is the monitor's id for its process (reader.py), not its rank in torch.
+A *finding* is an event about one rank, which the monitor reports to the agent. The findings
+Suspected and Cleared are in core/hangs/findings.py. A rank's number here is the monitor's id for
+its process (reader.py), not its rank in torch.
 """
 
 import enum

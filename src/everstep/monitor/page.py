@@ -1,4 +1,4 @@
-"""The layout of the *page*: shared memory through which the agent watches a worker for hangs.
+"""The layout of the page, through which the agent watches a worker for hangs.
 
 The worker writes its heartbeats into the page, and its agent (`everstep run`) reads them.
 
@@ -8,9 +8,9 @@ Every value is one aligned 64-bit word, which is stored and loaded atomically. S
 sees half of a value, and no lock or sequence number is needed. The W_* constants are indexes of
 words in the header, and the R_* constants are indexes of words in a row.
 
-A *section* is a block of the script in `with es.section(name):`. Each name has one row for each
-thread that uses it. A row's name is written before W_ROWS is raised to include the row.
-Times are nanoseconds of the monotonic clock, which all processes of a host share.
+Each section's name has one row for each thread that uses it. A row's name is written before W_ROWS
+is raised to include the row. Times are nanoseconds of the monotonic clock, which all processes of a
+host share.
 """
 
 import contextlib
@@ -107,7 +107,7 @@ NAME_BYTES_MAX = WORD_BYTES * (ROW_WORDS - R_NAME)
 # The value of R_SECTION for a section that has not been used.
 SECTION_UNUSED = 0
 
-# The bits of R_FLAGS. A *learned limit* is a timeout that is derived from past durations.
+# The bits of R_FLAGS.
 # - FLAG_WAITS: the thread waits for other ranks in this section.
 # - FLAG_MIXED: the section may hold any kind of work, so its learned limit has a higher minimum.
 # - FLAG_WARM: this process is past its first few runs of the section, which may be much slower.

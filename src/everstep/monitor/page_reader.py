@@ -1,4 +1,4 @@
-"""Reads one rank's heartbeats from its *page*, the memory that it shares with its agent.
+"""Reads one rank's heartbeats from its page.
 
 The result is a View, from which core/hangs/hang.py detects hangs.
 

@@ -1,8 +1,7 @@
 """The agent's rank monitor, which detects and ends hung ranks on this node.
 
-Each rank writes heartbeats into its *page*, a block of shared memory (page.py). The monitor reads a
-page only when one of the rank's deadlines may have passed. It reports what it finds (events.py) to
-the agent, the node's `everstep run` process.
+Each rank writes heartbeats into its page (page.py). The monitor reads a page only when one of the
+rank's deadlines may have passed. It reports what it finds (events.py) to the agent.
 
 One thread serves all ranks. It sleeps until the earliest deadline, or until a script writes into
 the pipe (agent_pipe.py). page_reader.py reads a rank's page, core/hangs/hang.py judges it, and

@@ -1,8 +1,7 @@
 """Counts the optimizer steps of any script, and shows its stacks when the agent asks for them.
 
-The count goes into the *page*, an array of 64-bit words (page.py) that is shared with the agent,
-the node's `everstep run`. step_probe.py is the agent's side. Steps do not count as heartbeats, so
-they activate none of the rank monitor's timeouts.
+The count goes into the page (page.py). step_probe.py is the agent's side. Steps do not count as
+heartbeats, so they activate none of the rank monitor's timeouts.
 
 Dumping the stacks without the GIL may crash a process with running threads. So a thread of ours
 dumps them while it holds the GIL. The agent takes the risk of a crash only if that thread has

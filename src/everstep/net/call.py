@@ -1,8 +1,8 @@
 """The caller's side of the handshake in peer_auth.py: connects to a listener of the same job.
 
-A `Call` reads the listener's random *nonce*, and sends a *hello* with its proof of the job token.
-Then it checks the listener's proof. A `Badge` holds the credentials from which both proofs are
-computed. The listener's side of the handshake is a `Gate` (gate.py).
+A `Call` reads the listener's nonce, and sends a hello. Then it checks the listener's proof. A
+`Badge` holds the credentials from which both proofs are computed. The listener's side of the
+handshake is a `Gate` (gate.py).
 
 `complete` waits for one Call. `wait_for` waits for several Calls and Gates at once.
 """

@@ -1,4 +1,4 @@
-"""A server that exchanges *frames* (length-prefixed messages, frames.py) with authenticated peers.
+"""A server that exchanges frames (frames.py) with authenticated peers.
 
 Its *gate* (gate.py) owns the listening socket, and passes on the connections that have
 completed the handshake.

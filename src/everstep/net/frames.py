@@ -1,6 +1,6 @@
 """The message framing that a job's internal servers and their clients use.
 
-A *frame* is a length (4 bytes, big endian), followed by a MessagePack value of that length. Frames
+A frame is a length (4 bytes, big endian), followed by a MessagePack value of that length. Frames
 are sent after the handshake of peer_auth.py. They are used by a quorum's key-value store, between
 the ranks of a replica group, and between the ranks of an `es.restartable` function.
 """

@@ -1,8 +1,8 @@
 """The listener's side of the handshake in peer_auth.py: lets in callers that know the job token.
 
 A server of the job, such as frame_server.py, accepts its connections through a `Gate`. The gate
-sends each caller a random *nonce*. The caller answers with a *hello*, which holds its proof of the
-token and `about`, a label that says who calls. The gate answers with a proof of its own.
+sends each caller a nonce. The caller answers with a hello, which holds its proof and `about`, a
+label that says who calls. The gate answers with a proof of its own.
 
 The gate never blocks on an unauthenticated caller, and keeps at most 4 kB of what that caller
 sends.

@@ -1,1 +1,4 @@
-"""Parses and validates arguments, options and environment variables. It imports no torch."""
+"""Parses and validates arguments, options and environment variables. It imports no torch.
+
+Begin with config.py. spelling.py reads the values that people type.
+"""

@@ -54,7 +54,7 @@ class JoinMode(enum.Enum):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class GroupSettings:
-    """This process's rank in its replica group, and how it finds rank 0, the group's *leader*."""
+    """This process's rank in its replica group, and how it finds rank 0, the group's leader."""
 
     rank: int = 0
     size: int = 1

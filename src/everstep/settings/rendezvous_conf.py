@@ -150,8 +150,7 @@ def _rank_policy(name: str, node: NodePlacement, nodes_max: int) -> RankPolicy:
     """Return how nodes get their ranks. `name` is the value of `--rdzv-conf ranks`, or "".
 
     With INFRASTRUCTURE the scheduler's numbers order the nodes. With PREVIOUS the surviving nodes
-    keep their ranks, and new ones fill the gaps. A *spare* is a node that was started beyond the
-    `nodes_max` that can take part.
+    keep their ranks, and new ones fill the gaps.
     """
     if not name:
         has_valid_rank = node.number is not None and node.number < nodes_max

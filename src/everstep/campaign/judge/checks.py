@@ -1,9 +1,7 @@
 """The rules that judge a campaign. Each function checks one claim, and says what it has found.
 
 A History (history.py) has the job's committed steps. Its `heads` are the steps by which the job has
-advanced, including those that it lost later. A *replay* trains on the job's batches again, in plain
-PyTorch. An *undisturbed* run does the same training without failures, with the samples in another
-order.
+advanced, including those that it lost later.
 """
 
 import collections
@@ -62,8 +60,8 @@ def keeps_steps(history: History, records: Records, costs: list[Cost]) -> Findin
     faults = []
     for number, (failure, cost) in enumerate(zip(records.failures, costs, strict=False), start=1):
         name = f"failure {number} ({failure.kind})"
-        # `cost.step` is the job's step when the failure began. A failure is *total* if it has taken
-        # all nodes down. Only then may the job lose steps, and only back to a checkpoint.
+        # `cost.step` is the job's step when the failure began. Only in a total failure may the job
+        # lose steps, and only back to a checkpoint.
         has_lost_all_steps = cost.steps_lost >= cost.step
         if cost.steps_lost and not failure.is_total:
             faults.append(f"{name} has lost {cost.steps_lost} steps")

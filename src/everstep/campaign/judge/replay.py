@@ -1,7 +1,6 @@
 """Trains in plain PyTorch: once on the batches that a job has committed, and then undisturbed.
 
-The *replay* trains on the job's own batches, and should arrive at the job's weights. An
-*undisturbed* run takes the samples in another order, and should arrive at a similar loss.
+The replay should arrive at the job's weights. An undisturbed run should arrive at a similar loss.
 
 A Recipe is the user's file with a class `Plain`, which makes the training steps in plain PyTorch.
 """

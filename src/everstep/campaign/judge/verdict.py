@@ -1,7 +1,6 @@
 """Applies the rules of checks.py to the folder in which a campaign has recorded one run of a job.
 
-Two rules need further training in plain PyTorch (replay.py). The *replay* trains on the batches
-that the job has committed. An *undisturbed* run trains without failures, in another sample order.
+Two rules need further training: the replay, and undisturbed runs (replay.py).
 """
 
 import concurrent.futures

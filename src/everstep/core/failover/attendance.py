@@ -1,7 +1,6 @@
 """Tracks which agents of a job answer, which are willing to vote, and which are gone.
 
-The *leader*, which is the agent that runs the lighthouse, keeps this list. The *voters* are the
-agents that elect it (raft_cluster.py).
+The leader keeps this list (raft_cluster.py).
 """
 
 from collections.abc import Iterable

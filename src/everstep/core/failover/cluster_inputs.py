@@ -1,8 +1,4 @@
-"""The settings and the events that an agent gives to its RaftCluster (raft_cluster.py).
-
-A *Raft cluster* is the agents that have agreed on one lighthouse. Its *voters* elect the *leader*,
-which runs that lighthouse. An *endpoint* is an address in `--rdzv-endpoint`.
-"""
+"""The settings and the events that an agent gives to its RaftCluster (raft_cluster.py)."""
 
 import dataclasses
 

@@ -1,8 +1,7 @@
 """When and how an agent forces the lead of a Raft cluster (V10 of docs/protocol.md).
 
-A *Raft cluster* is the agents that have agreed on one lighthouse, and its *voters* elect a leader
-by Raft. Once half of the voters are dead, no election can succeed. One agent then *forces the
-lead*: it makes itself the only voter, in a term that every agent of the old cluster will follow.
+Once half of the voters are dead, no election can succeed. One agent then *forces the lead*: it
+makes itself the only voter, in a term that every agent of the old cluster will follow.
 raft_cluster.py does that, with the proof and the term from this file.
 """
 

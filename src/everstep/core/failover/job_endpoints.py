@@ -1,7 +1,6 @@
 """Tells the agents of this job from those of other jobs (V11 of docs/protocol.md).
 
-An *endpoint* is an address in `--rdzv-endpoint`, where an agent looks for its job. Two jobs may
-have the same token and id, and differ only in their endpoints.
+Two jobs may have the same token and id, and differ only in their endpoints.
 
 Every agent listens at some address. It is *at an endpoint* if that address is in its own
 `--rdzv-endpoint`. Most agents are not.

@@ -1,7 +1,6 @@
 """The messages with which a job's agents elect who runs the lighthouse.
 
-A *Raft cluster* is the agents that have agreed on one lighthouse, and its *voters* run Raft. A
-message may be lost, delayed or delivered twice. Releases stay compatible by the rules of
+A message may be lost, delayed or delivered twice. Releases stay compatible by the rules of
 core/messages.py.
 """
 

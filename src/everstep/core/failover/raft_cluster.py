@@ -1,9 +1,7 @@
 """The state machine by which a job's agents find each other, and elect who runs the lighthouse.
 
-A *Raft cluster* is the agents that have agreed on one lighthouse. Up to five of them are voters,
-and run Raft (raft.py). The others only ask who leads. An *endpoint* is an address in
-`--rdzv-endpoint`. The rules are V1 to V11 of docs/protocol.md. This file adds what Raft leaves to
-its user:
+Up to five of a cluster's agents are voters, and run Raft (raft.py). The others only ask who leads.
+The rules are V1 to V11 of docs/protocol.md. This file adds what Raft leaves to its user:
 
     finding       A new agent asks every address that it knows, and joins the cluster that answers.
     founding      If none answers, the agent at the endpoint creates a cluster (search.py).
@@ -17,7 +15,7 @@ Agents send each other the messages of messages.py. To poll an agent is to send 
 says what the sender knows of its cluster. The answer is a `View` too. In both, `asked_at` is the
 address that was polled.
 
-Each *entry* of Raft's log holds the voters, and the lighthouse's journal *record* of the job.
+Each entry of Raft's log holds the voters, and the lighthouse's journal record of the job.
 
 lighthouse/failover.py feeds the machine its events (cluster_inputs.py), and sends the messages.
 """

@@ -1,7 +1,6 @@
 """Decides when an agent whose search turned up no Raft cluster may create one.
 
-A *Raft cluster* is the agents that have agreed on one lighthouse. The file implements rule V7 of
-docs/protocol.md.
+The file implements rule V7 of docs/protocol.md.
 """
 
 from collections.abc import Collection, Sequence

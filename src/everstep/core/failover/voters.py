@@ -1,8 +1,8 @@
 """Decides which agents are to be voters (rule V5 of docs/protocol.md).
 
-The *voters* are the agents that run Raft. Their number is odd, since four voters survive no more
-failures than three do. So in a job of two nodes only the leader votes. It then keeps its majority
-when the other node dies, which it would not with two voters.
+The number of voters is odd, since four voters survive no more failures than three do. So in a job
+of two nodes only the leader votes. It then keeps its majority when the other node dies, which it
+would not with two voters.
 """
 
 from collections.abc import Collection, Sequence

@@ -1,8 +1,6 @@
 """Which timeouts are running for a rank, given what a poll of it has shown (rank_view.py).
 
-A *clock* is an activity that has a limit, such as an open *section* (a named part of the script) or
-the time since the last heartbeat. A limit is *given* by the user, *calculated* by the script, or
-*learned* (limits.py). hang.py asks `running_clocks`, and decides what follows when one runs out.
+hang.py asks `running_clocks`, and decides what follows when a clock runs out.
 
 These are the rules. hang.py has the others, R5 to R7.
 
@@ -125,8 +123,8 @@ def running_clocks(
         # This is the row that stands for all sections that have found no room in the page.
         if section.has_own_timeout:
             continue
-        # A *mixed* section may contain any kind of work. A *cold* section is still warming up: the
-        # process has opened it only a few times. Both get a higher minimum for a learned limit.
+        # A *cold* section is still warming up: the process has opened it only a few times. Mixed
+        # and cold sections get a higher minimum for a learned limit.
         is_hard_to_predict = section.is_mixed or section.is_cold
         limit_s = limits.limit(section.name, is_hard_to_predict=is_hard_to_predict)
         add(Mechanism.SECTION, section.since, limit_s, section.name)

@@ -1,8 +1,4 @@
-"""What the search for hangs (hang.py) reports about a rank: it is suspect, cleared, or hung.
-
-A *clock* is an activity that has a limit, such as an open section of the script (clocks.py). Its
-*soft* deadline comes after a fraction of the limit, and its *hard* deadline is the limit itself.
-"""
+"""What the search for hangs (hang.py) reports about a rank: it is suspect, cleared, or hung."""
 
 import msgspec
 

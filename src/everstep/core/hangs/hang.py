@@ -1,13 +1,8 @@
 """Finds which rank of a node hangs.
 
-The *monitor* (monitor/reader.py, in the agent) polls the ranks. It asks `HangJudge.due` which ones
+The monitor (monitor/reader.py, in the agent) polls the ranks. It asks `HangJudge.due` which ones
 to poll, and passes a `View` of each (rank_view.py) to `receive`. That judges the views, schedules
 the next polls, and returns what it has found (findings.py).
-
-A *clock* is an activity that has a limit, such as an open *section* (a named part of the script).
-It has two deadlines. The *soft* one comes after a fraction of the limit, and makes the rank
-suspect. The *hard* one is the limit itself. A rank *waits* while it is in a section that is marked
-as waiting for other ranks, such as a reduction.
 
 The rules R1 to R4 and R8, in clocks.py, say which clocks run. This file adds three:
 

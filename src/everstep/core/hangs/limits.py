@@ -1,13 +1,12 @@
 """Chooses the time limits after which a rank of this node counts as hung.
 
-There is a limit for each kind of interval: for each *section* (a named part of the script, such as
-"save"), for the time between heartbeats, and for the time outside of sections. Limits have three
-sources:
+There is a limit for each kind of interval: for each section, for the time between heartbeats, and
+for the time outside of sections. Limits have three sources:
 
-- A *learned* limit is by default five times the longest interval that a rank remembers
+- A learned limit is by default five times the longest interval that a rank remembers
   (learning.py). That memory fades over time, so a single slow step is forgotten.
-- A *given* limit comes from the user, in the agent's settings.
-- A *calculated* limit comes from a script's own measurements, with a RankMonitorClient
+- A given limit comes from the user, in the agent's settings.
+- A calculated limit comes from a script's own measurements, with a RankMonitorClient
   (monitor/client.py).
 
 If there is a calculated limit, the longer of the calculated and the learned limit applies.
@@ -47,8 +46,8 @@ class LimitPolicy:
     safety_factor: float = 5.0
     # No learned or calculated limit is shorter than this.
     floor_s: float = 10.0
-    # A higher floor for *mixed* intervals, which hold arbitrary code of the script and are hard to
-    # predict: between heartbeats, outside of sections, and in sections that are marked as mixed.
+    # A higher floor for mixed intervals, which are hard to predict: between heartbeats, outside of
+    # sections, and in sections that are marked as mixed.
     mixed_floor_s: float = 300.0
 
 

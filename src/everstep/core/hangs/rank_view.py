@@ -1,11 +1,8 @@
 """What one poll of a rank shows: its heartbeats, its open sections, and its process's state.
 
-Each rank records its heartbeats and its open *sections* (named parts of the script) in a page of
-shared memory (monitor/page.py). The agent polls that page and /proc, and makes a View of them
-(monitor/page_reader.py). hang.py judges the views.
-
-A rank *waits* while it is in a section that is marked as waiting for other ranks, such as a
-reduction.
+Each rank records its heartbeats and its open sections in a page of shared memory (monitor/page.py).
+The agent polls that page and /proc, and makes a View of them (monitor/page_reader.py). hang.py
+judges the views.
 """
 
 from collections.abc import Mapping

@@ -1,12 +1,10 @@
 """Finds that a script without a Manager has stopped stepping, and says where its ranks are.
 
-All that is known of such a script is when its optimizers step. A *stall* is a time without a step
-that exceeds a limit. It need not be a hang, since a long first validation or a final upload makes
-no steps either. So a stall is at first only reported, and `--restart-on-hang` acts only once it is
-*overdue*. A stall is overdue in either of two cases:
+All that is known of such a script is when its optimizers step. A stall need not be a hang, since a
+long first validation or a final upload makes no steps either. So a stall is at first only reported,
+and `--restart-on-hang` acts only once it is overdue. A stall is overdue in either of two cases:
 
-- No rank has been *busy* for a while, a minute by default. A rank is busy if its stack changes from
-  one poll to the next, or if it does I/O. A rank that hangs does neither.
+- No rank has been busy for a while, a minute by default. A rank that hangs is not busy.
 - The stall has lasted OVERDUE_BUSY_S, however busy the ranks are.
 
 The limit is learned (learning.py): a safety factor times the longest recent pause between steps,

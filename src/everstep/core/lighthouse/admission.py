@@ -40,10 +40,9 @@ from everstep.core.types import (
 
 # The id of a job that the user has not named.
 DEFAULT_JOB_ID = "default"
-# The id of a quorum or of a failure round is a pair: an *epoch* and a sequence number. The epoch
-# only grows. A restarted lighthouse takes a higher epoch, which it derives from its clock. The
-# lighthouse also raises its epoch when a Hello names a higher id than the lighthouse has issued.
-# It then takes the Hello's epoch plus 1 (`Strangers.judge`).
+# The epoch only grows. A restarted lighthouse takes a higher epoch, which it derives from its
+# clock. The lighthouse also raises its epoch when a Hello names a higher id than the lighthouse has
+# issued. It then takes the Hello's epoch plus 1 (`Strangers.judge`).
 #
 # This is the highest epoch that a Hello may name. A vote carries a quorum id as one signed 64-bit
 # number, which leaves 31 bits for the epoch. The Hello's epoch plus 1 must still fit into them.
@@ -75,7 +74,7 @@ class Admission:
         self._workers = workers
         # A contender is refused once the connected process proves to be alive, by sending a
         # message. For each contender, this is the time from which a message counts as that proof.
-        # The key is the contender's *nonce*, the random id of its process.
+        # The key is the contender's nonce.
         self._proof_of_life_after: dict[str, float] = BoundedDict(CONTENDERS_MAX)
         # For each replica_id, this is the incarnation that became a joiner last.
         self._last_joiner_of: dict[str, MemberId] = {}

@@ -1,12 +1,11 @@
-"""Handles requests that a group leave at a step boundary, which is called a *drain*.
+"""Handles drains: requests that a group leave at a step boundary.
 
 A request comes from the member itself, or from the operator, who may also stop the whole job.
 lighthouse.py passes it on. The member is then noted in JobState's `leaving`, and trains on until
 the members adopt a proposal without it (proposals.py).
 
-When all members are leaving, they are the job's *last members*, and the job would end with them. So
-they may first wait for a *successor*, a group that joins and takes over the training state
-(handover.py). This file sets how long they wait for one to connect (rule G5 of docs/protocol.md).
+The job would end with its last members, so they may first wait for a successor (handover.py). This
+file sets how long they wait for one to connect (rule G5 of docs/protocol.md).
 """
 
 from everstep.core.events import EventKind, of_member

@@ -1,7 +1,7 @@
 """The lighthouse's state machine for one job (rules G1 to G14 of docs/protocol.md).
 
 It decides which groups train together, and takes no part in training steps. After a failure it
-opens a numbered *round*, collects the members' answers, and sends the survivors a Grant with their
+opens a numbered round, collects the members' answers, and sends the survivors a Grant with their
 new quorum. It also proposes larger or smaller quorums. State that must survive a crash of the
 lighthouse is returned as a Persist effect, ahead of the messages that depend on that state.
 
@@ -85,7 +85,7 @@ class StartNewHistory(msgspec.Struct, frozen=True):
 class DrainGroup(msgspec.Struct, frozen=True):
     """The operator wants this group to leave at a step boundary.
 
-    If the group is *missed* (absent, but it may hold state), it is given up as dead instead.
+    If the group is missed, it is given up as dead instead.
     """
 
     replica_id: str
@@ -151,7 +151,6 @@ class LighthouseMachine:
     def start(self, now: float) -> list[Effect]:
         """Start serving the job, and persist the new epoch, which is part of every new quorum id.
 
-        The *epoch* is a number that grows with each start of the lighthouse.
         The members that the journal names have `return_timeout_s` to connect.
         """
         self._state.begin(now)
@@ -218,7 +217,6 @@ class LighthouseMachine:
         out += self._founding.try_found(now)
         if self._state.suspicions.round is None:
             out += self._stuck.probe(now)
-        # To *fence* a member that a Grant has left out is to have its agent kill it.
         out += fence_left_out(self._state, self._workers, self._incidents)
         return out + self._incidents.announce_failures()
 
@@ -314,7 +312,7 @@ class LighthouseMachine:
         state = self._state
         out: list[Effect] = []
         # A joiner is proposed only when it is ready. It is not ready while its script still
-        # computes, or while it is *away*: it has stepped aside, and waits before another try.
+        # computes, or while it is away.
         was_not_ready = peer.is_away or is_busy_in_script(peer.heartbeat)
         has_become_ready = was_not_ready and not (beat.is_away or is_busy_in_script(beat))
         peer.heartbeat = beat

@@ -1,8 +1,7 @@
 """Remembers that a rendezvous is closed, and says when it may open again.
 
-A rendezvous that is *closed* forms no more rounds, for example because all its nodes have finished.
-It stays closed for `closed_kept_s` after its last node has gone, to turn latecomers away. It opens
-sooner if somebody starts the job again. rendezvous.py does the closing and the opening.
+A rendezvous stays closed for `closed_kept_s` after its last node has gone, to turn latecomers away.
+It opens sooner if somebody starts the job again. rendezvous.py does the closing and the opening.
 """
 
 from everstep.core.rendezvous.node_messages import NodeHello, RendezvousClosed

@@ -1,9 +1,9 @@
 """Decides whether a new process may take the node_id of a process that is still connected.
 
 The new process is a *contender*. The old process may be alive, or may have died without closing its
-connection (*link*). Until that is known, each hello of the contender is answered by closing its
-link, so that it tries again. If the old process times out meanwhile, rendezvous.py gives the id to
-the contender. If the old process sends a message, it is alive, and the contender is refused.
+link. Until that is known, each hello of the contender is answered by closing its link, so that it
+tries again. If the old process times out meanwhile, rendezvous.py gives the id to the contender. If
+the old process sends a message, it is alive, and the contender is refused.
 """
 
 from everstep.core.messages import Close, Effect, SendToNodes
@@ -21,7 +21,7 @@ class Contenders:
     def __init__(self, heartbeat_interval_s: float) -> None:
         self._heartbeat_interval_s = heartbeat_interval_s
         # For each contender, the time after which a message of the old process proves that it
-        # lives. The key is the contender's *nonce*, the random id of its process.
+        # lives. The key is the contender's nonce.
         self._proof_of_life_after: dict[str, float] = BoundedDict(CONTENDERS_MAX)
 
     def answer(self, old: Node, link: int, hello: NodeHello, now: float) -> list[Effect]:

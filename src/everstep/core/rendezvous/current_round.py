@@ -1,6 +1,6 @@
 """The round that the nodes of one rendezvous are in: its stage, its ranks and its store.
 
-A round is one agreement of nodes on their ranks and on their store. It goes through these stages:
+A round goes through these stages:
 
     FORMING    Nodes arrive, and barrier.py decides when there are enough.
     HOSTING    The nodes and their ranks are fixed, and rank 0 opens the store. If one of the nodes

@@ -1,9 +1,9 @@
 """Numbers the nodes of a job in which each node is a replica group (`--replica-groups auto`).
 
-A node's *group assignment* is the number of its group. The first groups are assigned once enough
-nodes are here for a rendezvous round (barrier.py). A node keeps its assignment while it lives. A
-node that comes later, or comes back, gets a free group, so the job has the same groups whichever
-machines run them. If all `max_nodes` groups are taken, it waits as a spare.
+The first groups are assigned once enough nodes are here for a rendezvous round (barrier.py). A node
+keeps its assignment while it lives. A node that comes later, or comes back, gets a free group, so
+the job has the same groups whichever machines run them. If all `max_nodes` groups are taken, it
+waits as a spare.
 
 Nothing is written to disk: after a restart of the lighthouse, the nodes report their assignments.
 """

@@ -1,8 +1,8 @@
 """A node's side of a rendezvous: its state, what it has asked for, and the messages it sends.
 
 `NodeMachine` is a state machine that needs no clock. Its methods return messages, and link/node.py
-sends them on the *link*, the current connection to the lighthouse. While there is no link they are
-dropped, and `link_up` resends the state on the next link.
+sends them on the current link. While there is no link they are dropped, and `link_up` resends the
+state on the next link.
 """
 
 import collections
@@ -148,9 +148,8 @@ class NodeMachine:
             case NodesWaiting(count):
                 self.waiting = count
             case Seated(assignment) if self.wish is not None:
-                # The *group assignment* is the number of this node's replica group. It is kept in
-                # the wish, so that the next hello reports it to a lighthouse that may have
-                # restarted.
+                # The assignment is kept in the wish, so that the next hello reports it to a
+                # lighthouse that may have restarted.
                 self.wish = SeatWish(self.wish.preferred, assignment)
             case RendezvousClosed(is_regrouped=True) if self.wish is not None:
                 # The rendezvous is closed only so that each node becomes a replica group of its

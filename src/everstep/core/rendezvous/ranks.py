@@ -11,7 +11,7 @@ def assign(nodes: Sequence[NodeSpec], previous: Mapping[str, int]) -> tuple[str,
     """Choose at most `max_nodes` nodes for a round, and return their ids in rank order.
 
     `nodes` are in the order of their arrival, and the first one's settings are used. `previous`
-    has the ranks of the round before. The nodes that are not chosen wait as *spares*.
+    has the ranks of the round before. The nodes that are not chosen wait as spares.
     """
     settings = nodes[0]
     if settings.ranks is RankPolicy.INFRASTRUCTURE:

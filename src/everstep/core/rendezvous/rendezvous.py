@@ -1,8 +1,6 @@
 """The lighthouse's side of one rendezvous, in which the nodes of one group of a job meet.
 
-The nodes agree on who takes part, on their ranks, and on the store's address. One such agreement is
-a *round*. A *link* is a node's connection to the lighthouse. A rendezvous that is *closed* forms no
-more rounds, for example because all its nodes have finished.
+In each round, the nodes agree on who takes part, on their ranks, and on the store's address.
 
 lighthouse/rendezvous.py feeds this state machine with events and ticks. The machine tracks which
 nodes are connected, have died or have come back, and leaves the rest to its parts:
@@ -13,12 +11,11 @@ nodes are connected, have died or have come back, and leaves the rest to its par
     contenders.py                 two processes that claim one node_id
     group_exclusions.py           machines that are barred from the job
 
-A job without replica groups is one *world*: all its nodes meet in one rendezvous, as with torchrun.
-Its script may then ask for replica groups. In that case the world is *regrouped*:
+All nodes of a plain world meet in one rendezvous, as with torchrun. If its script asks for replica
+groups, the world is regrouped:
 
 1. The world's rendezvous is closed. It stays closed while nodes keep their links to it.
-2. Each node asks for a *group assignment*, which is a group number (group_assignments.py), and
-   becomes that group.
+2. Each node asks for a group assignment (group_assignments.py), and becomes that group.
 3. A node that comes later and asks to join the world is told to ask for an assignment instead.
 """
 
@@ -327,9 +324,9 @@ class RendezvousMachine:
             return [*out, _refusal(link, NodeRefusal.EXCLUDED, why_excluded)]
 
         old = self._roster.nodes.get(spec.node_id)
-        # A *nonce* is the random id of a process. So if the nonces differ, a new process claims the
-        # node_id of an old one. If the old process is still connected, contenders.py decides
-        # between the two. Otherwise the old process counts as dead.
+        # If the nonces differ, a new process claims the node_id of an old one. If the old process
+        # is still connected, contenders.py decides between the two. Otherwise the old process
+        # counts as dead.
         if old is not None and old.spec.nonce != spec.nonce:
             if old.link is not None and old.link != link:
                 return out + self._contenders.answer(old, link, hello, now)
@@ -490,8 +487,7 @@ class RendezvousMachine:
     def _redirect_waiting_node(self, now: float) -> list[Effect]:
         """Update this group's vacancy, and send a waiting node to a group that lacks a node.
 
-        Only an *idle* node is sent, which is a node that gets into no round here. Either the round
-        is full, and the node is a *spare*, or too few nodes are here to form a round.
+        Only an idle node is sent.
         """
         group = self._config.group
         node = self._rounds.idle_node()

@@ -1,7 +1,6 @@
 """The events that the lighthouse's server feeds to the state machine of a rendezvous.
 
-lighthouse/rendezvous.py creates them, and `RendezvousMachine.receive` (rendezvous.py) takes them. A
-*link* is a node's connection to the lighthouse, known by its number.
+lighthouse/rendezvous.py creates them, and `RendezvousMachine.receive` (rendezvous.py) takes them.
 """
 
 import msgspec
@@ -24,11 +23,7 @@ class AdmitNode(msgspec.Struct, frozen=True):
 
 
 class StopAssigning(msgspec.Struct, frozen=True):
-    """The operator stops the job, so all nodes are told, and none gets a group assignment.
-
-    Under `--replica-groups auto`, a node's *group assignment* is the number of its replica group
-    (group_assignments.py).
-    """
+    """The operator stops the job, so all nodes are told, and none gets a group assignment."""
 
     why: str
 

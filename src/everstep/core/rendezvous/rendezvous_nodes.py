@@ -1,7 +1,6 @@
 """The live nodes of one rendezvous, their links, and the checks of a new node's settings.
 
-A *link* is a node's connection to the lighthouse, known by its number. A node's *infrastructure
-rank* is the value of its SLURM_PROCID, or else of its GROUP_RANK.
+A node's *infrastructure rank* is the value of its SLURM_PROCID, or else of its GROUP_RANK.
 """
 
 import math

@@ -1,7 +1,7 @@
 """Lets a rendezvous go on after an outage or a restart of the lighthouse, by its nodes' reports.
 
-A *round* is an agreement of nodes on their ranks and a store. Its stage is FORMING while nodes
-gather, and COMPLETE while their workers run (current_round.py).
+A round's stage is FORMING while nodes gather, and COMPLETE while their workers run
+(current_round.py).
 
 A rendezvous writes nothing to disk. Instead each node reports its most recent round, called `last`,
 in the NodeHello with which it reconnects. A round that is still running is *restored*: it is

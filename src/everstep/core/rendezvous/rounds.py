@@ -1,11 +1,10 @@
 """Forms and dissolves the rounds of one rendezvous, in which the nodes of one group meet.
 
-A *round* is one agreement of nodes on their ranks and on their store. It is FORMING until enough
-nodes have arrived, HOSTING until rank 0 has opened the store, and then COMPLETE (current_round.py).
-To *dissolve* a complete round is to end it, and to expect its living nodes back for the next one.
+A round is FORMING until enough nodes have arrived, HOSTING until rank 0 has opened the store, and
+then COMPLETE (current_round.py). To *dissolve* a complete round is to end it, and to expect its
+living nodes back for the next one.
 
-Nodes that arrive after a round's nodes are chosen wait for the next one. A waiting node for which
-the next round has no room is a *spare*.
+Nodes that arrive after a round's nodes are chosen wait for the next one.
 
 rendezvous.py calls `Rounds` when a node asks for a round, opens a store or is gone, and on each
 tick. The methods return the messages to send and the events to publish.
@@ -244,9 +243,8 @@ class Rounds:
             return []
         reason = f"node {node_id} is gone: {why}"
         if self._round.stage is not Stage.COMPLETE:
-            # The round was HOSTING, and must be formed again. Forming normally includes a wait for
-            # latecomers, the *last call*. The other nodes have waited once already, so the new last
-            # call ends at once.
+            # The round was HOSTING, and must be formed again. Forming normally includes the last
+            # call. The other nodes have waited once already, so the new last call ends at once.
             self._end()
             self.barrier.last_call_ends_at = now
             return [Log("round not completed", {"group": self._config.group, "why": reason})]

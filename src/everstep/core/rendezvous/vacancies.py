@@ -1,7 +1,6 @@
 """Tracks which groups of a job lack nodes, so that an idle node can be sent to one of them.
 
-A node is *idle* if it gets into no rendezvous round of its own group, because that group is full or
-has too few nodes. A group has a *vacancy* while it has too few nodes for a round.
+A group has a *vacancy* while it has too few nodes for a round.
 """
 
 from typing import NamedTuple

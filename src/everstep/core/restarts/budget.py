@@ -1,6 +1,5 @@
 """Decides how often the workers of a node are restarted, and after which pause: `--max-restarts`.
 
-A *start* is one life of a group's workers. To *give up* a group is to restart it no more.
 RestartBudget is for `--max-restarts N`, and AutomaticBudget is for `--max-restarts auto`.
 
 Both budgets ask two separate questions about a failed start:

@@ -1,6 +1,6 @@
 """Begins and ends the calls of a restartable function on all ranks together.
 
-A *call* is one run of the function. After a failure it is called again within the same processes.
+After a failure the function is called again within the same processes.
 
 Every rank sends `Ready`. When all have, each gets `Begin`. If the function raises, its rank sends
 `Failed`. If a rank's connection closes, the rank is lost. Either ends the call: the other ranks get

@@ -2,7 +2,7 @@
 
 The state machine of restart_policy.py keeps a GroupState for each group of the node, and decides
 when the group stops or starts again. Methods that return actions leave it to that machine's caller
-to perform them. A *start* is one life of a group's workers. A group is in one of these stages:
+to perform them. A group is in one of these stages:
 
     JOINING    The node has asked for the next rendezvous round. No worker runs.
     RUNNING    The workers were started. Some of them may have ended since.

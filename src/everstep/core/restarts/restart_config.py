@@ -1,7 +1,6 @@
 """The rules by which a node restarts its workers, as the options of `everstep run` set them.
 
 launcher/agent.py fills in a RestartConfig, and the state machine of restart_policy.py follows it.
-To *drain* a node is to ask it to end, for example by a signal.
 """
 
 import enum

@@ -4,8 +4,6 @@
 
 `start_number` counts the starts of a group's workers on this node, from 1. The machine ignores
 events about an earlier start.
-
-To *drain* a node or a group is to ask it to leave before the training is finished.
 """
 
 import enum

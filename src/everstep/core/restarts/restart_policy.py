@@ -1,8 +1,7 @@
 """Decides when the workers of a node start, stop, and start again.
 
 This is a state machine. launcher/agent.py feeds it the events of restart_events.py, and performs
-the actions that it returns. A *start* is one life of a group's workers, and to *give up* a group is
-to stop restarting it. To *drain* a node is to ask it to end, for example by a signal.
+the actions that it returns.
 
 Each replica group of the node is in one of the stages that group_state.py explains. Usually it is
 JOINING a rendezvous round, RUNNING, STOPPING, perhaps PAUSING, and JOINING again, until it has

@@ -75,7 +75,7 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True):
     # The asker would die together with the lighthouse, so it could not report LIGHTHOUSE_GONE.
     is_beside_lighthouse: bool = False
     # The asker is one of the agents that elect the lighthouse under failover. If the lighthouse
-    # dies, such a *voter* sends LIGHTHOUSE_GONE without waiting for its turn (see `Answer.turn`).
+    # dies, such a voter sends LIGHTHOUSE_GONE without waiting for its turn (see `Answer.turn`).
     is_voter: bool = False
     # The asker ends now, and will not ask again.
     is_last: bool = False

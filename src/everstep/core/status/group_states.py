@@ -1,9 +1,8 @@
 """Reads the groups' states from a job's raw status, since the job's events do not tell everything.
 
-A group's *state* is one word for people, such as TRAINING or FAILED. The *chronicle* (chronicle.py)
-derives each group's state from the events. summary.py corrects the chronicle with the states found
-here. The raw status, called `job`, is what the lighthouse knows of the job right now. The header of
-summary.py explains its entries.
+The chronicle (chronicle.py) derives each group's state from the events. summary.py corrects the
+chronicle with the states found here. The raw status, called `job`, is what the lighthouse knows of
+the job right now. The header of summary.py explains its entries.
 """
 
 from collections.abc import Mapping
@@ -27,7 +26,6 @@ def known_states(
 
     `present` has the rows of the connected groups, by name.
     """
-    # A group is *missed* if the job waits for it, because it may hold the job's weights.
     missed = dict.fromkeys(row["group"] for row in job["missed"])
     # Four loops fill `states`, and a later loop overwrites what an earlier one has set. A group
     # that ends up with None is left out of the result, and keeps its state from the events.
@@ -40,7 +38,6 @@ def known_states(
     for name, report in job.get("agents", {}).get("groups", {}).items():
         if name in chronicle.groups and name not in missed:
             states[name] = _state_by_agents(report, chronicle.groups[name].state)
-    # A *stranger* is a group that holds weights, but is not in the quorum.
     for row in job["strangers"]:
         # `job["choice"]` is a text that asks the operator which of the rival weights to keep. It is
         # "" if there is nothing to choose.

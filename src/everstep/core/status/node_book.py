@@ -1,9 +1,8 @@
 """Keeps what the agents of one job have reported for its status (node_news.py).
 
 Agents report the script and its command, the steps and stalls of scripts without a Manager, and how
-each group has ended. A *stall* is a time in which a node's ranks make no step. NodeBook also tracks
-the links (connections) to each group's agents, to route an operator's orders. An agent has one link
-for each of its groups.
+each group has ended. NodeBook also tracks the links to each group's agents, to route an operator's
+orders. An agent has one link for each of its groups.
 
 A job may be started again under the same id after all its agents have gone. That begins a new
 *run*, and what was reported of the run before is forgotten.
@@ -206,8 +205,8 @@ class NodeBook:
     def link_of_hung(self, link: int, now: float) -> tuple[str, int] | None:
         """If this link's group hangs, return its name and the link of the node that is to blame.
 
-        The group hangs if all its nodes report a stall that is *overdue*: it has lasted long enough
-        for `--restart-on-hang` to act. Nodes without a recent report of steps are ignored.
+        The group hangs if all its nodes report a stall that is overdue. Nodes without a recent
+        report of steps are ignored.
         """
         node = self._nodes.get(link)
         if node is None:

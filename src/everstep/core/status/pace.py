@@ -260,11 +260,10 @@ class _Window(msgspec.Struct):
 class Stragglers:
     """Finds groups that compute for longer than the others, which wait for them in every step.
 
-    A heartbeat has a member's committed steps, and its total computing time in each *section* (a
-    named part of the script). Time spent waiting for others is not included. Two heartbeats that
-    are WINDOW_S apart thus give the member's computing time per step, which is compared with the
-    median of the others. A heartbeat costs O(1). Once every WINDOW_S, each member's time is also
-    inserted into a sorted list.
+    A heartbeat has a member's committed steps, and its total computing time in each section. Time
+    spent waiting for others is not included. Two heartbeats that are WINDOW_S apart thus give the
+    member's computing time per step, which is compared with the median of the others. A heartbeat
+    costs O(1). Once every WINDOW_S, each member's time is also inserted into a sorted list.
     """
 
     def __init__(self) -> None:

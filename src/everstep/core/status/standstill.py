@@ -14,8 +14,7 @@ from everstep.core.types import STEPS_ENOUGH
 
 # A group that makes no progress for this long in its first steps is shown as hanging.
 FIRST_STEPS_S = 5.0
-# If ranks make no step but are busy, the job is stalled only after this time. A rank is *busy* if
-# its stack changes or it does I/O.
+# If ranks make no step but are busy, the job is stalled only after this time.
 BUSY_S = 300.0
 
 # This is one of the `jobs` in /api/v1/status.

@@ -3,7 +3,7 @@
 Does it train, how fast, who is missing, why, and what happens next? The web page and the commands
 `everstep status`, `top` and `why` show this summary and nothing else, so they never disagree.
 
-The summary has two sources. The *chronicle* (chronicle.py) has a record for each group, built from
+The summary has two sources. The chronicle (chronicle.py) has a record for each group, built from
 the events. The raw status, called `job` here, is what the lighthouse knows of the job right now.
 Its less obvious entries are:
 

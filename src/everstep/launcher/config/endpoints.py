@@ -1,7 +1,7 @@
 """Works out where the nodes of a job meet, from `--lighthouse` and torchrun's rendezvous options.
 
-Nodes meet at a *lighthouse*, the server that coordinates the job. `--lighthouse` names one that is
-running already. Without that option, one node runs a lighthouse in its agent (`everstep run`):
+Nodes meet at a lighthouse. `--lighthouse` names one that is running already. Without that option,
+one node runs a lighthouse in its agent (`everstep run`):
 
     which node                when
     the only node             with `--standalone`, or with one node and no address
@@ -10,9 +10,9 @@ running already. Without that option, one node runs a lighthouse in its agent (`
 
 With failover, that node is only the first host: any other agent may take over (failover.py).
 
-An *endpoint* is an address in `--rdzv-endpoint`. The *workers' store* is the TCPStore at which the
-workers find each other. A job has *explicit groups* if it is given `--replica-groups N` or
-`--replica-group-id`. The groups of `--replica-groups auto` are not explicit.
+The *workers' store* is the TCPStore at which the workers find each other. A job has *explicit
+groups* if it is given `--replica-groups N` or `--replica-group-id`. The groups of
+`--replica-groups auto` are not explicit.
 """
 
 import enum

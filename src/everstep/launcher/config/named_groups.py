@@ -4,7 +4,7 @@ This serves `--replica-groups N` and `--replica-group-id`. automatic_groups.py s
 `--replica-groups auto`. Options that contradict each other raise a ConfigError.
 
 A node's *number* is its index among the job's nodes, from `--node-rank` or from the scheduler. Not
-every node has one. A *spare* is a node beyond those that the groups need.
+every node has one.
 
 A group may span several nodes, and a node may take part in several groups. With replica groups, the
 options count these things:

@@ -94,7 +94,7 @@ def _settings(table: Mapping[str, str]) -> Mapping[str, str]:
 
 
 def _sections(text: str) -> Mapping[str, float | None]:
-    """Parse NAME:LIMIT pairs, the time limits of named parts (*sections*) of the script."""
+    """Parse NAME:LIMIT pairs, the time limits of the script's sections."""
     # Refuse an item like `load:1:30`. It may mean 90 s for "load", or 30 s for "load:1".
     if clock := re.search(r"(?:^|,)([^,]+):(\d+):([0-5]\d)\s*(?:,|$)", spelling.unquoted(text)):
         name, first, second = clock.groups()

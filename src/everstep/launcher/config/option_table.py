@@ -181,8 +181,7 @@ class EverstepOptions:
         default="0",
         is_rare=True,
     )
-    # A *standby*, or "spare interpreter", is a Python process that has imported torch and waits to
-    # become a restarted worker (starter.py).
+    # A "spare interpreter" is a standby (starter.py).
     no_standby: bool = option(
         FLAG, "Keep no spare interpreters, which makes restarts slower.", default="0", is_rare=True
     )
@@ -368,9 +367,7 @@ class FtLauncherOptions:
     ignore_missing_fault_tol_cfg: bool = switch(
         "The file of --ft-cfg-path need not have that section."
     )
-    # A rank that exceeds one of the limits below counts as hung. A *section* is a named part of the
-    # script, such as "save". A *learned* limit comes from the times that the ranks have taken so
-    # far (core/hangs/limits.py).
+    # A rank that exceeds one of the limits below counts as hung. core/hangs/ explains them.
     ft_initial_rank_heartbeat_timeout: float | None = option(
         LIMIT,
         "The limit from the script's start to its first heartbeat or section.",
@@ -394,7 +391,7 @@ class FtLauncherOptions:
         "The signal for a hung rank's process group. SIGKILL follows after --ft-kill-after.",
         default="SIGKILL",
     )
-    # A script can *calculate* limits from its own measurements, with a RankMonitorClient.
+    # A script can calculate limits from its own measurements, with a RankMonitorClient.
     ft_timeouts: str = option(
         choice("auto", "given"),
         "With auto, missing limits are learned. With given, only limits that you set or "
@@ -404,8 +401,8 @@ class FtLauncherOptions:
     ft_learned_timeout_floor: float = option(
         SECONDS, "The lowest learned limit of a section.", default="10"
     )
-    # The time between heartbeats, or outside of sections, is called *mixed*: any code of the script
-    # may run in it. Its length is hard to predict, so its floor is higher.
+    # The time between heartbeats, or outside of sections, is mixed. Its length is hard to predict,
+    # so its floor is higher.
     ft_learned_mixed_timeout_floor: float = option(
         SECONDS, "The lowest learned limit between heartbeats and outside sections.", default="300"
     )

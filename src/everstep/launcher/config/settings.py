@@ -1,8 +1,7 @@
 """Turns the options of `everstep run` into JobSettings, which is all that an agent needs to know.
 
-An *agent* is the `everstep run` process of one node. options.py parses each option separately. Here
-the options are combined with each other, and with the machine's devices and environment. Options
-that contradict each other raise a ConfigError.
+options.py parses each option separately. Here the options are combined with each other, and with
+the machine's devices and environment. Options that contradict each other raise a ConfigError.
 """
 
 import dataclasses
@@ -80,8 +79,7 @@ class JobSettings:
     # What this node tells the lighthouse about itself. Its `nonce`, a random id, is empty here:
     # each of the node's groups has a rendezvous of its own, which fills it in.
     node: NodeSpec
-    # The replica groups that have ranks on this node. It is empty for a *plain world*: a job
-    # without replica groups, as under torchrun.
+    # The replica groups that have ranks on this node. It is empty for a plain world.
     replica_groups: tuple[str, ...]
     # The number of groups that the first step waits for (NUM_REPLICA_GROUPS), or 0 if unknown.
     replica_groups_total: int

@@ -1,8 +1,7 @@
 """Runs the job's lighthouse on a thread of the agent, if no separate lighthouse is given.
 
-The *lighthouse* is the server that coordinates a job, and the *agent* is a node's `everstep run`
-process. An embedded lighthouse dies with its agent. The next lighthouse rebuilds its view of the
-job from what the clients report. When the job ends, its web page is saved for `everstep report`.
+An embedded lighthouse dies with its agent. The next lighthouse rebuilds its view of the job from
+what the clients report. When the job ends, its web page is saved for `everstep report`.
 
 This file also chooses the job's default token, and the URL by which workers reach the lighthouse.
 """
@@ -118,7 +117,7 @@ def announced(settings: JobSettings, url: str, *, is_logged: bool = True) -> Ite
     """Register `url` for this user's other `everstep` commands, and log how to watch the job."""
     endpoints = settings.endpoints
     is_private = is_loopback(endpoints.lighthouse_bind)
-    # Under failover, `url` is this agent's *proxy*: the port that leads to the job's lighthouse.
+    # Under failover, `url` is this agent's proxy.
     is_proxy = endpoints.failover is not Failover.OFF
     with contextlib.ExitStack() as stack:
         # Registering writes an entry into a folder that only this user can open. From that entry,
@@ -210,9 +209,8 @@ def url_for_workers(url: str, hosted: Hosted, local_addr: str | None) -> str:
 def url_for_named_groups(settings: JobSettings, url: str, hosted: Hosted) -> str:
     """Return the URL as `url_for_workers` does, but wait for this machine's address if needed.
 
-    Groups are *named* if they come from `--replica-groups N` or `--replica-group-id`. The agent
-    starts named groups without waiting for the nodes of other groups. So perhaps no other node has
-    connected yet, and `url_for_workers` cannot know this machine's address.
+    The agent starts named groups without waiting for the nodes of other groups. So perhaps no other
+    node has connected yet, and `url_for_workers` cannot know this machine's address.
 
     That matters only if the host name in `url` resolves to loopback here. This function then waits
     for the first connection from another node, for at most FIRST_CONTACT_TIMEOUT_S. It does not

@@ -1,17 +1,16 @@
 """Finds the job's lighthouse for an agent, with failover or without.
 
-The lighthouse is the server that coordinates a job. An agent is a node's `everstep run`. An
-*endpoint* is an address in `--rdzv-endpoint`. `Failover` has three modes:
+`Failover` has three modes:
 
 - OFF: The command line says where the lighthouse is (embedded.py).
-- ON: Each agent joins the job's *Raft cluster*. Agents look for the cluster at the endpoints, and
-  an agent that listens at an endpoint creates the cluster if there is none. The cluster elects the
+- ON: Each agent joins the job's Raft cluster. Agents look for the cluster at the endpoints, and an
+  agent that listens at an endpoint creates the cluster if there is none. The cluster elects the
   agent that runs the lighthouse, and elects another if that agent's node is lost. Workers connect
-  to a port of their own agent, its *proxy*, which leads to the current lighthouse.
-- IF_REGROUPED: The job begins as a *plain world*, which has no replica groups, as under torchrun.
-  Only the agent at the endpoint is in the cluster. The other agents ask the cluster where the
-  lighthouse is, and connect to the lighthouse directly. The script may later ask to be restarted
-  as replica groups. Then all agents join the cluster (`Access.regroup`).
+  to their own agent's proxy.
+- IF_REGROUPED: The job begins as a plain world. Only the agent at the endpoint is in the cluster.
+  The other agents ask the cluster where the lighthouse is, and connect to the lighthouse directly.
+  The script may later ask to be restarted as replica groups. Then all agents join the cluster
+  (`Access.regroup`).
 
 An agent talks to the Raft cluster through a `FailoverNode`. A `ClusterView` is what the agent knows
 of the cluster at one moment.
@@ -121,7 +120,7 @@ class Access:
             self._join(has_failover=True)
 
     def _join(self, *, has_failover: bool) -> None:
-        """Find the cluster, wait for its *leader*, the agent with the lighthouse, and set `url`.
+        """Find the cluster, wait for its leader, and set `url`.
 
         If `has_failover` is False, only an agent at an endpoint stays in the Raft cluster. Any
         other agent runs its FailoverNode just until it has found the lighthouse.

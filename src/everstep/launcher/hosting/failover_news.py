@@ -1,9 +1,7 @@
 """Logs whether a job depends on a single node, and stores the addresses of the job's voters.
 
-The *lighthouse* is the server that coordinates a job. Under failover, the job's agents (its
-`everstep run` processes) form a *Raft cluster*, whose *voters* elect the agent that runs the
-lighthouse. Their addresses are stored on this machine, so that a restarted agent can find the job
-again.
+Under failover, the voters' addresses are stored on this machine, so that a restarted agent can find
+the job again.
 """
 
 import contextlib

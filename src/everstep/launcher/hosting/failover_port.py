@@ -1,7 +1,7 @@
 """Works out where an agent listens under failover, and by which address the others reach it.
 
-Every agent (a node's `everstep run` process) listens on a port, its proxy. Suppose that the job has
-`--rdzv-endpoint node0:29400`. Then there are three cases:
+Every agent listens on a port, its proxy. Suppose that the job has `--rdzv-endpoint node0:29400`.
+Then there are three cases:
 
 - An agent on node0 takes port 29400, and so *serves* the endpoint. The others look for it there.
 - An agent on another machine takes port 29400 too, or any free port if that one is in use.

@@ -1,8 +1,8 @@
 """Builds the report of a failure of this node's workers, and logs each failure of the job once.
 
-The agent (agent.py) reports a failure to the lighthouse, the server that coordinates the job. The
-lighthouse announces it to every node as an *incident*, and each node logs that, this one included.
-If the lighthouse is unreachable, the agent logs its own failure directly.
+The agent (agent.py) reports a failure to the lighthouse. The lighthouse announces it to every node
+as an incident, and each node logs that, this one included. If the lighthouse is unreachable, the
+agent logs its own failure directly.
 """
 
 import collections

@@ -1,12 +1,10 @@
 """`everstep run --notify`: polls the lighthouse for alarms, and sends them as notifications.
 
-The *lighthouse* is the job's coordinating server, and an *agent* is a node's `everstep run`. The
-lighthouse gives each alarm to only one of the job's agents (core/status/alarms.py).
+The lighthouse gives each alarm to only one of the job's agents (core/status/alarms.py).
 
 The lighthouse cannot report its own outage, and the agents must not all report it at once. So the
-lighthouse gives each agent a number in advance, its *position* (`Answer.turn`). The agent at
-position 0 sends the first notification of an outage, the agent at position 1 sends a reminder an
-hour later, and so on.
+lighthouse gives each agent a position in advance (`Answer.turn`). The agent at position 0 sends the
+first notification of an outage, the agent at position 1 sends a reminder an hour later, and so on.
 """
 
 import contextlib
@@ -183,9 +181,9 @@ class Notifier:
         # Each agent reports an outage only once. Agents at later positions send the reminders.
         if self._has_reported_outage(self._outage_since, now):
             return
-        # Under failover, the *voters* are the agents that elect who runs the lighthouse. A lasting
-        # outage means that most voters are lost, and the agent at position 0 may be lost with them.
-        # So that the first notification still comes on time, each surviving voter sends it.
+        # Under failover, a lasting outage means that most voters are lost, and the agent at
+        # position 0 may be lost with them. So that the first notification still comes on time, each
+        # surviving voter sends it.
         position = 0 if self._is_voter() else self._position
         if outage_s < OUTAGE_GRACE_S + position * HOUR_S:
             return

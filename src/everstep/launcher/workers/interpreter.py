@@ -3,8 +3,8 @@
 Each worker begins as such an interpreter, in script.py. starter.py decides when one is started, and
 which `Launch` it gets.
 
-An interpreter has a socket to the agent (the node's `everstep run`), its *channel*. It sends READY,
-gets GO with what to run, and answers STARTED. script.py describes these messages.
+An interpreter has a socket to the agent, its *channel*. It sends READY, gets GO with what to run,
+and answers STARTED. script.py describes these messages.
 """
 
 import concurrent.futures

@@ -1,8 +1,7 @@
 """Copies a worker's stdout or stderr to its log file and to the console, on a thread of the agent.
 
-The *agent* is a node's `everstep run`. worker_logs.py decides where each stream goes, and makes an
-OutputStream for each one that passes through the agent. An OutputStream also keeps the end of the
-output, which is shown as the worker's *last words* if the worker dies.
+worker_logs.py decides where each stream goes, and makes an OutputStream for each one that passes
+through the agent. An OutputStream also keeps the worker's last words.
 
 A stream with a log file comes through a pipe. A stream for the console alone comes through a
 pseudo-terminal, and its LogFile is /dev/null. If the console is no terminal, such a stream does not

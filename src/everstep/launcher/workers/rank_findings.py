@@ -1,7 +1,7 @@
 """Logs what the rank monitor has found out about a worker, and passes it on.
 
-The *rank monitor* (monitor/reader.py) runs in the agent, a node's `everstep run`, and detects
-workers that hang. workers.py gives it `pass_on_finding` as the callback for each worker.
+The *rank monitor* (monitor/reader.py) runs in the agent, and detects workers that hang. workers.py
+gives it `pass_on_finding` as the callback for each worker.
 """
 
 import functools

@@ -1,8 +1,7 @@
 """One worker process that the agent has started: its output, and what is known of its end.
 
-The *agent* is a node's `everstep run`. Its GroupWorkers (workers.py) keeps a StartedWorker for each
-worker. A worker that raises an exception writes it to its *error file*. So if that file exists, the
-worker is exiting already, even if its process still runs.
+GroupWorkers (workers.py) keeps a StartedWorker for each worker. If a worker's error file exists,
+the worker is exiting already, even if its process still runs.
 """
 
 import dataclasses

@@ -1,7 +1,7 @@
 """Starts worker processes, and keeps interpreters ready so that a restart need not import torch.
 
 Each worker is an interpreter of its own, which begins in script.py. It is either a new one or a
-*standby*: an interpreter that has imported torch already, and waits.
+standby.
 
 The first start of a script always gets a new interpreter, since the script may set environment
 variables before it imports torch. When the script imports torch, the worker reports which variables

@@ -1,13 +1,11 @@
 """Watches the optimizer steps of a script that has no es.Manager, and reports when they stall.
 
-The watch runs in the agent (the node's `everstep run`). It sends the step count to the lighthouse
-(the job's coordinating server), for `everstep status` and the web page. It kills no worker, unless
-`--restart-on-hang` is given.
+The watch runs in the agent. It sends the step count to the lighthouse, for `everstep status` and
+the web page. It kills no worker, unless `--restart-on-hang` is given.
 
-A *stall* is a time without a step that exceeds a limit. It may be harmless, such as a long
-validation, so at first it is only reported. `--restart-on-hang` acts once the stall is *overdue*:
-all ranks have been idle for a while, or it has lasted very long. A rank is *busy* if its stack
-changes or it does I/O, and *idle* otherwise. See core/hangs/stalls.py.
+A stall may be harmless, such as a long validation, so at first it is only reported.
+`--restart-on-hang` acts once the stall is overdue: no rank has been busy for a while, or it has
+lasted very long. See core/hangs/stalls.py.
 """
 
 import dataclasses
@@ -186,7 +184,7 @@ class StepWatch:
         # ranks' stacks and I/O counters fetched (`samples_of`), which may take a second.
         if self._judge.note(stepped, time.monotonic()):
             stall = self._judge.judge(samples_of({name: running[name].probe for name in stepped}))
-        # An *overdue* stall gets a rank killed, so no stall is overdue without `--restart-on-hang`.
+        # An overdue stall gets a rank killed, so no stall is overdue without `--restart-on-hang`.
         if stall is not None and not self._restarts_on_hang:
             stall = msgspec.structs.replace(stall, is_overdue=False)
         self._log(stall)

@@ -8,15 +8,14 @@
 As under torchrun, N counts the restarts after failures. Workers that start again without a failure,
 because nodes came or went, append to the same files. torchrun would overwrite those files.
 
-A redirected stream goes through a pipe to the agent (the node's `everstep run`), which writes the
-file. If the worker wrote the file itself, a full disk would end it with an OSError. With the pipe
-the worker only loses its log, and the agent warns once. If the disk cannot keep up, the pipe fills
-and the worker blocks.
+A redirected stream goes through a pipe to the agent, which writes the file. If the worker wrote the
+file itself, a full disk would end it with an OSError. With the pipe the worker only loses its log,
+and the agent warns once. If the disk cannot keep up, the pipe fills and the worker blocks.
 
 If the console is a terminal, each worker gets a pseudo-terminal whose output the agent passes on.
-That lets the agent record the end of the output, the worker's *last words*, even without a log
-file. The lighthouse's web page and the report of a failure show them. With several replica groups,
-each line on the terminal begins with the group's name.
+That lets the agent record the worker's last words, even without a log file. The lighthouse's web
+page and the report of a failure show them. With several replica groups, each line on the terminal
+begins with the group's name.
 
 This file opens the streams, and output_stream.py has the threads that copy them.
 """

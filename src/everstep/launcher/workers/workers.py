@@ -1,8 +1,7 @@
 """Starts the workers of one replica group on this node, stops them, and reports how each has ended.
 
-A worker's end is reported twice. The lighthouse (the job's coordinating server) is told as soon as
-the worker begins to die. The main loop of the agent (this node's `everstep run`) gets the exit
-status later, once the kernel has freed the worker's memory.
+A worker's end is reported twice. The lighthouse is told as soon as the worker begins to die. The
+main loop of the agent gets the exit status later, once the kernel has freed the worker's memory.
 
 worker_variables.py says which environment variables the workers get, and started_worker.py holds
 what is known of each.
@@ -43,8 +42,8 @@ from everstep.monitor.page_reader import PageReader
 from everstep.monitor.reader import Monitor
 from everstep.monitor.steps_file import read_progress
 
-# To *fence* a worker is to kill it because the job has gone on without it. The kill is delayed by
-# this time, in which the worker may begin to exit by itself (see `GroupWorkers.fence`).
+# The kill of a fenced worker is delayed by this time, in which the worker may begin to exit by
+# itself (see `GroupWorkers.fence`).
 FENCE_GRACE_S = 0.2
 # The maximum number of workers whose output `output_tails` returns.
 LOGS_MAX = 16
@@ -80,9 +79,8 @@ class GroupWorkers:
     `fence`, `vouch` and `output_tails`. The node's `on_gone` is called for every worker, even for
     one that could not be started.
 
-    A worker that raises an exception writes it to its *error file*. So if that file exists, the
-    worker is exiting already. It then has `shutdown_timeout_s` to print, flush and clean up, and
-    gets no signal in that time.
+    If a worker's error file exists, the worker is exiting already. It then has `shutdown_timeout_s`
+    to print, flush and clean up, and gets no signal in that time.
     """
 
     def __init__(

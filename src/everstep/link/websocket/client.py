@@ -1,4 +1,4 @@
-"""The client's end of a *link*: a WebSocket to the lighthouse, reopened whenever it is lost.
+"""The client's end of a link, which is reopened whenever it is lost.
 
 The link has its own thread and event loop, so that it answers while the training thread computes.
 
@@ -110,8 +110,8 @@ class LinkClient(Generic[MessageT]):
         self._fd = -1
         # This host's address on the link that was opened last.
         self.local_host = ""
-        # Under failover, the addresses of the agents' ports (*proxies*), which forward to the
-        # lighthouse. The lighthouse sends this list in the handshake.
+        # Under failover, the addresses of the agents' proxies. The lighthouse sends this list in
+        # the handshake.
         self._proxies: tuple[str, ...] = ()
 
     def __enter__(self) -> "LinkClient[MessageT]":

@@ -39,7 +39,7 @@ class LinkTarget:
     list is one of two things:
 
     - Several lighthouses that share one `--state`. Only the one that leads accepts links.
-    - Under failover, agents' ports (*proxies*), which all forward to the same lighthouse.
+    - Under failover, agents' proxies, which all forward to the same lighthouse.
     """
 
     url: str

@@ -1,4 +1,4 @@
-"""Logs why a client has no *link*, its connection to the lighthouse, without repeating itself.
+"""Logs why a client has no link, without repeating itself.
 
 `LinkClient` (client.py) reports each opened link, each lost link and each failed try here, on
 the link's thread. People get one warning if a lost link stays down, and one when it is back.

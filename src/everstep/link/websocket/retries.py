@@ -1,4 +1,4 @@
-"""When and where a client tries again to open its *link*, the connection to the lighthouse.
+"""When and where a client tries again to open its link.
 
 `LinkClient` (client.py) pauses between its tries, and the pauses grow. It waits for its first
 link only for the target's connect timeout. Once it has had a link, it tries without a time limit.
@@ -64,7 +64,7 @@ class Backoff:
 def with_proxies(target: LinkTarget, proxies: tuple[str, ...]) -> LinkTarget:
     """Return `target` with `proxies` put in front of its addresses.
 
-    Under failover, a *proxy* is the HOST:PORT of a node's agent, which forwards to the lighthouse.
+    Each proxy is given as HOST:PORT.
     """
     if not proxies:
         return target

@@ -1,4 +1,4 @@
-"""The lighthouse's end of its *links*, the WebSockets of its clients.
+"""The lighthouse's end of its links.
 
 It accepts and authenticates clients, decodes their messages, and sends without blocking.
 
@@ -75,7 +75,7 @@ class LinkServer:
     `handle` is the aiohttp handler for links. The arguments are:
 
     - `listener` gets the events of the links of replica groups (members).
-    - `nodes` gets the events of the links of agents (the nodes' `everstep run`).
+    - `nodes` gets the events of the links of agents.
     - `on_authenticated` is called with the HTTP request of each client that is accepted.
     - `is_leading` returns False when another lighthouse may have taken over from this one. `send`
       then drops every message, and new clients are refused.

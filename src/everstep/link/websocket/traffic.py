@@ -1,4 +1,4 @@
-"""Reads and writes the frames of a client's open *link*, its WebSocket to the lighthouse.
+"""Reads and writes the frames of a client's open link.
 
 `LinkClient` (client.py) opens one link after the other, and has one `Traffic` for all of them. For
 each link it calls `open`, awaits `serve`, and calls `close`. Any thread may use `queue` and

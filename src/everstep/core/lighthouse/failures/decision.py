@@ -1,7 +1,7 @@
 """Decides whether a failure round is complete, and what happens to the interrupted step (rule G3).
 
-In a *failure round* the lighthouse collects a report from every member but the *suspects*, which
-seem to have failed. `count_round` returns Pending, Lost or Won.
+In a failure round the lighthouse collects a report from every member but the suspects.
+`count_round` returns Pending, Lost or Won.
 
 `resolve` then decides the step from the survivors' reports. If all survivors have voted on the
 latest attempt, their votes commit or abort it. Otherwise they finish that attempt, and then vote.

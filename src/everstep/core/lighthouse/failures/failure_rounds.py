@@ -1,14 +1,10 @@
 """Runs failure rounds, which replace the quorum after a failure in mid-step.
 
-1. Evidence of a failure opens a round. The lighthouse sends Notice, which *freezes* the members:
-   they abort their collectives and wait.
-2. It collects a Ready from each member. A member that seems to have failed is a *suspect*, and is
-   usually not waited for. The exception is a network outage that has silenced all members at once.
-   A suspect that answers is cleared (suspects.py).
+1. Evidence of a failure opens a round. The lighthouse sends Notice, which freezes the members.
+2. It collects a Ready from each member. A suspect is usually not waited for. The exception is a
+   network outage that has silenced all members at once. A suspect that answers is cleared
+   (suspects.py).
 3. decision.py counts the answers, and grant.py sends Grant with the survivors' quorum.
-
-The *known* members are those of the current quorum and of all outstanding proposals (proposals.py).
-A member is *departed* if it has said Goodbye, but is still known.
 
 These are rules G1 to G3 of docs/protocol.md.
 """
@@ -77,7 +73,7 @@ class FailureRounds:
         return out + self.try_grant(now)
 
     def _note_death(self, member: MemberId) -> None:
-        """Mark a dead member's group as *gone*: it holds no weights, and is not waited for.
+        """Mark a dead member's group as gone, so that it is not waited for.
 
         Exception: a different process may have said Hello under the group's name, with weights of
         its own. That process is a stranger, and the group is then not marked.
@@ -318,8 +314,8 @@ class FailureRounds:
             case Lost(is_unused=True):
                 return abandon_founding(state)
             case Lost():
-                # An absent group that may hold the weights is *missed*. The text names such groups,
-                # and advises the operator how to give them up. It is "" if no group is missed.
+                # The text names the missed groups, and advises the operator how to give them up. It
+                # is "" if no group is missed.
                 if about_missed := operator_advice.describe_missed(state, now):
                     # Just after the lighthouse's start, the groups may yet connect. The text then
                     # says only that the lighthouse waits for them, and gives no advice.

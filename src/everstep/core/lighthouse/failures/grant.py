@@ -7,8 +7,6 @@ is *left out*.
 
 If nobody holds the training state and the history has provably committed no step, there is no
 Grant. `abandon_founding` then closes the round.
-
-The argument `state` is always the lighthouse's knowledge of the job, not the training state.
 """
 
 from everstep.core.events import EventKind, of_quorum
@@ -42,7 +40,7 @@ def close_round(state: JobState, survivors: tuple[MemberId, ...], now: float) ->
     # For each suspect, the cause for which it was suspected.
     causes = state.suspicions.close_round(left_out, now)
     # A group that has rejoined after a failure must not train past the job's end. Once all older
-    # members have finished the training, the Grant names it as *relieved*: it votes on no further
+    # members have finished the training, the Grant names it as relieved: it votes on no further
     # step (ending.py).
     relieved = tuple(m for m in state.ending.relieved_in(old) if m in kept)
     for member in left_out:

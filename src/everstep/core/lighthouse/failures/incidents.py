@@ -1,4 +1,4 @@
-"""Sends every agent one line to log after each failure of a group: an *incident*.
+"""Sends every agent an incident to log after each failure of a group.
 
 The line says what happened to the failed group, and how the others went on. Those two parts come
 from two sides, in either order:

@@ -1,6 +1,6 @@
 """Suspects the members that are alive, but keep the others waiting for too long.
 
-Such a member is *stuck*: its script hangs, or it is a *newcomer* whose first steps are slow, for
+Such a member is stuck: its script hangs, or it is a newcomer whose first steps are slow, for
 example because it compiles. progress.py and leaving.py say when the wait is too long. This file
 asks them after each heartbeat, and acts on their verdict.
 

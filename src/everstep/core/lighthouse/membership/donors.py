@@ -1,4 +1,4 @@
-"""Picks a *donor*: a member from which a group can fetch the state before it joins the quorum.
+"""Picks a donor, from which a group can fetch the state before it joins the quorum.
 
 The answer is only advice, and the lighthouse does not store it (rule P7 of docs/protocol.md). The
 group keeps asking during the transfer, and gives the transfer up if the answer changes. So the

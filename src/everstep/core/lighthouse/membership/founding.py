@@ -1,15 +1,13 @@
 """Decides when groups without state form a job's first quorum, which begins a new history.
 
-A history is one line of committed steps, which begins at step 0 or at a checkpoint. To *found* a
-history is to form its first quorum from the joiners, the groups that wait to be let in. That never
-happens while some group may still hold the job's state in memory. So this file also decides when
-the old history is given up: when all its holders are dead, or when the operator says so. This is
-rule G8 of docs/protocol.md.
+No history is founded while some group may still hold the job's state in memory. So this file also
+decides when the old history is given up: when all its holders are dead, or when the operator says
+so. This is rule G8 of docs/protocol.md.
 
-In this file, *members* are those in `Quorums.known_members`: the members of the current quorum,
-and also the joiners that are proposed for the next quorum. A group is *missed* if it may hold
-training state outside of the quorum. Once a process of that group has connected and says that it
-does, the process is a *stranger*, and the group stays in `Holders.missed`.
+In this file, members are those in `Quorums.known_members`: the members of the current quorum, and
+also the joiners that are proposed for the next quorum. Once a process of a missed group has
+connected and says that it holds state, the process is a stranger, and the group stays in
+`Holders.missed`.
 """
 
 from collections.abc import Sequence
@@ -267,9 +265,9 @@ class Founding:
         process wakes up. With an open link, it would wait for a Grant that never comes. With a
         closed link, it connects again and says Hello.
 
-        Exception: the operator may also declare a *stuck* member dead, one whose script hangs. That
-        member's link stays open. If it were closed, the member's link thread would say Hello and
-        offer the training state, which the hanging script cannot hand over.
+        Exception: the operator may also declare a stuck member dead. That member's link stays open.
+        If it were closed, the member's link thread would say Hello and offer the training state,
+        which the hanging script cannot hand over.
         """
         state = self._state
         # A member that the operator has declared dead also has the cause PROCESS_EXITED.

@@ -1,8 +1,7 @@
 """Says how long a job's last members put off leaving, so that another group can take over.
 
-A *leaver* is a member that was asked to leave. When all members are leavers, they are the job's
-*last members*. The job ends with them, unless a *successor*, a group that joins in time, takes over
-their state. proposals.py asks here before it lets them go (rule G5 of docs/protocol.md).
+The job ends with its last members, unless a successor joins in time. proposals.py asks here before
+it lets them go (rule G5 of docs/protocol.md).
 """
 
 from everstep.core.lighthouse.membership import leaving

@@ -1,4 +1,4 @@
-"""Limits how long *leavers*, the groups that were asked to leave, wait for a newly started group.
+"""Limits how long leavers wait for a newly started group.
 
 The new group may compile for minutes, or hang. It can delay leavers in two ways:
 

@@ -1,7 +1,7 @@
 """Changes the quorum as planned, by a proposal that adds joiners or removes leavers.
 
 1. The lighthouse sends the current members a Proposal with the next quorum. They train on.
-2. The members *adopt* it at a step boundary. The first report of that makes it the current quorum,
+2. The members adopt it at a step boundary. The first report of that makes it the current quorum,
    and the leavers are told to go.
 3. The joiners get a Switch, which tells them to enter.
 
@@ -116,7 +116,6 @@ class Proposer:
             # An evicted process says Hello again at once, from its link thread, while its script
             # may still be compiling. If it were let in now, the members would wait for it again.
             is_still_busy = is_busy_in_script(peer.heartbeat)
-            # A joiner that is *away* has stepped aside, and is not ready for another try.
             if is_still_busy or peer.is_away:
                 continue
             # `with_has_returned` notes in the Member whether its group returns after a failure.

@@ -2,6 +2,10 @@
 
 Begin with strangers.py.
 
-A *stranger* is a group that holds state, is not in the quorum, and is not known to be outdated.
-Strangers that train are a *rival* of the quorum.
+The *served* state is that of the lighthouse's current quorum. To *adopt* the strangers' quorum is
+to make it the current one in the record.
+
+States are compared by their branches. `a.continues(b)` means that branch a is b, or b with later
+quorums added. `Quorums.served` is the branch that ends with the current quorum, and
+`Quorums.issued` also includes the proposed quorums.
 """

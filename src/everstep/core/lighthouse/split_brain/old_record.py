@@ -1,18 +1,12 @@
 """Corrects the lighthouse's record when a Hello knows more (rule G11 of docs/protocol.md).
 
-The *record* is what the journal keeps of a job. When the lighthouse restarts, the record may be an
-old copy, or lost. A process may then say Hello with a quorum that the record lacks. strangers.py
-calls these functions for each Hello that it judges.
-
-`state` is always the lighthouse's JobState. A process's state is its training state: the weights.
+When the lighthouse restarts, the record may be an old copy, or lost. A process may then say Hello
+with a quorum that the record lacks. strangers.py calls these functions for each Hello that it
+judges.
 
 Each record has an id, which messages call `lighthouse`. `state.quorums.record_id` is the id of this
 record. `hello.lighthouse` is the id of the record under which the process was last welcomed. An old
 copy has the same id as its original, but a lighthouse that has lost its record makes a new id.
-
-A *branch* is the sequence of quorums that led to a training state (core/branches.py), and `served`
-is the branch of the current quorum. A group is *missed* if the job waits for it, because it may
-hold state.
 
 A Hello names the newest quorum that its process has heard of (`hello.report.newest`). The Hello
 brings *news* if that quorum is missing from the record (`_brings_news` has the exact rule).
@@ -111,8 +105,7 @@ def miss_peers_of(state: JobState, hello: Hello, now: float) -> list[Effect]:
 def advance_ids_past(state: JobState, hello: Hello) -> None:
     """Begin a later epoch if needed, so that the next ids exceed all that the process knows.
 
-    The id of a quorum or of a failure round is a pair: an *epoch* and a sequence number. The
-    lighthouse issues ids of `state.quorums.epoch`, so a later epoch gives higher ids.
+    The lighthouse issues ids of `state.quorums.epoch`, so a later epoch gives higher ids.
 
     This function also keeps `state.quorums.highest_id_seen` up to date.
     """

@@ -1,16 +1,8 @@
 """Lets the operator choose when a job has several training states (rule G12 of docs/protocol.md).
 
-A *state* here is a training state: the weights and all that goes with them. Only `self._state` is
-something else. It is the JobState, the lighthouse's bookkeeping for the job.
-
-The *served* state is that of the lighthouse's current quorum. A *stranger* is a process outside
-that quorum that has a state of its own (strangers.py). If the stranger's state is the served state
-or an ancestor of it, there is nothing to choose. Otherwise the two states are *rivals*, provided
-that a connected member holds the served state. Both stay until the operator keeps one, with
-`everstep keep`.
-
-States are compared by their *branch*, the sequence of quorums that they have gone through
-(core/branches.py). `a.continues(b)` means that state a is b, or descends from b.
+If a stranger's state is the served state or an ancestor of it, there is nothing to choose.
+Otherwise the two states are rivals, provided that a connected member holds the served state. Both
+stay until the operator keeps one, with `everstep keep`.
 """
 
 import msgspec
@@ -41,7 +33,6 @@ class Rivals:
         """Return the states between which the operator has to choose, the served one first."""
         job = self._state
         served = job.quorums.served
-        # The *holders* are the connected members that hold the served state.
         if served is None or not job.holders.strangers or not job.has_holder():
             return []
         # A stranger *is here* if the lighthouse has heard from it recently.

@@ -1,8 +1,5 @@
 """Decides whether a process that connects with training state in memory keeps that state.
 
-In the comments, "state" means training state. The variable `state` is the lighthouse's JobState.
-The *record* is what the lighthouse's journal keeps of the job.
-
 Suppose that the lighthouse restarts with an old copy of its journal, or with none. The groups have
 trained on, and now say Hello with a quorum that it does not know. Evicting them would destroy the
 job's newest state. So a living group that knows more overrules the record (old_record.py). This is
@@ -14,21 +11,14 @@ A process outside the quorum drops its state only in these cases:
 - The state is *obsolete*: the job has finished with it, the operator has given it up, or the job
   resumes from a checkpoint that has all its steps.
 
-Otherwise the process is a *stranger*. The lighthouse refuses its Hello, but the stranger keeps its
+Otherwise the process is a stranger. The lighthouse refuses its Hello, but the stranger keeps its
 state, trains on if it can, and says Hello again. No new history begins meanwhile. What follows
-depends on the *served* state, which is the state of the lighthouse's current quorum:
+depends on the served state:
 
 - If a connected member holds the served state, the served state and the strangers' state are
-  *rivals*. The operator chooses between them (rivals.py).
-- If no connected member holds it, the lighthouse *adopts* the strangers' newest quorum: it makes
-  that quorum the current one in its record (strangers_quorum.py).
-
-States are compared by their *branch*, the sequence of quorums that led to them (core/branches.py).
-`a.continues(b)` is true if branch a equals branch b, or is b plus later quorums.
-`state.quorums.served` is the branch that ends with the current quorum. `state.quorums.issued` also
-includes the proposed quorums.
-
-A group is *missed* if the job waits for it, because it may hold state (holders.py).
+  rivals. The operator chooses between them (rivals.py).
+- If no connected member holds it, the lighthouse adopts the strangers' newest quorum
+  (strangers_quorum.py).
 """
 
 import msgspec
@@ -294,7 +284,7 @@ def _branch_of(hello: Hello) -> Branch | None:
     quorum_id = hello.report.quorum_id
     if lineage is None or quorum_id is None:
         return None
-    # Each restart of the lighthouse skips a range of quorum ids, a *gap*. Two processes may hold
-    # the same state, while only one of them has heard of a later restart and its gap. Both must get
-    # equal branches, so `up_to` drops the gaps that come after the process's quorum.
+    # Two processes may hold the same state, while only one of them has heard of a later restart and
+    # its gap. Both must get equal branches, so `up_to` drops the gaps that come after the process's
+    # quorum.
     return Branch(hello.lighthouse, lineage.history, quorum_id, hello.gaps).up_to(quorum_id)

@@ -1,14 +1,7 @@
 """Decides when a quorum that strangers report becomes the current one, and makes that change.
 
-A *stranger* is a process outside the quorum whose training state may be the job's newest
-(strangers.py). To *adopt* the strangers' quorum is to make it the current one in the lighthouse's
-record (rule G11 of docs/protocol.md). strangers.py tries that after each stranger's Hello, and
-rivals.py does it when the operator keeps a stranger's state.
-
-A *branch* is the sequence of quorums that led to a training state (core/branches.py).
-`a.continues(b)` means that branch a is branch b, or b with later quorums added.
-
-In the comments, "state" means training state. The variable `state` is the lighthouse's JobState.
+This is rule G11 of docs/protocol.md. strangers.py tries to adopt that quorum after each stranger's
+Hello, and rivals.py does it when the operator keeps a stranger's state.
 """
 
 from everstep.core.branches import Branch
@@ -123,7 +116,7 @@ def _are_all_members_overdue(state: JobState, now: float) -> bool:
 def _first_absent_group(state: JobState, quorum: Quorum, now: float) -> str | None:
     """Return the first group of the quorum that the lighthouse must still wait for, or None.
 
-    It waits until a group is here as a stranger, or is *gone*: known to hold no state any more.
+    It waits until a group is here as a stranger, or is gone.
     """
     for member in quorum.member_ids:
         stranger = state.holders.strangers.get(member.replica_id)

@@ -1,8 +1,8 @@
 """Evicts a member or a joiner, and tells its process why (rule G7 of docs/protocol.md).
 
-An *incarnation* is one start of a group, as the lighthouse numbers them. An evicted incarnation
-never returns. Its process may live on, and join again under a new incarnation, which it gets in the
-lighthouse's Refused message. The callers decide who is evicted, above all grant.py.
+An evicted incarnation never returns. Its process may live on, and join again under a new
+incarnation, which it gets in the lighthouse's Refused message. The callers decide who is evicted,
+above all grant.py.
 """
 
 from everstep.core.events import EventKind, of_member

@@ -1,8 +1,7 @@
 """The state of one job at the lighthouse: its quorums, its members, and who holds state.
 
 All parts of the lighthouse's state machine share one JobState, which also holds the job's settings
-(job_config.py) and its processes (roster.py). `JobState.persist` builds the job's *record*, which
-is the part of the JobState that the journal stores.
+(job_config.py) and its processes (roster.py). `JobState.persist` builds the job's record from it.
 """
 
 from collections.abc import Iterator

@@ -1,11 +1,7 @@
 """Builds the texts that say which groups a job waits for, since when, and how to end the wait.
 
-A group is *missed* if it may hold the job's state, but is not connected or seems to have failed.
 The groups' logs, `everstep status`, `everstep why` and the web page all show the sentences that are
 built here.
-
-In the prose, "state" is the training state, such as the weights. The argument `state` is a
-JobState: what the lighthouse knows of the job.
 """
 
 from collections.abc import Sequence
@@ -37,8 +33,7 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
         # There is no quorum. The job waits for the groups in `state.holders.missed`, which may hold
         # state.
         missed = {name: entry.since for name, entry in state.holders.missed.items()}
-        # A stranger is a group that has said Hello with state, and was told to wait. A stranger
-        # that keeps repeating its Hello is present (`is_here`). One that falls silent is missed.
+        # A stranger that keeps repeating its Hello is present. One that falls silent is missed.
         for name, stranger in state.holders.strangers.items():
             if stranger.is_here(now):
                 missed.pop(name, None)
@@ -59,7 +54,7 @@ def awaited_groups(state: JobState, now: float) -> dict[str, float]:
         if _has_newer_joiner(state, member):
             continue
         # `unanswered` lists the members whose answers the round still waits for. A round normally
-        # stops waiting for a *suspect*, which is a member that seems to have failed.
+        # stops waiting for a suspect.
         is_answer_needed = member in state.suspicions.round.unanswered
         # Skip a member if another one has answered with the state, and the round does not wait for
         # this one's answer.

@@ -10,11 +10,10 @@ waiting member has waited. When both seem to have reached it, the laggard is ask
 heartbeat (`ask`), and that heartbeat decides (`verdict`).
 
 Nobody is judged stuck while the laggards are a majority, or while one of them fetches the training
-state or is in a *section* (a named part of the script).
+state or is in a section.
 
-A *newcomer* is a member in its first steps, which may be slow because it compiles. If it keeps the
-others waiting for too long, they go on without it (`judge_newcomer`). A stuck member is told to
-end, but a newcomer lives on, and joins again when it is done.
+If a newcomer keeps the others waiting for too long, they go on without it (`judge_newcomer`). A
+stuck member is told to end, but a newcomer lives on, and joins again when it is done.
 
 The idea of the limit comes from adaptive accrual detectors, and from the learned section timeouts
 of NVIDIA's resiliency extension. Judging by whether others wait is our own: a job whose members all

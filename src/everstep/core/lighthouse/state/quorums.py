@@ -1,7 +1,6 @@
 """The quorums of one job: the current one, the proposals, their history, and their ids.
 
-A quorum id is a pair (epoch, seq). Each start of the lighthouse begins a higher epoch, in which
-`seq` counts from 1. The ids that are skipped on the way to a new epoch are a gap.
+A quorum id is a pair (epoch, seq). In each epoch, `seq` counts from 1.
 """
 
 from everstep.core.branches import Branch, Gap, with_gap

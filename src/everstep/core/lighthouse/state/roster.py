@@ -1,11 +1,9 @@
 """Lists the processes that have said Hello to the lighthouse, and addresses messages to them.
 
-A *peer* is one such process, which speaks for its replica group. It need not be in the quorum. A
-*link* is a peer's connection, known by its number. Each job has one Roster, in its JobState
-(lighthouse_state.py).
+A *peer* is one such process, which speaks for its replica group. It need not be in the quorum. Each
+job has one Roster, in its JobState (lighthouse_state.py).
 
-A peer's *workers* are the processes of its group, one for each rank. Its Hello lists them under the
-names that their agents have given them.
+A peer's Hello lists the workers of its group under the names that their agents have given them.
 """
 
 from collections.abc import Iterable

@@ -1,8 +1,7 @@
 """Begins and ends the suspicion against a member, and publishes the events that say so.
 
-A member that seems to have failed is a *suspect* until it is cleared, or a Grant leaves it out.
-suspicions.py has each suspect with its cause. What a suspicion leads to is decided in
-failure_rounds.py.
+A member stays a suspect until it is cleared, or a Grant leaves it out. suspicions.py has each
+suspect with its cause. What a suspicion leads to is decided in failure_rounds.py.
 """
 
 from everstep.core.events import EventKind, of_member
