@@ -26,7 +26,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parent))
 
 import devices
-from campaign import Campaign, Group, cell, spread
+from workers.campaign import Campaign, Group, cell, spread
 
 GROUPS = 3
 STUCK_TIMEOUT_S = 2.0

@@ -33,7 +33,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from campaign import WORKER, Campaign, Group, spread
+from workers.campaign import WORKER, Campaign, Group, spread
 
 GOODPUT_MIN = 0.95
 UNDISTURBED_S = 30.0

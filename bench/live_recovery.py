@@ -15,11 +15,11 @@ the candidates take turns.
     growth       MiB by which the receiver's memory grew beyond the state, at its peak
     slow reader  the median step of a donor while somebody reads its snapshot with 64 KiB/s, over that without
     pause        a job of two survivors and a joiner: milliseconds that the step with the join took longer than others,
-                 less the joiner's transfer; the slower survivor's (join_pause.py)
+                 less the joiner's transfer; the slower survivor's (workers/join_pause.py)
     first step   seconds from a process's start to the first step that it contributed to, with 1 MB of state, less those
-                 of one that imports torch and ends (first_step.py)
+                 of one that imports torch and ends (workers/first_step.py)
     returns      the others' longest step while a group returns, in usual ones, for states whose transfer takes so many
-                 steps: running along, with join="wait", and in torchft (return_cost.py)
+                 steps: running along, with join="wait", and in torchft (workers/return_cost.py)
 
 `--series N` measures nothing but one, one again and --donors, N times each, shuffled, and compares the means.
 
@@ -49,11 +49,10 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-import first_step
-import return_cost
-from group_transfer import GroupDonor, GroupJoiner
-from join_pause import pauses, spawn
-from rival_transfer import NAMES as RIVALS
+from rivals.rival_transfer import NAMES as RIVALS
+from workers import first_step, return_cost
+from workers.group_transfer import GroupDonor, GroupJoiner
+from workers.join_pause import pauses, spawn
 
 from everstep.core.types import QuorumId
 from everstep.net.call import Call, complete
@@ -64,7 +63,7 @@ from everstep.recovery.http_transport import tune_if_same_host
 from everstep.recovery.snapshot import memory_of
 
 if TYPE_CHECKING:
-    from rival_transfer import Receiver
+    from rivals.rival_transfer import Receiver
 
 KEY = "bench"
 TENSORS = 64
@@ -352,7 +351,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     with contextlib.ExitStack() as stack:
         rival = None
         if options.rival:
-            from rival_transfer import receiver
+            from rivals.rival_transfer import receiver
 
             rival = stack.enter_context(receiver(options.mib, own))
         found = transfers(options.mib, options.times, options.donors, rival, own)
@@ -428,7 +427,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     if options.rival:
-        from rival import require
+        from rivals.rival import require
 
         require()
     torch.set_num_threads(1)

@@ -30,9 +30,9 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parent))
 
 import devices
-from campaign import Campaign, cell, spread
-from rival import require
-from training_worker import POINTS
+from rivals.rival import require
+from workers.campaign import Campaign, cell, spread
+from workers.training_worker import POINTS
 
 COLUMNS = ("next_commit", "seen", "notified", "granted", "reconfigured", "without_it")
 
@@ -114,7 +114,7 @@ def main() -> None:
     ]
     result: dict[str, Any] = {"benchmark": "recovery", "rows": rows}
     if options.rival:
-        from rival_recovery import measure_rival
+        from rivals.rival_recovery import measure_rival
 
         result["torchft"] = [
             measure_rival(groups, options.kills, options.seed) for groups in options.groups

@@ -23,8 +23,8 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from campaign import cell, spread
 from steady_state import timed
+from workers.campaign import cell, spread
 
 GROUPS = RANKS = 2
 WIDTH, LAYERS, BATCH = 512, 8, 64

@@ -22,7 +22,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from campaign import Campaign, cell, spread
+from workers.campaign import Campaign, cell, spread
 
 SAMPLE_EVERY_S = 2.0
 WARM_UP_S = 30.0

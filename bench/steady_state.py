@@ -30,9 +30,9 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parent))
 
 import devices
-import rival
 import torch
 import torch.distributed as dist
+from rivals import rival
 from torch.utils.data import DataLoader, DistributedSampler
 
 import everstep as es

@@ -33,7 +33,7 @@ from typing import Any
 import devices
 import torch
 
-WORKER = Path(__file__).parent / "throughput_worker.py"
+WORKER = Path(__file__).parent / "workers/throughput_worker.py"
 # The checkpoint has been written by then, and the first steps, which are slow, are over.
 WARM_STEPS = 15
 WINDOW_FACTOR = 3

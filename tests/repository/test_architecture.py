@@ -68,8 +68,9 @@ def test_the_tests_obey(rule: Rule, tests: list[Source]) -> None:
     _check(rule, tests)
 
 
-def test_no_folder_has_too_many_files_side_by_side(src):
-    counts = collections.Counter(Path(source.path).parent for source in src)
+def test_no_folder_has_too_many_files_side_by_side(src, tests):
+    sources = [*src, *tests, *read_sources(ROOT, ["bench"])]
+    counts = collections.Counter(Path(source.path).parent for source in sources)
     assert [folder for folder, count in counts.items() if count > rules.FILES_IN_A_FOLDER_MAX] == []
 
 

@@ -9,8 +9,9 @@ import time
 from pathlib import Path
 from typing import Any
 
-from campaign import Campaign, spread
-from rival import lighthouse, require
+from workers.campaign import Campaign, spread
+
+from rivals.rival import lighthouse, require
 
 WORKER = Path(__file__).parent / "rival_worker.py"
 HEARTBEAT_TIMEOUT_S = 1.0  # its default is 5 s

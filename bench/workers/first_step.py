@@ -1,6 +1,6 @@
 """How long does a process take from its start to the first step that it contributed to? For live_recovery.py.
 
-    python bench/first_step.py LIGHTHOUSE GROUP    (one replica group: its state is 1 MB, its steps take 10 ms)
+    python bench/workers/first_step.py LIGHTHOUSE GROUP    (one replica group: its state is 1 MB, its steps take 10 ms)
 
 Two groups train; a third one is started, makes a step with them, and is killed, again and again. In turns with it a
 process that does nothing but `import torch`.

@@ -19,9 +19,9 @@ from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import wait
 from typing import Any
 
-import rival
 import torch
 import torch.distributed as dist
+from rivals import rival
 
 import everstep as es
 

@@ -5,14 +5,17 @@ a kill crashes in the communication hook. Arguments: lighthouse address, group, 
 """
 
 import sys
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import torch
 import torch.distributed as dist
-from rival import manager
 from torch.nn import functional as F
-from training_worker import report
+from workers.training_worker import report
 
 from everstep.demo import BATCH_SIZE, GPT, LEARNING_RATE, Windows
+from rivals.rival import manager
 
 
 def main() -> None:

@@ -1,0 +1,1 @@
+"""The same measurements on torchft, for `--with torchft`. Read rival.py first."""

@@ -1,0 +1,1 @@
+"""The processes that the benchmarks start, and the modules that they share."""
