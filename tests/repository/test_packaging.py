@@ -101,6 +101,11 @@ def test_the_wheel_has_the_simulator_that_the_first_release_offered(
     assert done.stdout.startswith("seed 7"), done.stderr
 
 
+def test_the_wheel_has_no_test_files(wheel: Path) -> None:
+    with zipfile.ZipFile(wheel) as archive:
+        assert [name for name in archive.namelist() if Path(name).match("test_*.py")] == []
+
+
 def test_the_wheel_prints_the_manual_where_there_is_no_checkout(
     wheel: Path, tmp_path: Path
 ) -> None:
