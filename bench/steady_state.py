@@ -167,7 +167,7 @@ def take_turns(contenders: dict[str, Step], blocks: int, device: str) -> dict[st
 
 def time_of_a_vote(manager: es.Manager) -> float:
     """Return the seconds of the exchange that ends each step, when all members come at once."""
-    group = manager._engine._runtime.process_group
+    group = manager._engine.participant.session.runtime.process_group
     return statistics.median(timed(lambda: group.least("a vote", [0] * 7), 1) for _ in range(VOTES))
 
 

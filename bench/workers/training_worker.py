@@ -77,7 +77,7 @@ class Changes(logging.Handler):
 
 def watch_operations(manager: es.Manager, orders: Orders) -> None:
     """Strike when gradients are being reduced, and when the members vote on the step."""
-    runtime = manager._engine._runtime
+    runtime = manager._engine.participant.session.runtime
     assert runtime is not None
     allreduce, least = runtime.process_group.allreduce, runtime.process_group.least
 

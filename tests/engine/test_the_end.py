@@ -66,7 +66,7 @@ def die_soon(model, optimizer):
 
 
 def counts_by_itself(manager, group, victim, folder):
-    rank, _ = manager._engine.group_place()
+    rank, _ = manager._engine.participant.group_place()
     model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
     es.Checkpointer(manager, folder / "checkpoints")
     if group != victim:
@@ -95,7 +95,7 @@ def test_it_ends_after_the_last_checkpoint_and_leaves_the_final_model_to_another
 
 def lingers_on_rank_0(manager, group, folder):
     """Group 0 returns, and leaves first. Rank 0 of group 1 ends only after that, rank 1 before."""
-    rank, _ = manager._engine.group_place()
+    rank, _ = manager._engine.participant.group_place()
     model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
     es.Checkpointer(manager, folder / "checkpoints", timeout_s=DEADLINE_S)
     if group == 0 and is_first_life(folder, group, rank):
@@ -104,7 +104,7 @@ def lingers_on_rank_0(manager, group, folder):
         if result.step > DIES_AT:
             wait_for_joiner(manager)
     if (group, rank) == (1, 0):
-        replica = manager._engine.runtime.replica
+        replica = manager._engine.participant.session.runtime.replica
         wait_until(lambda: len(replica.quorum.members) == 1, DEADLINE_S)
     return result.step
 
@@ -174,7 +174,7 @@ def test_a_group_that_was_added_on_purpose_trains_on():
     def script(manager, _):
         model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
         make_step(model, optimizer, X)
-        lighthouse = manager._engine.runtime._settings.lighthouse
+        lighthouse = manager._engine.participant.settings().lighthouse
         thread = threading.Thread(target=added, args=(lighthouse,))
         thread.start()
         last_step = train_until_joined(manager, model, optimizer, 0)
@@ -194,7 +194,10 @@ def test_after_a_return_a_second_with_block_trains_again(tmp_path):
             if dies and step == DIES_AT:
                 raise Crash
             make_step(model, optimizer, X)
-        place = {"lighthouse": manager._engine.runtime._settings.lighthouse, "replica_groups": 2}
+        place = {
+            "lighthouse": manager._engine.participant.settings().lighthouse,
+            "replica_groups": 2,
+        }
         manager.__exit__(None, None, None)
         both_have_left.wait()
         with es.Manager(replica_group_id=group, min_replicas=2, **place) as second:

@@ -26,11 +26,11 @@ from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.store import HostedStore
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.types import Lineage, LineageEntry, Member, MemberId, Quorum, QuorumId, genesis
-from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.engine import Engine
 from everstep.engine.reductions.buckets import GradientReduction
 from everstep.engine.reductions.header import Contribution, StepHeader
 from everstep.engine.reductions.reduction_log import Reduction, ReductionLog, TensorReduction
+from everstep.settings.config import JoinMode
 from tests.checkers.history import History, Record, draws_of, entries_of, entry_of, load, members_of
 from tests.kit.forks import forks
 from tests.kit.worker.recording import HistoryFile, digest_of, lineage_text
@@ -114,8 +114,18 @@ class Conductor(Engine):
     """Stands where the Manager's engine stands, and lets every reduction through: nothing fails here."""
 
     def __init__(self, group: ProcessGroupWithVotes) -> None:
-        comparison = Comparison(0, levels_without_majority=False)
-        super().__init__({}, comparison, init_sync=False, host=None, drain_on_sigterm=False)
+        super().__init__(
+            {},
+            compare_within=0,
+            on_difference="stop",
+            init_sync=False,
+            host=None,
+            drain_on_sigterm=False,
+            join_mode=JoinMode.WAIT,
+        )
+        # There is no job to join. Whether all draw the same batches is asked in the job itself.
+        self.loop.begin_step_for_forward = self.loop.note_forward = lambda: None
+        self.participant.num_participants = lambda: 1
         self._group = group
         self._reduction_log = ReductionLog()
         self._header: StepHeader | None = None
@@ -124,18 +134,6 @@ class Conductor(Engine):
     def begin(self, step: Step) -> None:
         self._step = step
         self._header = None
-
-    def start_step(self) -> None:
-        pass
-
-    def begin_step_for_forward(self) -> None:
-        pass
-
-    def note_forward(self) -> None:
-        pass
-
-    def num_participants(self) -> int:
-        return 1  # whether all draw the same batches is asked in the job itself
 
     def reduce(self, reduction: Reduction) -> None:
         assert self._step is not None

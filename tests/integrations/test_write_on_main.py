@@ -20,7 +20,7 @@ def test_if_the_writer_dies_the_next_group_writes_before_the_lighthouse_has_noti
             make_step(model, optimizer, torch.randn(8, 4))
         if group == 0:
             # So a death looks at first: its port is closed, and it is still in the quorum.
-            engine_of(manager).runtime._store.close()
+            engine_of(manager).participant.session.runtime._store.close()
         else:
             write_on_main(manager, lambda _: None, lambda: writers.append(group))
         have_all_returned.wait()

@@ -25,7 +25,7 @@ STEPS_MAX = 2000
 
 def wait_for_joiner(manager, unless=lambda: False):
     """Return when a second group is in the job's quorum, or is proposed for it."""
-    settings = manager._engine.runtime._settings
+    settings = manager._engine.participant.settings()
     target = LinkTarget(url=settings.lighthouse, credentials=Credentials(job_id=settings.job_id))
 
     def has_come():

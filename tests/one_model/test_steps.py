@@ -113,7 +113,7 @@ def test_the_group_that_finishes_last_does_not_become_main_by_that():
         for _ in manager.steps(2):
             make_step(model, optimizer, torch.randn(3, 2))
         if group == 1:
-            runtime = manager._engine.runtime
+            runtime = manager._engine.participant.session.runtime
             with runtime.changed:
                 assert runtime.changed.wait_for(lambda: manager.num_participants() == 1, 60.0)
         return bool(manager.is_main)

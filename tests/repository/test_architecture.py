@@ -22,6 +22,7 @@ SRC_RULES: list[Rule] = [
     rules.import_direction,
     rules.rooms_import_what_the_map_allows,
     rules.the_members_machine_has_one_door,
+    rules.the_session_stays_in_the_engine,
     rules.core_is_pure,
     rules.torch_stays_in_its_folders,
     rules.private_torch_is_in_one_folder,
@@ -91,6 +92,8 @@ LONG_FUNCTION = "def f():\n" + "    pass\n" * rules.FUNCTION_LINES_MAX
 BROAD = "try:\n    f()\nexcept Exception:\n    pass\n"
 
 CAUGHT: list[tuple[Rule, str, str]] = [
+    (rules.the_session_stays_in_the_engine, "train/a.py", "engine.participant.session"),
+    (rules.the_session_stays_in_the_engine, "engine/a.py", "stepper.along.mode = mode"),
     (rules.the_members_machine_has_one_door, "engine/step/voter.py", "runtime.replica.step"),
     (rules.the_members_machine_has_one_door, "train/a.py", "with runtime.changed: pass"),
     (
@@ -212,6 +215,7 @@ CAUGHT: list[tuple[Rule, str, str]] = [
 ]
 
 ALLOWED: list[tuple[Rule, str, str]] = [
+    (rules.the_session_stays_in_the_engine, "engine/a.py", "session.stepper.begin()"),
     (rules.the_members_machine_has_one_door, "engine/step/stepper.py", "runtime.replica.step"),
     (rules.the_members_machine_has_one_door, "engine/step/voter.py", "runtime.view().step"),
     (

@@ -294,6 +294,20 @@ def the_members_machine_has_one_door(source: Source) -> Iterator[str]:
             )
 
 
+def the_session_stays_in_the_engine(source: Source) -> Iterator[str]:
+    if source.unit not in ABOVE_THE_MACHINE:
+        return
+    for node in source.nodes:
+        if not isinstance(node, ast.Attribute):
+            continue
+        if source.unit != "engine" and node.attr in ("session", "runtime", "stepper"):
+            yield _at(
+                source, node.lineno, f"`.{node.attr}` is the engine's own; ask its participant"
+            )
+        if isinstance(node.ctx, ast.Store) and "stepper" in ast.unparse(node.value):
+            yield _at(source, node.lineno, "this assigns to the Stepper's field; give it a method")
+
+
 def core_is_pure(source: Source) -> Iterator[str]:
     if source.unit != "core":
         return

@@ -43,13 +43,13 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
         return self._engine.decide(objection, turn)
 
     def zero_gradients(self, place: tuple[CodeType, int]) -> None:
-        self._engine.zero_gradients(place)
+        self._engine.loop.zero_gradients(place)
 
     def ends_loop(self, is_over: bool) -> bool:
-        return self._engine.ends_loop(is_over)
+        return self._engine.loop.ends_loop(is_over)
 
     def skip_open_step(self) -> None:
-        self._engine.skip_open_step()
+        self._engine.loop.skip_open_step()
 
     def issue(self, reduction: Reduction) -> AllReduce:
         return self._engine.issue(reduction)
@@ -58,7 +58,7 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
         self._engine.reduce(reduction)
 
     def end_batches(self) -> None:
-        self._engine.end_batches()
+        self._engine.loop.end_batches()
 
     def complete_reductions(self) -> None:
         self._engine.complete_reductions()
@@ -83,13 +83,13 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
     # ---- reports and advice for the user
 
     def loading(self) -> AbstractContextManager[None]:
-        return self._engine.loading()
+        return self._engine.loop.loading()
 
     def note_evaluation(self) -> None:
-        self._engine.note_evaluation()
+        self._engine.loop.note_evaluation()
 
     def note_forward(self) -> None:
-        self._engine.note_forward()
+        self._engine.loop.note_forward()
 
     def say_overruled(self, what: str) -> None:
         self._engine.advice.overruled(what)
@@ -103,16 +103,16 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
     # ---- questions
 
     def members(self) -> tuple[tuple[str, ...], str]:
-        return self._engine.members()
+        return self._engine.participant.members()
 
     def group_place(self) -> tuple[int, int]:
-        return self._engine.group_place()
+        return self._engine.participant.group_place()
 
     def lineage(self) -> str:
-        return self._engine.lineage()
+        return self._engine.participant.lineage()
 
     def has_been_drained(self) -> bool:
-        return self._engine.has_been_drained()
+        return self._engine.participant.has_been_drained()
 
     @property
     def live_state(self) -> LiveState:
@@ -120,27 +120,27 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
 
     @property
     def is_running(self) -> bool:
-        return self._engine.is_running
+        return self._engine.participant.is_running
 
     @property
     def rank_name(self) -> str:
-        return self._engine.rank_name
+        return self._engine.participant.rank_name
 
     @property
     def announced_groups(self) -> int:
-        return self._engine.announced_groups
+        return self._engine.participant.announced_groups
 
     @property
     def has_open_step(self) -> bool:
-        return self._engine.has_open_step
+        return self._engine.participant.has_open_step
 
     @property
     def has_begun(self) -> bool:
-        return self._engine.has_ever_begun
+        return self._engine.participant.has_ever_begun
 
     @property
     def has_begun_batch(self) -> bool:
-        return self._engine.has_begun_batch
+        return self._engine.loop.has_begun_batch
 
     @property
     def has_one_reducer(self) -> bool:
@@ -160,16 +160,16 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
 
     @property
     def accumulated(self) -> int:
-        return self._engine.step_so_far.batches_handed_out
+        return self._engine.loop.step_so_far.batches_handed_out
 
     @accumulated.setter
     def accumulated(self, value: int) -> None:
-        self._engine.step_so_far.batches_handed_out = value
+        self._engine.loop.step_so_far.batches_handed_out = value
 
     @property
     def accumulates(self) -> bool:
-        return self._engine.step_so_far.has_more_batches
+        return self._engine.loop.step_so_far.has_more_batches
 
     @accumulates.setter
     def accumulates(self, value: bool) -> None:
-        self._engine.step_so_far.has_more_batches = value
+        self._engine.loop.step_so_far.has_more_batches = value

@@ -31,9 +31,8 @@ class LastCheckpoint:
         runtime: MemberRuntime,
         live_state: LiveState,
         main_rank: MainRank,
-        recovery: Recovery | None,
+        recovery: Recovery,
     ) -> None:
-        """`recovery` is None if the Manager has failed while it started."""
         self._step = step
         self._runtime = runtime
         self._live_state = live_state
@@ -69,7 +68,7 @@ class LastCheckpoint:
 
     def _choose_writer_again(self) -> None:
         """Work out whether this group is the writer now, and tell the Checkpointer."""
-        if self._is_torn:
+        if self._recovery.is_torn:
             return
         # `participating_rank` is this group's index among the step's contributors in the quorum.
         is_writer = self._main_rank.participating_rank(self._runtime) == 0
@@ -81,11 +80,7 @@ class LastCheckpoint:
         """Write the job's last checkpoint, unless it exists or is another group's to write."""
         # `others_stay` is set if this group has left on request while the others train on, or was
         # told to end because they have finished. The normal end of a script does not set it.
-        is_left_to_others = self._is_torn or self._runtime.view().others_stay
+        is_left_to_others = self._recovery.is_torn or self._runtime.view().others_stay
         # `end` takes a function that returns the training state, and writes only in the writer.
         # Given None, `end` writes nothing, and only waits for a save that is under way.
         self._live_state.checkpoints.end(None if is_left_to_others else state)
-
-    @property
-    def _is_torn(self) -> bool:
-        return self._recovery is not None and self._recovery.is_torn

@@ -280,7 +280,7 @@ class _TrainingLoader(ReplicaGroupLoader):
 
     def epochs(self, count: int) -> Iterator[int]:
         """Join the job, and yield each epoch in `range(count)` that the job has not finished."""
-        if not engine_of(self._group.manager).is_running:
+        if not engine_of(self._group.manager).participant.is_running:
             self._group.manager.start().leave_with_script()
         for epoch in self._sampler.epochs(count):
             self._group.update_main()

@@ -314,7 +314,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
 
     def on_optimizer_step(self, original: Callable[..., Any], *args: Any) -> Any:
         # If a GradScaler has skipped `optimizer.step()`, nobody has voted. Abort that step now.
-        engine_of(self.manager).skip_open_step()
+        engine_of(self.manager).loop.skip_open_step()
         return original(*args)
 
     def on_step_end(self, original: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
@@ -327,7 +327,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         state.stateful_callbacks[POSITION_KEY] = self._loader.position()
         state.max_steps = self._max_steps()
         # Heartbeats carry this to the lighthouse, which displays at which step the job will end.
-        engine_of(self.manager).runtime.status.note_final_step(state.max_steps)
+        engine_of(self.manager).participant.status.note_final_step(state.max_steps)
         # The engine updates `is_main` at each commit. If it has changed, tell the trainer.
         if self.is_main != state.is_world_process_zero:
             self._set_trainer_main(self.is_main)
@@ -366,7 +366,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             return int(args.max_steps)
         samples_per_rank = self._loader.batch_size * args.gradient_accumulation_steps
         group_count = max(1, self.manager.num_participants())
-        ranks_per_group = engine_of(self.manager).ranks_per_group
+        ranks_per_group = engine_of(self.manager).participant.ranks_per_group
         samples_per_step: int = samples_per_rank * group_count * ranks_per_group
         samples_left = self._loader.samples_left(args.num_train_epochs)
         return self.manager.current_step() + math.ceil(samples_left / samples_per_step)

@@ -168,7 +168,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         # have made each process a group of its own.
         if (
             count > 1
-            and engine_of(manager).ranks_per_group == 1
+            and engine_of(manager).participant.ranks_per_group == 1
             and grouping() is not Grouping.AUTOMATIC
         ):
             command = everstep_command("run", "SCRIPT", nproc_per_node=count)
@@ -248,7 +248,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             reducer_of(self._module).before_wrapper_is_called()
         # The lighthouse displays `last_step` as the step at which the job will end. 0 means that
         # it is unknown: `max_steps` is -1 if only a number of epochs limits the run.
-        engine_of(self._manager).runtime.status.note_final_step(max(0, self._trainer.max_steps))
+        engine_of(self._manager).participant.status.note_final_step(max(0, self._trainer.max_steps))
         output = super().training_step(*args, **kwargs)
         loss = output.get("loss") if isinstance(output, Mapping) else output
         if loss is not None and self._manager.current_step() % self._trainer.log_every_n_steps == 0:
@@ -280,7 +280,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         assert self._manager is not None
         result = super().optimizer_step(*args, **kwargs)
         # If a GradScaler has skipped `optimizer.step()`, nobody has voted. Abort that step now.
-        engine_of(self._manager).skip_open_step()
+        engine_of(self._manager).loop.skip_open_step()
         correct_step_count(self._trainer, self._manager.current_step())
         if is_mid_accumulation(self._trainer):
             # Lightning has stepped in the middle of an accumulation, because the epoch was to end.

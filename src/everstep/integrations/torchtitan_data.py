@@ -24,7 +24,7 @@ class ShardedData(ShardedLoader[int]):
     def __init__(
         self, manager: Manager, config: Any, *, dp_world_size: int, dp_rank: int, **more: Any
     ) -> None:
-        groups = engine_of(manager).announced_groups
+        groups = engine_of(manager).participant.announced_groups
 
         def open_part(shard: int) -> Any:
             # The ShardedLoader asks for the loader's state every STATE_EVERY batches.

@@ -71,9 +71,9 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
             )
         backend = "nccl" if torch.cuda.is_available() else "gloo"
         self._manager = manager = Manager(min_replicas=config.min_replicas, backend=backend)
-        engine_of(manager).prefer_running_along()
+        engine_of(manager).loop.prefer_running_along()
         # This is the number of replica groups that the job has when all are there.
-        groups = engine_of(manager).announced_groups
+        groups = engine_of(manager).participant.announced_groups
         global_batch_size = config.training.global_batch_size
         if global_batch_size > 0 and global_batch_size % groups:
             raise ConfigError(
@@ -197,7 +197,7 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
     def _build_profiler(self, config: Any, **arguments: Any) -> Any:
         """Build the trainer's profiler, with a folder of its own for each group."""
         # `rank_name` has the form GROUP/RANK.
-        group = engine_of(self._manager).rank_name.partition("/")[0]
+        group = engine_of(self._manager).participant.rank_name.partition("/")[0]
         return config.build(leaf_folder=f"group_{group}", **arguments)
 
     # ---- training
@@ -279,7 +279,7 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
             )
         if is_pipeline and is_last:
             # All passes of a pipeline ran under `no_sync`, so average their gradients now.
-            engine_of(self._manager).end_batches()
+            engine_of(self._manager).loop.end_batches()
         return loss
 
     # ---- checkpoints: the trainer decides when one is written, and the first group writes it
@@ -305,7 +305,7 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
 
     def _write_if_first(self, curr_step: int, last_step: bool = False) -> bool:
         """Let the first group write a checkpoint if one is due. Return whether this group wrote."""
-        if not engine_of(self._manager).is_running:
+        if not engine_of(self._manager).participant.is_running:
             # This run only saves the initial weights, which torchtitan calls a seed checkpoint. It
             # joins no job, so there is no first group.
             return self._write_if_due(curr_step, last_step)

@@ -61,13 +61,16 @@ def make_manager(device: torch.device, arguments: Mapping[str, Any]) -> Manager:
     default_backend = "nccl" if device.type == "cuda" else "gloo"
     manager = Manager(**{"backend": default_backend, **arguments})
     # The loop is the trainer's, and the integrations know that a step may not count.
-    engine_of(manager).prefer_running_along()
+    engine_of(manager).loop.prefer_running_along()
     return manager
 
 
 def announced_workers(manager: Manager) -> int:
     """Return how many processes train when all groups are there."""
-    return engine_of(manager).announced_groups * engine_of(manager).ranks_per_group
+    return (
+        engine_of(manager).participant.announced_groups
+        * engine_of(manager).participant.ranks_per_group
+    )
 
 
 def write_on_main(

@@ -53,17 +53,17 @@ def in_steps(
         for first in batches:
             yield _one_step(engine, itertools.chain([first], batches), wants_more)
             # The step is still open if a GradScaler has skipped the update.
-            engine.skip_open_step()
+            engine.loop.skip_open_step()
 
 
 def _one_step(
     engine: Engine, batches: Iterator[Any], wants_more: Callable[[int], bool]
 ) -> Iterator[Any]:
     for number, batch in enumerate(batches, start=1):
-        engine.step_so_far.batches_handed_out = number
+        engine.loop.step_so_far.batches_handed_out = number
         # While this is True, `backward()` only accumulates gradients, as within `no_sync()`.
-        engine.step_so_far.has_more_batches = wants_more(number)
+        engine.loop.step_so_far.has_more_batches = wants_more(number)
         yield batch
-        if not engine.step_so_far.has_more_batches:
-            engine.end_batches()
+        if not engine.loop.step_so_far.has_more_batches:
+            engine.loop.end_batches()
             return

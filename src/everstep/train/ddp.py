@@ -190,7 +190,7 @@ class DistributedDataParallel(torch.nn.Module):
         torch refuses to load a tensor of another shape. While the group runs along, it keeps its
         own buffer instead. At any other time the result is empty.
         """
-        if not self._engine.runs_along_now:
+        if not self._engine.participant.runs_along_now:
             return {}
         buffers = dict(self.module.named_buffers()).keys() & local_state.keys()
         return {
@@ -206,7 +206,7 @@ class DistributedDataParallel(torch.nn.Module):
         There are none after the job's first step, or if the state is from a checkpoint.
         """
         engine = self._engine
-        if engine.batches_committed > 0 or engine.live_state.is_from_checkpoint:
+        if engine.participant.batches_committed > 0 or engine.live_state.is_from_checkpoint:
             return {}
         local_state = self._save_state()
         if not self._options.shares_initial_parameters:
@@ -250,7 +250,7 @@ def _warn_of_ignored_parameters(engine: Engine, module: torch.nn.Module) -> None
     ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
     for name, parameter in module.named_parameters():
         if name in ignored and parameter.requires_grad:
-            if engine.announced_groups > 1 and engine.ranks_per_group == 1:
+            if engine.participant.announced_groups > 1 and engine.participant.ranks_per_group == 1:
                 log.warning(_IGNORE_LIST_HAS_NO_EFFECT, name)
             return
 

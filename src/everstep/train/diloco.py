@@ -21,7 +21,6 @@ from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.state.registry import Part
 from everstep.errors import ConfigError
 from everstep.settings.checks import check_count
-from everstep.settings.config import JoinMode
 from everstep.train.ddp import DistributedDataParallel
 from everstep.train.gradients.reducer import BeforeForward
 from everstep.train.manager import Manager, engine_of
@@ -95,7 +94,7 @@ class DiLoCo:
             )
         engine.rank_layout.add(name, module, ranks)
         # Each group has its own weights between two averages, so `join="run_along"` cannot work.
-        engine.join_mode = JoinMode.WAIT
+        engine.loop.forbid_running_along()
         self._engine = engine
         self._name = name
         self._optimizer = optimizer
@@ -167,7 +166,7 @@ class DiLoCo:
 
         On the first call, also set up the averaging within this group.
         """
-        self._engine.start_step()
+        self._engine.loop.start_step()
         if self._has_looked_for_copies:
             return
         self._has_looked_for_copies = True
@@ -185,7 +184,7 @@ class DiLoCo:
         self._updates += 1
         # The job's step is the number of committed averages. So the fragments take turns, and a
         # fragment whose average has aborted is averaged again next time.
-        fragment = self._fragments[self._engine.current_step() % len(self._fragments)]
+        fragment = self._fragments[self._engine.loop.current_step() % len(self._fragments)]
         # With an interval of 100 and a delay of 5, the average begins after inner step 95. It runs
         # in the background, and is applied after inner step 100.
         is_send_due = self.inner_steps == self.interval - self._delay

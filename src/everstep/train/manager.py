@@ -211,12 +211,12 @@ class Manager(FormerMethods):
         """
         check_count("steps", count, 0, STEPS_MAX)
         # Turn off the warning about a script that counts its steps by itself, as with `range`.
-        self._engine.own_count.follows_job()
-        self._engine.prefer_running_along()
-        if self._engine.is_running:
+        self._engine.loop.own_count.follows_job()
+        self._engine.loop.prefer_running_along()
+        if self._engine.participant.is_running:
             # The lighthouse is told where the loop ends, only to show it in the job's status.
-            self._engine.runtime.status.note_final_step(count)
-        return Steps(count, self._engine.begin_step_below, self._engine.current_step)
+            self._engine.participant.status.note_final_step(count)
+        return Steps(count, self._engine.loop.begin_step_below, self._engine.loop.current_step)
 
     def start_step(self) -> None:
         """Begin a step: join the job, fetch its state and wait for other groups, as needed.
@@ -224,7 +224,7 @@ class Manager(FormerMethods):
         The sampler, `zero_grad()` and the forward pass do this, too. If a step has begun already,
         it returns at once. Called at the top of the loop, it marks where joining groups enter.
         """
-        self._engine.start_step()
+        self._engine.loop.start_step()
 
     def allreduce(self, tensor: torch.Tensor, op: str = "avg") -> AllReduce:
         """Reduce a tensor of the script's own over the replica groups, in place, within the step.
@@ -253,7 +253,7 @@ class Manager(FormerMethods):
 
     def errored(self) -> Exception | None:
         """Return the first error that `report_error` was given in the current step, or None."""
-        return self._engine.step_so_far.error
+        return self._engine.loop.step_so_far.error
 
     def should_commit(self) -> bool:
         """Vote on the step, in a loop without `es.Optimizer`. Update the weights only on True."""
@@ -282,7 +282,7 @@ class Manager(FormerMethods):
         waiting is evicted after a timeout, which is learned from the job's steps. Under
         `everstep run` the block has a learned timeout of its own, of at least 300 s.
         """
-        return self._engine.section(name)
+        return self._engine.loop.section(name)
 
     # ---- state
 
@@ -309,7 +309,7 @@ class Manager(FormerMethods):
         engine = self._engine
         if isinstance(stateful, torch.optim.Optimizer):
             register_optimizer(
-                engine, name, stateful, updates=lambda: engine.commits, is_compared=True
+                engine, name, stateful, updates=lambda: engine.participant.commits, is_compared=True
             )
         else:
             engine.register(Part(name, stateful.state_dict, stateful.load_state_dict, stateful))
@@ -341,25 +341,24 @@ class Manager(FormerMethods):
         engine = self._engine
         engine.live_state.checkpoints.saved_at = time.monotonic()
         state = {
-            "step": engine.known_step(),
-            "batches_committed": engine.batches_committed,
-            "time": engine.times.state_dict(),
+            "step": engine.participant.known_step(),
+            "batches_committed": engine.participant.batches_committed,
+            "time": engine.participant.times.state_dict(),
         }
         return formats.MANAGER.write(state)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Resume from a checkpoint that the script has written. Call it before the `with` block."""
         engine = self._engine
-        if engine.is_running:
+        if engine.participant.is_running:
             raise ConfigError(
                 "load the manager's state before it starts, because it reports its step to the "
                 "lighthouse at the start"
             )
         state = formats.MANAGER.read(state_dict)
         check_count("step", state["step"], 0, STEPS_MAX)
-        engine.resume_at(state["step"], state["batches_committed"])
-        if state["time"] is not None:
-            engine.times.load_state_dict(state["time"])
+        engine.participant.resume_at(state["step"])
+        engine.participant.load_counts(state)
         engine.live_state.checkpoints.saved_at = time.monotonic()
 
     # ---- questions
@@ -376,7 +375,7 @@ class Manager(FormerMethods):
         follows such changes too. It changes only when a step begins or ends, or `evaluate` returns,
         and keeps its last value after the job's end. Reading it never joins the job or waits.
         """
-        return IsMain(self._engine.is_main)
+        return IsMain(self._engine.participant.is_main)
 
     def current_step(self) -> int:
         """Return how many steps the job has committed, as far as this group knows.
@@ -385,18 +384,18 @@ class Manager(FormerMethods):
         gets the step of the others. In the condition of the training loop, as in
         `while manager.current_step() < n:`, it also marks where joining groups enter.
         """
-        return self._engine.current_step_as_iteration_start()
+        return self._engine.loop.current_step_as_iteration_start()
 
     def batches_committed(self) -> int:
         """Return the number of participating groups, summed over all committed steps."""
-        return self._engine.batches_committed
+        return self._engine.participant.batches_committed
 
     def num_participants(self) -> int:
         """Return how many replica groups train now.
 
         A group that is still joining, and runs along meanwhile, does not count.
         """
-        return self._engine.num_participants()
+        return self._engine.participant.num_participants()
 
     def participating_rank(self) -> int | None:
         """Return this group's rank among the training groups that made the last step.
@@ -407,7 +406,7 @@ class Manager(FormerMethods):
         Groups that have returned after a failure come last. To log or to save on one rank, use
         `is_main`.
         """
-        return self._engine.participating_rank()
+        return self._engine.participant.participating_rank()
 
     def is_participating(self) -> bool:
         """Return whether this group has a `participating_rank`."""
@@ -422,14 +421,14 @@ class Manager(FormerMethods):
         job's web page and `everstep top` show it.
         """
         engine = self._engine
-        metrics = {"everstep/participants": float(engine.num_participants())}
+        metrics = {"everstep/participants": float(engine.participant.num_participants())}
         if loss is not None:
             metrics["loss"] = float(loss.item() if isinstance(loss, torch.Tensor) else loss)
-            step = engine.current_step()
-            engine.runtime.status.note_loss(step, metrics["loss"])
-        metrics["everstep/goodput"] = engine.times.goodput()
-        metrics["everstep/steps_per_s"] = engine.times.steps_per_s()
-        spent = engine.runtime.timekeeper.spent()
+            step = engine.loop.current_step()
+            engine.participant.status.note_loss(step, metrics["loss"])
+        metrics["everstep/goodput"] = engine.participant.times.goodput()
+        metrics["everstep/steps_per_s"] = engine.participant.times.steps_per_s()
+        spent = engine.participant.spent()
         for name, milliseconds in msgspec.structs.asdict(spent).items():
             metrics[f"everstep/seconds_{name.removesuffix('_ms')}"] = milliseconds / 1e3
         return metrics

@@ -60,11 +60,11 @@ class MembersGroup(torch.distributed.ProcessGroup):
         register_group(self, self._name)
 
     def size(self) -> int:
-        members, _ = self._engine.members()
+        members, _ = self._engine.participant.members()
         return max(1, len(members))
 
     def rank(self) -> int:
-        members, me = self._engine.members()
+        members, me = self._engine.participant.members()
         return members.index(me) if me in members else 0
 
     def make_default(self) -> None:
@@ -74,7 +74,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         Raises ConfigError if the replica group has several ranks, since this process group spans
         only one rank of each replica group.
         """
-        _, ranks = self._engine.group_place()
+        _, ranks = self._engine.participant.group_place()
         if ranks > 1:
             raise ConfigError(
                 f"manager.process_group spans one of this replica group's {ranks} ranks, so it "
@@ -82,7 +82,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
             )
         if torch.distributed.group.WORLD is not self:
             restore_previous_default = make_default_group(self)
-            self._engine.at_end.callback(restore_previous_default)
+            self._engine.at_end(restore_previous_default)
 
     # torch's C++ side calls them by these names.
     getSize = size  # noqa: N815
@@ -249,8 +249,8 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
     def _begin_step(self) -> tuple[Sequence[str], int]:
         """Begin a step unless one is open. Return the step's members, and this member's rank."""
-        self._engine.start_step()
-        members, _ = self._engine.members()
+        self._engine.loop.start_step()
+        members, _ = self._engine.participant.members()
         return members, self.rank()
 
 

@@ -141,8 +141,8 @@ class Optimizer(torch.optim.Optimizer):
             self._optimizer.step()
             return StepResult(
                 committed=False,
-                step=self._engine.current_step(),
-                participants=self._engine.num_participants(),
+                step=self._engine.loop.current_step(),
+                participants=self._engine.participant.num_participants(),
                 why="this step changed no weight: it only made the optimizer's state",
                 loss=loss,
             )
@@ -245,11 +245,11 @@ class Optimizer(torch.optim.Optimizer):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         # Abort the previous step if its gradients were reduced, but `step()` was never called.
-        self._engine.skip_open_step()
+        self._engine.loop.skip_open_step()
         # A `zero_grad()` at the top of the loop begins a step, and one right after `step()` must
         # not. The engine tells them apart by the script's line that makes the call.
         caller = sys._getframe(1)
-        self._engine.zero_gradients((caller.f_code, caller.f_lineno))
+        self._engine.loop.zero_gradients((caller.f_code, caller.f_lineno))
         self._optimizer.zero_grad(set_to_none=set_to_none)
 
     def _prepare(self) -> None:
@@ -262,7 +262,7 @@ class Optimizer(torch.optim.Optimizer):
         # The group has not joined yet, so `batches_committed` is normally 0. Any other value means
         # that the script has loaded a checkpoint itself. Settings such as `lr` then come from that
         # checkpoint, and must not be recorded as the script's.
-        has_script_loaded_checkpoint = self._engine.batches_committed != 0
+        has_script_loaded_checkpoint = self._engine.participant.batches_committed != 0
         if not has_script_loaded_checkpoint:
             self._edited_settings.record_script(settings_of(self._optimizer, schedulers))
 
@@ -324,7 +324,7 @@ class Optimizer(torch.optim.Optimizer):
             parameters[int(number)].detach().copy_(values)
         self._edited_settings.load_state_dict(job_state.get("began_with", ()))
         # Warn if the loaded state overrides the script's settings.
-        if is_from_checkpoint or self._engine.batches_committed > 0:
+        if is_from_checkpoint or self._engine.participant.batches_committed > 0:
             # Training may have changed settings such as `lr`, so a difference is normal. Report
             # only the settings that were edited in the script since the job began.
             current = settings_of(self._optimizer, self._scheduler_states.required())
@@ -352,7 +352,7 @@ class Optimizer(torch.optim.Optimizer):
         torch.distributed.checkpoint makes such a step to create an optimizer's state, often on one
         member alone. Such a step does not count as a step of the job.
         """
-        if self._engine.has_open_step:
+        if self._engine.participant.has_open_step:
             return False
         if not all(map(has_zero_rate, self.param_groups)):
             return False

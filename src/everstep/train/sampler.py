@@ -149,7 +149,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         rest of that epoch's samples. Every group must then break after the same step.
         """
         check_count("epochs", count, 0, EPOCHS_MAX)
-        self._engine.start_step()
+        self._engine.loop.start_step()
         self._blocks.update_slot()
         epoch = self._progress.epoch
         self._epoch_count = count
@@ -168,10 +168,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 if epoch < count:
                     # If the script has left the epoch by `break`, its other samples are given up.
                     self._skip_to(epoch)
-                    self._engine.start_step()
+                    self._engine.loop.start_step()
                     epoch = max(epoch, self._progress.epoch)
             # A checkpoint may have waited for the script's end-of-epoch code. Write it now.
-            self._engine.save_after_epoch()
+            self._engine.loop.save_after_epoch()
         finally:
             self._epoch_count = 0
 
@@ -254,10 +254,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._is_iterating = True
         self._blocks.begin_loop()
         try:
-            with self._engine.loading():
+            with self._engine.loop.loading():
                 batches = iter(loader)
             while True:
-                with self._engine.loading():
+                with self._engine.loop.loading():
                     batch = next(batches, _END)
                 if batch is _END:
                     return
@@ -273,10 +273,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             # begin a new step. But a step is open already if the script has meanwhile reduced a
             # tensor of its own, such as a loss for its log. Abort the open step, if there is one.
             # No samples are lost, and the script keeps the reduction's result.
-            self._engine.skip_open_step()
+            self._engine.loop.skip_open_step()
         is_epoch_over = self._try_end_epoch()
         if not is_epoch_over:
-            self._engine.start_step()
+            self._engine.loop.start_step()
         if not self._blocks.accept(self._loop_epoch, is_epoch_over=is_epoch_over):
             return False
         # A second batch without a step, with gradients turned off, suggests a validation loop.
@@ -301,7 +301,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             return False
         is_job_in_later_epoch = self._progress.epoch > self._loop_epoch
         # The engine adds one condition: the most recent step must have committed.
-        return self._engine.try_end_epoch(is_job_in_later_epoch)
+        return self._engine.loop.try_end_epoch(is_job_in_later_epoch)
 
     def _skip_to(self, epoch: int) -> None:
         """Skip the remaining samples of the epochs before `epoch`. An endless loop skips none."""
@@ -320,7 +320,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 "members"
             )
         while not self._try_end_epoch():
-            self._engine.start_step()
+            self._engine.loop.start_step()
             # `set_epoch` may have put the loop's epoch ahead of the job's.
             self._skip_to(self._loop_epoch)
             block = self._blocks.prefetch(self._loop_epoch)
@@ -442,13 +442,20 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def _warn_if_groups_are_absent(self, contributions: Contributions) -> None:
         """Warn once that the epochs take more steps, if not all groups have made this step."""
-        if len(contributions) < self._engine.announced_groups and not self._has_warned_of_steps:
+        if (
+            len(contributions) < self._engine.participant.announced_groups
+            and not self._has_warned_of_steps
+        ):
             self._has_warned_of_steps = True
             # Only one rank of the job logs the warning: rank 0 of the first member.
             first_member = next(iter(contributions))
-            is_logging_rank = self._engine.rank_name == f"{first_member.replica_id}/0"
+            is_logging_rank = self._engine.participant.rank_name == f"{first_member.replica_id}/0"
             # A loop with endless epochs, such as a trainer's, ends after a number of steps. The
             # length of an epoch does not matter to such a loop.
             has_endless_epochs = self._epoch_count >= EPOCHS_MAX
             if is_logging_rank and not has_endless_epochs:
-                log.warning(_MORE_STEPS_WARNING, len(contributions), self._engine.announced_groups)
+                log.warning(
+                    _MORE_STEPS_WARNING,
+                    len(contributions),
+                    self._engine.participant.announced_groups,
+                )

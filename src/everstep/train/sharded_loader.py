@@ -169,7 +169,7 @@ class ShardedLoader(Generic[Shard]):
         check_not_replaced(self._engine, self, self._name)
         # The script may have drawn a batch in an earlier loop, and left that loop by `break`. If it
         # has not begun to train on the batch, rewind, so that this loop draws the batch again.
-        if not self._engine.has_begun_batch:
+        if not self._engine.loop.has_begun_batch:
             self._rewind()
         while True:
             if self._path is None:
@@ -177,23 +177,23 @@ class ShardedLoader(Generic[Shard]):
                     # No sampler or loader has drawn a batch since the last step. If the script has
                     # reduced a tensor since then, such as a loss for its log, that has opened a
                     # step. Abort that step, so that the next batch begins a new one.
-                    self._engine.skip_open_step()
-                if self._engine.ends_loop(self._queue.has_ended):
+                    self._engine.loop.skip_open_step()
+                if self._engine.loop.ends_loop(self._queue.has_ended):
                     return
-            self._engine.start_step()
+            self._engine.loop.start_step()
             # Check again: `start_step` may have loaded the state of a job that has read everything.
             if self._queue.has_ended:
                 return
             if self._path is None:
                 self._plan_step()
-            with self._engine.loading():
+            with self._engine.loop.loading():
                 batch = self._draw()
             yield batch
 
     def _plan_step(self) -> None:
         """Work out this group's slot and path, and how many batches this rank takes in the step."""
         self._drop_readers_after_resume()
-        members, me = self._engine.members()
+        members, me = self._engine.participant.members()
         # This lists the member of each slot: first the previous step's readers, then new members.
         readers = slots_of([*self._queue.readers], members)
         # Usually this group is in that list. Exception: it has just been left out of the job. It
@@ -228,7 +228,7 @@ class ShardedLoader(Generic[Shard]):
     def _drop_readers_after_resume(self) -> None:
         """Free all shards if the job has resumed from a checkpoint, whose readers are gone."""
         # The text of the lineage begins with the id of the history.
-        history = self._engine.lineage().partition(":")[0]
+        history = self._engine.participant.lineage().partition(":")[0]
         if history != self._history:
             self._history = history
             # `readers` says which member holds which shard.
@@ -263,7 +263,7 @@ class ShardedLoader(Generic[Shard]):
         start_batch = self._queue.begun.get(shard, 0)
         if shard not in self._open_shards or self._open_shards[shard].committed != start_batch:
             # Opening may take long, and the other groups must not take that for a hang.
-            with self._engine.section("loader"):
+            with self._engine.loop.section("loader"):
                 rank, ranks = self._place()
                 self._open_shards[shard] = OpenShard(
                     functools.partial(self._make_loader, self._shards[shard]),
@@ -285,7 +285,9 @@ class ShardedLoader(Generic[Shard]):
     def _place(self) -> tuple[int, int]:
         """Return this rank's number and how many ranks take a shard's batches in turn."""
         # With `share_batches`, all ranks take the same batches, so each reads as if it were alone.
-        return (0, 1) if self._engine.modules.share_batches else self._engine.group_place()
+        return (
+            (0, 1) if self._engine.modules.share_batches else self._engine.participant.group_place()
+        )
 
     def _reading_ranks(self) -> int:
         _, ranks = self._place()
@@ -328,7 +330,7 @@ class ShardedLoader(Generic[Shard]):
             draws=draws,
             # `steps()` counts the step's batches in `batches_handed_out`. A plain loop over the
             # loader leaves that count at 0, and gets the weight 1.
-            weight=max(1, self._engine.step_so_far.batches_handed_out) if draws else 0,
+            weight=max(1, self._engine.loop.step_so_far.batches_handed_out) if draws else 0,
             ended=ended,
             further=self._drawn[1],
         )
@@ -339,7 +341,7 @@ class ShardedLoader(Generic[Shard]):
     def before_vote(self) -> None:
         """Every STATE_EVERY steps, share the loader's state, for whoever takes this shard over."""
         self._loader_states.forget_gathered()
-        if self._engine.current_step() % self.STATE_EVERY == 0:
+        if self._engine.loop.current_step() % self.STATE_EVERY == 0:
             self._loader_states.gather(self._state_to_share(), slot=self._slot, slots=self._slots)
 
     def _state_to_share(self) -> tuple[int, LoaderState] | None:

@@ -39,11 +39,11 @@ def test_an_extra_pass_counts_and_all_step_with_its_groups_clipped_gradient():
 
 def leftover(manager, group, folder):
     """An epoch has seven batches and a step has three, so the last counts in the next epoch."""
-    marker = folder / f"started {group} {manager._engine.group_place()[0]}"
+    marker = folder / f"started {group} {manager._engine.participant.group_place()[0]}"
     dies = group == 1 and not marker.exists()
     marker.touch()
     net = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Tanh(), torch.nn.Linear(4, 1))
-    if manager._engine.group_place()[1] > 1:
+    if manager._engine.participant.group_place()[1] > 1:
         # Its buffers are sent before each pass, which several ranks must stop in time.
         net.insert(1, torch.nn.BatchNorm1d(4))
     model, optimizer = wrap(manager, net)

@@ -162,7 +162,9 @@ def test_a_job_that_is_stopped_between_the_two_passes_of_sam_saves_the_real_weig
                 weight = net[0].weight.detach().clone()
                 if step == 5:
                     manager.drain()
-                    wait_until(lambda: manager._engine.runtime.replica.newest_proposal)
+                    wait_until(
+                        lambda: manager._engine.participant.session.runtime.replica.newest_proposal
+                    )
                 model(torch.randn(6, 4)).sum().backward()
                 net[0].weight.data += 1
                 optimizer.zero_grad()

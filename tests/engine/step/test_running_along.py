@@ -324,7 +324,9 @@ def test_a_group_that_is_let_in_before_an_extra_backward_pass_tries_another_step
             is_first_try = not is_time.is_set()
             if manager.current_step() % 3 == 2 and manager.num_participants() == 1 and is_first_try:
                 is_time.set()
-                wait_until(lambda: manager._engine.runtime.replica._proposals, 60)
+                wait_until(
+                    lambda: manager._engine.participant.session.runtime.replica._proposals, 60
+                )
             result = run.note(make_step(model, optimizer, run.batch(4, 8)))
             if result and result.step % 3 == 0:
                 model(run.batch(4, 8)).sum().backward()
@@ -461,7 +463,7 @@ def test_a_group_that_cannot_join_stays_out_and_costs_the_others_no_step(iterati
 
 def kept_out_for(manager):
     """Return what `everstep status` and the page are told of each group."""
-    settings = manager._engine._place()
+    settings = manager._engine.participant.settings()
     credentials = Credentials(job_id=settings.job_id, token=settings.token)
     status = job_status(LinkTarget(url=settings.lighthouse, credentials=credentials))
     return [member["kept_out_for"] for member in status["members"]]

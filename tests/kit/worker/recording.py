@@ -50,8 +50,8 @@ class RecordingSampler(es.DistributedSampler):
 
     def contribution(self) -> Contribution:
         contribution = super().contribution()
-        stepper = self._engine.stepper
-        runtime = self._engine.runtime
+        stepper = self._engine.participant.session.stepper
+        runtime = self._engine.participant.session.runtime
         batch = stepper._begun.attempt_id if stepper._begun is not None else None
         with runtime.changed:
             member, evictions = str(runtime.replica.member), runtime.replica.evictions
@@ -63,7 +63,7 @@ class RecordingSampler(es.DistributedSampler):
                 "member": member,
                 "step": batch.step + 1,
                 "attempt": batch.attempt,
-                "runs_along": self._engine.runs_along_now,
+                "runs_along": self._engine.participant.runs_along_now,
             }
             draw |= {
                 "positions": positions,
@@ -84,8 +84,8 @@ class Commits:
 
     def note(self) -> None:
         """When the vote is cast: what it is about is fixed then."""
-        runtime = self._engine.runtime
-        stepper = self._engine.stepper
+        runtime = self._engine.participant.session.runtime
+        stepper = self._engine.participant.session.stepper
         self._units = [str(unit.issued_in) for unit in stepper._reduction_log.needed_units]
         with runtime.changed:
             self._tag, lineage = runtime.replica.tag, runtime.replica.lineage
@@ -95,7 +95,7 @@ class Commits:
 
     def record(self, step: int) -> Record:
         """After that step has committed: what this member holds now, unless it was evicted a moment ago."""
-        runtime = self._engine.runtime
+        runtime = self._engine.participant.session.runtime
         with runtime.changed:
             lineage, member = runtime.replica.lineage, str(runtime.replica.member)
         if lineage is None or lineage.step != step:

@@ -376,7 +376,7 @@ class Worker:
             **self.plan.options,
         ) as manager:
             self.manager = manager
-            runtime = manager._engine._runtime
+            runtime = manager._engine.participant.session.runtime
             assert runtime is not None
             runtime.process_group = FaultyGroup(runtime.process_group, self)
             model = es.DistributedDataParallel(manager, net, ranks="parts")

@@ -43,7 +43,7 @@ class OwnCount:
     """Inspects the script's loop once, in the first step of this process."""
 
     def __init__(self) -> None:
-        self._is_done = False
+        self.is_done = False
         self._manager_start_places: list[_Place] = []
 
     def manager_starts(self) -> None:
@@ -55,13 +55,11 @@ class OwnCount:
 
     def follows_job(self) -> None:
         """Never warn, since the script takes its steps from the Manager."""
-        self._is_done = True
+        self.is_done = True
 
     def check_loop(self, step: int, runtime: MemberRuntime) -> None:
         """Warn if this process's first step is not 0, but its `range` loop has a fixed start."""
-        if self._is_done:
-            return
-        self._is_done = True
+        self.is_done = True
         if step == 0 or runtime.group_rank > 0:
             return
         for file, loop in _loops_around(_script_places()):

@@ -44,7 +44,7 @@ class RunningAlong:
         self._recovery = recovery
         self._server = recovery.server
         self._catch_up = recovery.catch_up
-        # Whether this process runs along when it joins, and lets others do so. The Engine sets this
+        # Whether this process runs along when it joins, and lets others do so. `choose` sets this
         # before the first step. To learn whether this group runs along right now, use `is_learner`.
         self.mode = JoinMode.WAIT
         # The current step if its quorum has learners, and else None. `_begun.learners` maps
@@ -56,6 +56,9 @@ class RunningAlong:
         # This group has been a learner in a step in which the members issued different collectives.
         # It is reset when the group becomes a full member. differing_scripts.py reads it.
         self.has_differed = False
+
+    def choose(self, mode: JoinMode) -> None:
+        self.mode = mode
 
     def prepare_to_join(self) -> bool:
         """Fetch a running job's weights if needed, and return whether to allow running along."""

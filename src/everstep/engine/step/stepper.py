@@ -101,7 +101,7 @@ class Stepper:
         self._runtime = runtime
         self._replica = runtime.replica  # read under `runtime.changed`
         self._timekeeper = runtime.timekeeper
-        self.recovery = recovery
+        self._recovery = recovery
         self._comparison = comparison
         self._contribution = contribution
         self.along = RunningAlong(runtime, recovery)
@@ -120,7 +120,7 @@ class Stepper:
         # Whether `reduce_optional` may be used. It becomes False for good once the members' scripts
         # make different numbers of forward passes, or are likely to.
         self.makes_optional = True
-        # The Engine sets this while the script runs its end-of-epoch code. An attempt that
+        # This is set while the script runs its end-of-epoch code. An attempt that
         # begins meanwhile does not write the checkpoint that is due.
         self.postpones_checkpoint = False
         # The most recently logged reason for the current wait. It is kept so as not to repeat it.
@@ -158,8 +158,8 @@ class Stepper:
         with self._runtime.changed:
             return self._begun or self._replica.beginning()
 
-    def begin(self) -> bool:
-        """Settle in the quorum, and begin an attempt. Return False if one has begun already.
+    def begin(self) -> None:
+        """Settle in the quorum, and begin an attempt, unless one has begun already.
 
         This saves a checkpoint, joins, builds a process group and recovers as needed. It is cheap
         when none of these is needed.
@@ -171,7 +171,7 @@ class Stepper:
         settle, the two ranks would wait for each other.
         """
         if self._begun is not None:
-            return False
+            return
         replica = self._replica
         if self._runtime.group_size > 1 and not replica.lighthouse:
             # A save may need all ranks of the group, since `state_dict()` may be a collective. But
@@ -196,17 +196,25 @@ class Stepper:
         self._drive(lambda move: isinstance(move, Reduce) or replica.has_leader_begun)
         self._begun = self._runtime.begin_attempt()
         self.along.step_begun(self._begun)
-        return True
 
     def _save_if_due(self) -> None:
         if not self.postpones_checkpoint:
-            self.recovery.save_if_due()
+            self._recovery.save_if_due()
+
+    def postpone_checkpoint(self) -> None:
+        """Write no checkpoint until `save_postponed_checkpoint`, or until a step commits."""
+        self.postpones_checkpoint = True
+
+    def save_postponed_checkpoint(self) -> None:
+        if self.postpones_checkpoint:
+            self.postpones_checkpoint = False
+            self._recovery.save_if_due()
 
     def _prepare_to_join(self) -> None:
         """Fetch a running job's weights if needed, while the others train on. Then ask to join."""
         runs_along = self.along.prepare_to_join()
         self.has_ever_begun = True
-        newest = self.recovery.checkpoints.newest()
+        newest = self._recovery.checkpoints.newest()
         self._runtime.feed(ReadyToJoin(newest, runs_along, self._runtime.recovery_address))
 
     def settle(self) -> None:
@@ -269,6 +277,10 @@ class Stepper:
             self._timekeeper.mark(Activity.WAITING)
         with self._runtime.parking:
             self._run_collectives(move.quorum, self._issue)
+
+    def allow_optional(self, is_allowed: bool) -> None:
+        """Say whether `reduce_optional` may be used. All members must say the same."""
+        self.makes_optional = is_allowed
 
     def reduce_optional(self, reduction: Reduction) -> None:
         """Make a reduction that the step can do without, and block until it has ended.
@@ -403,14 +415,14 @@ class Stepper:
         match move:
             case Build(quorum, claim):
                 with self._runtime.reporting_failure(quorum.id):
-                    self.recovery.settle(quorum, claim, self._reduction_log)
+                    self._recovery.settle(quorum, claim, self._reduction_log)
             case Recover():
                 self._timekeeper.mark(Activity.RECOVERING)
-                self.recovery.fetcher.fetch(move)
+                self._recovery.fetcher.fetch(move)
                 self._timekeeper.mark(Activity.WAITING)
             case Apply():
                 self._timekeeper.mark(Activity.RECOVERING)
-                self.recovery.fetcher.apply()
+                self._recovery.fetcher.apply()
                 self._runtime.feed(Applied())
                 self._timekeeper.mark(Activity.WAITING)
             case Return():
@@ -568,7 +580,7 @@ class Stepper:
             members = () if replica.quorum is None else replica.quorum.members
         is_committed = not is_evicted and step == attempt_id.step + 1
         why = "" if is_committed else self._abort_reason(is_evicted)
-        saves = is_committed and self.recovery.checkpoints.is_due(step)
+        saves = is_committed and self._recovery.checkpoints.is_due(step)
         own_outcome = Outcome(
             committed=is_committed,
             step=step,
@@ -583,7 +595,9 @@ class Stepper:
         self.has_returned_members = outcome.has_returned_members
         self.along.step_ended(outcome)
         if outcome.committed:
-            self.recovery.steps_committed += 1
+            self._recovery.steps_committed += 1
+            # A script that trains on without a sampler after its epochs never asks for the save.
+            self.postpones_checkpoint = False
         contributions = self.contributions if outcome.committed else Contributions()
         first_reduction_groups = self._first_reduction_groups()
         self._reduction_log.clear()

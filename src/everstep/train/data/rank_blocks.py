@@ -78,11 +78,11 @@ class RankBlocks:
         if self._engine.modules.share_batches:
             # All ranks of the group need the same samples, as with tensor parallelism.
             return Share(number=0, total=1)
-        return Share(*self._engine.group_place())
+        return Share(*self._engine.participant.group_place())
 
     def update_slot(self) -> None:
         """Work out this rank's slot and number of blocks from the members of the step at hand."""
-        members, me = self._engine.members()
+        members, me = self._engine.participant.members()
         # `groups` is in the order of the slots. The *contributors* come first: the groups that made
         # the latest committed step. The new members follow.
         #
@@ -146,10 +146,10 @@ class RankBlocks:
         """Return how many batches this rank has left in the epoch, if the quorum stays as it is."""
         slot = self._slot
         slots = self._slots
-        if not self._engine.has_ever_begun:
+        if not self._engine.participant.has_ever_begun:
             # The quorum is unknown before the first step. Assume that all groups will be in it.
             slot = 0
-            slots = self._engine.announced_groups * self.share.total
+            slots = self._engine.participant.announced_groups * self.share.total
         usual_blocks = self._progress.usual_blocks(slots)
         steps = self._progress.steps_left(epoch, self._progress.batch_size * usual_blocks)
         if steps == 0:
@@ -181,7 +181,7 @@ class RankBlocks:
         self._stale_batches = 0
         # The script may have left its previous loop by `break`, and still hold a batch. If training
         # on that batch has not begun, forget the batch, so that it is drawn again.
-        if not self._engine.has_begun_batch:
+        if not self._engine.loop.has_begun_batch:
             self.used.clear()
         self._drop_reassigned()
 
@@ -249,7 +249,7 @@ class RankBlocks:
             draws=len(self.used),
             batch_size=self._progress.batch_size,
             # `sampler.steps()` sets `batches_handed_out`. In `sampler.batches()` it stays 0.
-            weight=max(1, self._engine.step_so_far.batches_handed_out),
+            weight=max(1, self._engine.loop.step_so_far.batches_handed_out),
         )
 
     def step_decided(self, epoch: int, *, is_left_out: bool) -> None:

@@ -96,7 +96,7 @@ class Reducer:
         # Normally True. A module that is wrapped with `init_sync` after the first step has begun
         # needs the first member's weights. The flag is then False until the module's first forward
         # pass broadcasts those weights.
-        self._are_weights_shared = not (init_sync and engine.has_ever_begun)
+        self._are_weights_shared = not (init_sync and engine.participant.has_ever_begun)
         self._has_checked_sharding = False
 
         # Before the first pass, `_find_copies` finds out whether this group's ranks hold copies of
@@ -127,7 +127,7 @@ class Reducer:
         module = self._module
         # A restartable function that is called again may wrap the same module for a new Manager.
         earlier = _reducers[module]() if module in _reducers else None
-        if earlier is not None and not earlier._engine.is_running:
+        if earlier is not None and not earlier._engine.participant.is_running:
             earlier.remove_hooks()
         _reducers[module] = weakref.ref(self)
 
@@ -181,7 +181,7 @@ class Reducer:
         self._trained.buckets()
         self._forget_failed_backward_pass()
         if self._module.training:
-            self._engine.note_forward()
+            self._engine.loop.note_forward()
             self.is_used = True
 
     def _check_sharding_once(self) -> None:
@@ -204,11 +204,13 @@ class Reducer:
         if torch.compile is tracing this call.
         """
         engine = self._engine
-        if torch.compiler.is_compiling() or not (engine.is_between_steps or engine.rescuing.waits):
-            engine.begin_step_for_forward()
+        if torch.compiler.is_compiling() or not (
+            engine.participant.is_between_steps or engine.rescuing.waits
+        ):
+            engine.loop.begin_step_for_forward()
             return
         with self._stand_ins.set_aside():
-            engine.begin_step_for_forward()
+            engine.loop.begin_step_for_forward()
             engine.rescuing.give_way()
 
     def _fill_in_and_report_differences(self) -> None:
@@ -218,7 +220,7 @@ class Reducer:
             self.late_entries.fill_in()
             # `lacking` lists the keys of the submodules that are still missing. A joiner may take
             # several steps to create them, so they are not reported while the joiner runs along.
-            if not self._engine.runs_along_now and not keys_to_report:
+            if not self._engine.participant.runs_along_now and not keys_to_report:
                 keys_to_report = self.late_entries.lacking
         if keys_to_report:
             self._engine.script_differs(
@@ -245,7 +247,7 @@ class Reducer:
         values = ModuleBuffers([*parameters_of(self._module), *buffers])
 
         def is_source(quorum: Quorum) -> bool:
-            return quorum.member_ids[0] == self._engine.runtime.view().member
+            return quorum.member_ids[0] == self._engine.participant.member()
 
         self._engine.reduce(Broadcast(values.snapshot(), is_source, values.write))
         self._engine.complete_reductions()
@@ -277,7 +279,7 @@ class Reducer:
         Gradients only accumulate within `no_sync()`, and while `sampler.steps()` has more batches
         for this step.
         """
-        return self.is_syncing and not self._engine.step_so_far.has_more_batches
+        return self.is_syncing and not self._engine.loop.step_so_far.has_more_batches
 
     def _find_copies(self) -> None:
         """Find out whether the other ranks of this group hold copies of the module."""
@@ -392,7 +394,7 @@ class Reducer:
         """Reduce the remaining buckets, so that `backward()` returns with the averages."""
         # With `sampler.steps()`, a step reduces only one backward pass: that of its final batch.
         # A second pass for that batch is an error.
-        uses_sampler_steps = self._engine.step_so_far.batches_handed_out > 0
+        uses_sampler_steps = self._engine.loop.step_so_far.batches_handed_out > 0
         if uses_sampler_steps and self.passes > 0:
             raise ConfigError(
                 "the gradients of this step are averaged already: with steps(), call backward() "
@@ -443,7 +445,7 @@ class Reducer:
         backward.launched += 1
 
     def _reduce_between_groups(self, bucket: Bucket) -> None:
-        if not self._same_batches.is_done and self._engine.num_participants() > 1:
+        if not self._same_batches.is_done and self._engine.participant.num_participants() > 1:
             self._same_batches.remember(bucket.parameters)
         self._engine.reduce_of_backward(GradientReduction(bucket))
 
@@ -482,7 +484,7 @@ class BeforeForward:
         if not module.training:
             engine = self._engine()
             if engine is not None:
-                engine.note_evaluation()
+                engine.loop.note_evaluation()
         if module is not self._module:
             # `module` is a copy, deep or shallow, of the module that this hook was made for.
             return

@@ -177,11 +177,11 @@ class SharedBuffers:
     def _can_send(self, copies: Copies | None) -> bool:
         if not self.are_shared:
             return False
-        holds_part_of_model = copies is None and self._engine.runtime.group_size > 1
+        holds_part_of_model = copies is None and self._engine.participant.ranks_per_group > 1
         # The broadcast is an *optional* reduction, which a step can do without. It works only while
         # all groups make the same number of forward passes. Once the numbers differ, or are likely
         # to, `makes_optional` is False.
-        return not holds_part_of_model and self._engine.stepper.makes_optional
+        return not holds_part_of_model and self._engine.participant.makes_optional
 
     def _save_for_rollback(self) -> torch.Tensor | None:
         """Save and return a snapshot at the step's first training pass. Else return None."""
@@ -199,12 +199,17 @@ class SharedBuffers:
         if copies is not None:
             this_groups_snapshot = _broadcast_from_rank_0(own, copies)
             received.append(this_groups_snapshot)
-        if not self._engine.is_alone:
+        if not self._engine.participant.is_alone:
             what = "the buffers for a forward pass"
             self._engine.reduce_optional(
-                Broadcast(this_groups_snapshot, self._engine.is_first_in, received.append, what)
+                Broadcast(
+                    this_groups_snapshot,
+                    self._engine.participant.is_first_in,
+                    received.append,
+                    what,
+                )
             )
-        if not self._engine.stepper.makes_optional:
+        if not self._engine.participant.makes_optional:
             # `reduce_optional` has just found that the groups make different numbers of forward
             # passes, and has dropped the broadcast.
             self._prepare_without_broadcast()
@@ -251,7 +256,7 @@ class SharedBuffers:
         buffers = self._small if self._step.has_sent else self.all
         if not len(buffers) or not self.are_shared:
             return
-        is_alone = self._engine.is_alone
+        is_alone = self._engine.participant.is_alone
         if is_alone and copies is None:
             return
         own = buffers.snapshot()
@@ -263,7 +268,9 @@ class SharedBuffers:
         else:
             what = "the buffers at the end of the step"
             self._engine.reduce(
-                Broadcast(this_groups_snapshot, self._engine.is_first_in, kept.receive, what)
+                Broadcast(
+                    this_groups_snapshot, self._engine.participant.is_first_in, kept.receive, what
+                )
             )
 
     def step_decided(self, keeps_buffers: bool) -> None:

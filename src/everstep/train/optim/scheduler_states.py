@@ -196,7 +196,7 @@ class SchedulerStates:
         # The last checkpoint is written after the function that has made a scheduler has returned.
         # That scheduler still belongs into the checkpoint.
         dropped = [it for it in self.followed if it.is_dropped and not it.required_name]
-        if dropped and self._engine.is_running:
+        if dropped and self._engine.participant.is_running:
             self._dropped = dropped
             self.followed = [it for it in self.followed if it not in dropped]
             self.changes += 1
@@ -283,7 +283,7 @@ class SchedulerStates:
             required=required,
             without_state=[],
             updates=self._updates(),
-            has_trained=self._engine.batches_committed > 0,
+            has_trained=self._engine.participant.batches_committed > 0,
         )
         for followed in self.followed:
             if saved := self._claim(followed, loaded):

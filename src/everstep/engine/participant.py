@@ -1,0 +1,196 @@
+"""Answers questions about this process's place in the job, and about how far the job is.
+
+A script may ask some of them before its Manager starts, or after it has ended. So this is the one
+place that knows whether there is a Session.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+from everstep.core.ledger import Spent
+from everstep.core.types import MemberId, Quorum
+from everstep.engine.member.job_time import JobTimes
+from everstep.engine.member.main_rank import MainRank, is_main_before_first_step
+from everstep.engine.member.script_status import ScriptStatus
+from everstep.engine.reductions.step_result import StepResult
+from everstep.engine.session import Session
+from everstep.errors import ConfigError
+from everstep.settings.config import ManagerSettings, manager_settings
+
+_NOT_STARTED = "the Manager is not started: use `with es.Manager() as manager:`, or call start()"
+
+
+class Participant:
+    """Lives as long as the Manager. No question joins the job, or waits for another group."""
+
+    def __init__(self, arguments: Mapping[str, Any]) -> None:
+        """`arguments` are those of `manager_settings`."""
+        self._arguments = arguments
+        # The running Session, or else the one that has ended most recently.
+        self._latest: Session | None = None
+        self.is_running = False
+        self.main_rank = MainRank()
+        self.times = JobTimes()
+        self.batches_committed = 0
+        # The steps that this process has seen commit.
+        self.commits = 0
+        self.did_last_step_commit = False
+        # The job's step as of the last vote, or of the checkpoint. `known_step` falls back on it.
+        self._last_step = 0
+
+    # ---- what the engine calls
+
+    @property
+    def session(self) -> Session:
+        """The running Session. Raises ConfigError if there is none."""
+        if self._latest is None or not self.is_running:
+            raise ConfigError(_NOT_STARTED)
+        return self._latest
+
+    def session_begins(self, session: Session) -> None:
+        self._latest = session
+        self.is_running = True
+        self.times.begin(session.runtime.timekeeper.stopwatch)
+
+    def session_ends(self) -> None:
+        self._last_step = self.known_step()
+        self.is_running = False
+
+    def resume_at(self, step: int) -> None:
+        """Note the step of the checkpoint with which this process would begin a history."""
+        self._last_step = step
+
+    def load_counts(self, state: Mapping[str, Any]) -> None:
+        """Take the job's counts from a checkpoint, or from the state of another group."""
+        self.batches_committed = state["batches_committed"]
+        if state["time"] is not None:
+            self.times.load_state_dict(state["time"])
+
+    def step_decided(self, decision: StepResult) -> None:
+        self._last_step = decision.step
+        self.did_last_step_commit = decision.committed
+        if decision.committed:
+            groups = decision.participants
+            self.batches_committed += groups
+            self.commits += 1
+            self.times.step_committed(groups / max(groups, self.announced_groups), groups)
+
+    # ---- this process's progress
+
+    @property
+    def has_ever_begun(self) -> bool:
+        """Whether this group has begun its first step, and so has fetched the job's state."""
+        return self._latest is not None and self._latest.stepper.has_ever_begun
+
+    @property
+    def runs_along_now(self) -> bool:
+        """Whether this group runs along in the current step."""
+        return self._latest is not None and self._latest.stepper.along.is_learner
+
+    @property
+    def is_between_steps(self) -> bool:
+        """Whether no step has begun, so that the state may yet be sent, replaced or saved."""
+        return self._latest is None or not self._latest.stepper.is_in_step
+
+    @property
+    def has_open_step(self) -> bool:
+        """Whether something was reduced since the last vote."""
+        return self._latest is not None and self._latest.stepper.is_open
+
+    @property
+    def makes_optional(self) -> bool:
+        """Whether the groups still make optional reductions (step/stepper.py)."""
+        return self._latest is None or self._latest.stepper.makes_optional
+
+    def known_step(self) -> int:
+        """Return how many committed steps this group knows of."""
+        if not self.is_running or not self.has_ever_begun:
+            return self._last_step
+        lineage = self.session.runtime.view().lineage
+        return self._last_step if lineage is None else lineage.step
+
+    def spent(self) -> Spent:
+        """Return this process's time in each activity, since the Manager's start."""
+        return self.session.runtime.timekeeper.spent()
+
+    @property
+    def status(self) -> ScriptStatus:
+        """What the job's status shows of this script."""
+        return self.session.runtime.status
+
+    # ---- the job, and this group's place in it
+
+    def member(self) -> MemberId:
+        return self.session.runtime.view().member
+
+    def num_participants(self) -> int:
+        return len(self.session.runtime.full_members())
+
+    def participating_rank(self) -> int | None:
+        return self.main_rank.participating_rank(self.session.runtime)
+
+    def is_main(self) -> bool:
+        is_main = self.main_rank.is_main
+        return is_main_before_first_step(self.settings()) if is_main is None else is_main
+
+    def is_first_in(self, quorum: Quorum) -> bool:
+        """Return whether this group ranks lowest of the members that made the most recent step."""
+        runtime = self.session.runtime
+        return self.main_rank.first_among(runtime, quorum.member_ids) == runtime.view().member
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other group contributes to the current step."""
+        return len(self.session.stepper.current_beginning().members) == 1
+
+    def members(self) -> tuple[tuple[str, ...], str]:
+        """Return the groups that share the samples out, in rank order, and this group.
+
+        Each is named `replica#incarnation`. Within a step, every rank returns the groups that began
+        the step, even if one has died since.
+
+        A group that runs along is not in the list. It poses as the last member of the list, and
+        returns that member's name as its own. Its script then makes as many passes as that member.
+        """
+        begun = self.session.stepper.current_beginning()
+        me = begun.members[-1] if begun.is_learner else begun.member
+        return tuple(map(str, begun.members)), str(me)
+
+    def group_place(self) -> tuple[int, int]:
+        """Return this rank's number within its replica group, and how many ranks that has."""
+        runtime = self.session.runtime
+        return runtime.group_rank, runtime.group_size
+
+    def lineage(self) -> str:
+        """Return history, step and digest. They are equal on members with equal weights."""
+        return str(self.session.runtime.view().lineage)
+
+    def has_been_drained(self) -> bool:
+        """Return whether this group has left the quorum, as it was asked to."""
+        return self.session.runtime.view().has_left
+
+    @property
+    def announced_groups(self) -> int:
+        """How many replica groups the job has when all are there."""
+        return max(1, self.settings().replica_groups)
+
+    @property
+    def ranks_per_group(self) -> int:
+        """How many ranks each replica group has."""
+        return self.settings().group.size
+
+    @property
+    def rank_name(self) -> str:
+        """`GROUP/RANK`, which stays the same when this rank is started again."""
+        try:
+            return self.settings().rank_name
+        except ConfigError:
+            # `start()` will raise this error, or have the launcher restart this process in a group.
+            return ""
+
+    def settings(self) -> ManagerSettings:
+        """Return the settings, which give this process's place in the job: lighthouse, group, rank.
+
+        Before the start they are read at each call, since they may still change.
+        """
+        return self._latest.settings if self._latest else manager_settings(**self._arguments)

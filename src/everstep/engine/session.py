@@ -1,0 +1,56 @@
+"""What exists only while a Manager runs: its connection to the job, and what makes its steps."""
+
+import contextlib
+import dataclasses
+import secrets
+
+from everstep.core.member.replica_config import ReplicaConfig
+from everstep.engine.joining.recovering import Recovery
+from everstep.engine.member.group_runtime import make_runtime
+from everstep.engine.member.runtime import MemberRuntime
+from everstep.engine.step.stepper import Stepper
+from everstep.recovery import HttpTransport
+from everstep.settings.config import ManagerSettings
+
+
+@dataclasses.dataclass(frozen=True)
+class Session:
+    """Lives from `Engine.start` to `Engine.end`. A Manager that starts again gets a new one."""
+
+    settings: ManagerSettings
+    runtime: MemberRuntime
+    recovery: Recovery
+    stepper: Stepper
+    # This undoes what the running Manager has changed in torch.
+    at_end: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
+
+    @property
+    def can_run_along(self) -> bool:
+        """Whether groups can run along. Only HttpTransport can serve a state during training."""
+        return self.runtime.has_lighthouse and type(self.runtime.transport) is HttpTransport
+
+    @property
+    def finds_itself_left_out(self) -> bool:
+        """Whether this group has lost its place, even if no vote has said so yet.
+
+        In a group of several ranks this is always False. The ranks would notice the eviction at
+        different times, so they all learn of it from `decide` instead.
+        """
+        return self.runtime.group_size == 1 and self.stepper.is_left_out
+
+
+def connect(
+    settings: ManagerSettings, host: str | None, *, init_sync: bool, start_step: int
+) -> MemberRuntime:
+    """Open this process's servers and its link to the lighthouse. The group joins only later."""
+    config = ReplicaConfig(
+        replica_id=settings.replica_group_id,
+        nonce=secrets.token_hex(8),
+        expected_replicas=settings.replica_groups,
+        min_replicas=settings.min_replicas,
+        init_sync=init_sync,
+        start_step=start_step,
+        proactive_recovery=settings.proactive_recovery,
+        collective_timeout_s=settings.collective_timeout_s,
+    )
+    return make_runtime(settings, config, host).__enter__()
