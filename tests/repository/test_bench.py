@@ -200,6 +200,12 @@ def test_comparison_times_digests_of_small_and_large_models(run: Run) -> None:
 
 
 @pytest.mark.soak
+def test_a_steady_step_makes_no_more_calls_than_in_the_third_release(run: Run) -> None:
+    found = run("bench/step_calls.py", "--against", "a7400edd")
+    assert 0 < found["this tree"]["calls"] <= found["a7400edd"]["calls"]
+
+
+@pytest.mark.soak
 def test_monitor_measures_beats_kills_and_a_node(run: Run) -> None:
     found = run("bench/monitor.py", "--blocks", "3", "--kills", "1", "--seconds", "0.5")
     assert all(

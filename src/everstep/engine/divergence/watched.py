@@ -6,7 +6,6 @@ slow for every step, so it is kept until the script adds, removes or moves a par
 """
 
 from collections.abc import Iterator, Mapping
-from itertools import chain
 from operator import is_
 
 from torch import Tensor
@@ -73,13 +72,13 @@ class WatchedParameters:
 
     def _current_objects(self) -> list[object]:
         """Return the objects that are in the modules' tables and the optimizers' groups now."""
-        in_modules = (table.values() for table in self._tables)
-        in_optimizers = (
-            group["params"]
-            for optimizer in self._registry.optimizers.values()
-            for group in optimizer.param_groups
-        )
-        return list(chain(chain.from_iterable(in_modules), chain.from_iterable(in_optimizers)))
+        objects: list[object] = []
+        for table in self._tables:
+            objects += table.values()
+        for optimizer in self._registry.optimizers.values():
+            for group in optimizer.param_groups:
+                objects += group["params"]
+        return objects
 
     def _named_parameters(self) -> Iterator[tuple[str, Tensor]]:
         """Yield each parameter with its name for messages. A parameter may come several times."""

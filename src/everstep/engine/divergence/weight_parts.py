@@ -140,7 +140,7 @@ class Layout:
         has_grown = self._empty_parameters and any(
             local_values(parameter) is not None for parameter in self._empty_parameters
         )
-        return not has_grown and all(piece.is_current() for piece in self.pieces(part))
+        return not has_grown and all(map(Piece.is_current, self.pieces(part)))
 
     def _piece(self, index: int, values: Tensor, begin: int, end: int) -> Piece:
         size = self._offsets[index + 1] - self._offsets[index]

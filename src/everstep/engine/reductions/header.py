@@ -17,6 +17,7 @@ import array
 import ctypes
 import dataclasses
 import functools
+import math
 from collections.abc import Iterator, Mapping, Sequence
 
 import torch
@@ -144,7 +145,7 @@ class Contributions(Mapping[MemberId, Contribution]):
         code = _TYPE_CODES[self._dtype]
         numbers = array.array(code, self._content)
         row = numbers[:ROW_NUMBERS]
-        if not all(0 <= number <= _LIMB_MASK for number in row):
+        if any(map(math.isnan, row)) or min(row) < 0 or max(row) > _LIMB_MASK:
             raise RemoteProtocolError(_INVALID_SUM)
         limbs = list(map(int, row))
         first = _contribution([limbs[at : at + _LIMBS] for at in range(0, ROW_NUMBERS, _LIMBS)])
@@ -208,7 +209,8 @@ def _contribution(columns: list[list[int]]) -> Contribution:
 
 
 def _from_limbs(limbs: list[int]) -> int:
-    return sum(limb << (LIMB_BITS * index) for index, limb in enumerate(limbs))
+    low, middle, high = limbs
+    return low + (middle << LIMB_BITS) + (high << 2 * LIMB_BITS)
 
 
 class StepHeader:

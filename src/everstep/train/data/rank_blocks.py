@@ -16,6 +16,8 @@ Only sampler.py calls this. An argument `epoch` is the epoch that the script's l
 """
 
 import collections
+import itertools
+import struct
 
 import xxhash
 
@@ -241,7 +243,8 @@ class RankBlocks:
             return Contribution(
                 slot=self._slot, slots=self._slots, batch_size=self._progress.batch_size, weight=0
             )
-        ids = b"".join(position.to_bytes(8, "little") for block in self.used for position in block)
+        positions = list(itertools.chain.from_iterable(self.used))
+        ids = struct.pack(f"<{len(positions)}Q", *positions)
         return Contribution(
             digest=xxhash.xxh3_64_intdigest(ids) & _DIGEST_MASK,
             slot=self._slot,
