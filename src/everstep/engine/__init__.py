@@ -3,6 +3,14 @@
 Begin with engine.py, which starts and ends one Manager, and decides its steps. script_loop.py
 begins them. Each folder says its job in its `__init__.py`. docs/ARCHITECTURE.md has the map, and
 what each may import.
+
+- A step *begins* at the first sign of it, such as a draw from the sampler or a forward pass. That
+  is where state is sent to joiners, fetched, or saved.
+- A step is *open* once the script has reduced gradients or a tensor of its own in it. An open step
+  ends only with a vote.
+- A group is *left out* if it has lost its place in the quorum. It has *returned* once it has joined
+  again after a failure.
+- The *machine* is the member's state machine. core/member/__init__.py has its words.
 """
 
 import torch

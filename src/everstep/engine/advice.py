@@ -76,7 +76,7 @@ class Advice:
         is_resumed: Callable[[], bool],
         is_before_first_step: Callable[[], bool],
     ) -> None:
-        """`warn` logs a format and its values. `is_resumed` says that the state is a checkpoint's."""
+        """`warn` logs a format and its values. `is_resumed` tells if a checkpoint was loaded."""
         self._warn = warn
         self._is_main = is_main
         self._is_resumed = is_resumed

@@ -164,8 +164,8 @@ class Engine:
         """Leave the job. `error` is the exception that ends the script, if one does.
 
         `has_finished` tells the lighthouse that the training is complete. The lighthouse needs that
-        to stop *returned* groups, which have rejoined after a failure. Their scripts may count
-        steps from 0 again, and would train past the job's end (core/lighthouse/state/ending.py).
+        to stop returned groups. Their scripts may count steps from 0 again, and would train past
+        the job's end (core/lighthouse/state/ending.py).
         """
         if not self.participant.is_running:
             return

@@ -11,7 +11,7 @@ A group never writes the last checkpoint in these three cases:
 
 - The group was asked to leave, and the other groups train on.
 - The group was told to end, because the other groups have finished the job.
-- The group is *torn*: a transfer that was broken off has left it with only pieces of the job's
+- The group is torn: a transfer that was broken off has left it with only pieces of the job's
   training state.
 """
 
@@ -44,11 +44,10 @@ class LastCheckpoint:
 
         The purpose is that the training state survives if the writer dies while it writes.
 
-        This is used when another group has *returned*: it has rejoined after a failure, and its
-        loop may have steps left at the job's end. The returned group waits in its next step until
-        the older groups have left, and then ends too (core/lighthouse/state/ending.py). So while
-        the writer is still a member, the returned group stays alive with a copy of the training
-        state.
+        This is used when another group has returned, whose loop may have steps left at the job's
+        end. The returned group waits in its next step until the older groups have left, and then
+        ends too (core/lighthouse/state/ending.py). So while the writer is still a member, the
+        returned group stays alive with a copy of the training state.
         """
         # The quorum may still change, so the ranks of one group could each choose a different
         # writer now. A group of several ranks therefore keeps the writer of the most recent step.

@@ -1,9 +1,5 @@
 """The places in a script's loop at which Everstep is called, and what each means for the step.
 
-A step *begins* at the first sign of it, such as a draw from the sampler or a forward pass. That is
-where state is sent to joiners, fetched, or saved. The step is *open* once the script has reduced
-gradients or a tensor of its own in it. An open step ends only with a vote.
-
 A joiner's script starts at the top of its loop, so the state should be transferred where an
 iteration starts. The gate (loop/step_gate.py) holds a step back until then, if need be.
 """
@@ -178,7 +174,7 @@ class ScriptLoop:
         return any(id(weight) in stepped for module in modules for weight in module.parameters())
 
     def _begin_unless_start_follows(self) -> None:
-        """Begin the step, unless a transfer of state is due and an iteration start is about to come.
+        """Begin the step, unless a transfer of state is due and an iteration start is ahead.
 
         Before that iteration start the model may hold temporary weights, which a joiner must not
         get. A script may swap in an average of the weights to draw a picture, for example.

@@ -9,9 +9,6 @@
 This module switches accelerate's own distributed training off, and adds what several groups need:
 it picks this group's samples, averages the gradients, and registers the state that a joining group
 takes over.
-
-The *first* group is the lowest-ranked of the groups that made the last step. Its rank 0 is the
-*main* process, which alone saves and logs. If that group dies, the next takes over.
 """
 
 import contextlib

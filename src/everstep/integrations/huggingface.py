@@ -7,10 +7,6 @@ The Trainer believes that it trains alone, in one process. This module adds what
 need: it picks this group's samples, averages the gradients, and registers the state that a joining
 group takes over.
 
-The *first* group is the lowest-ranked of the groups that made the most recent step. Its rank 0 is
-the *main* process, which alone writes checkpoints and logs. If that group dies, the next group
-takes over.
-
 This file replaces the Trainer's methods. huggingface_progress.py has the state that joiners and
 checkpoints get, and huggingface_loggers.py opens the loggers in a new main process.
 """

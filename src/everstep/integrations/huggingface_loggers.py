@@ -1,6 +1,6 @@
 """Opens and feeds the loggers of Hugging Face's Trainer, such as TensorBoard and W&B.
 
-Loggers are callbacks of the Trainer, and write only in the job's *main* process. When its replica
+Loggers are callbacks of the Trainer, and write only in the job's main process. When its replica
 group dies, a process of another group takes that role. huggingface.py calls these functions.
 """
 

@@ -6,9 +6,7 @@ The Trainer believes that it trains alone, on one device. When a group joins the
 progress of the other groups is loaded into its Trainer's loops. To the Trainer that looks like a
 run that resumes from a checkpoint in the middle of an epoch.
 
-The *first* group is the lowest-ranked of the groups that made the last step. Its rank 0 is the
-*main* process, which alone writes checkpoints and logs. Lightning sees it as global rank 0. If that
-group dies, the next takes over.
+Lightning sees the main process as global rank 0.
 
 This file has the strategy. lightning_progress.py sets the Trainer's counters for it, and
 lightning_loggers.py continues the logs in a new main process. The callback is independent of the

@@ -22,7 +22,7 @@ _Callback: Any = import_lightning("callbacks").Callback
 class FaultToleranceCallback(_Callback):  # type: ignore[misc]  # untyped base
     """Finds hangs in `fit`. Write `Trainer(callbacks=[FaultToleranceCallback()])`.
 
-    It divides `fit` into *sections*, and the agent learns how long each may take: `setup` until the
+    It divides `fit` into sections, and the agent learns how long each may take: `setup` until the
     first batch, `step` around each batch, `validation` around each validation, and `checkpoint`
     around each save. With `calculate_timeouts`, checkpoints keep what was learned.
 

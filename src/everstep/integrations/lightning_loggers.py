@@ -1,6 +1,6 @@
 """Continues the logs of Lightning's Trainer in a process that has become the main one.
 
-Only the job's *main* process writes logs. When its replica group dies, a process of another group
+Only the job's main process writes logs. When its replica group dies, a process of another group
 takes that role, and EverstepStrategy (lightning.py) calls `continue_logs` there.
 """
 

@@ -1,8 +1,7 @@
 """Keeps the progress of Lightning's Trainer equal to the job's: its steps, batches and callbacks.
 
 The Trainer counts as if it trained alone, and nothing failed. EverstepStrategy (lightning.py) calls
-these functions to correct its counters in each step, and to hand its progress to a *joiner*: a
-replica group that joins the running job.
+these functions to correct its counters in each step, and to hand its progress to a joiner.
 """
 
 import math

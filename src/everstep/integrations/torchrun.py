@@ -6,8 +6,7 @@ HOST:PORT is the lighthouse. torch finds this module through the entry-point gro
 `torchrun.handlers`. docs/from-torchrun-and-nvidia.md says how the backend behaves, and how it
 differs from torch's c10d backend.
 
-A *round* is one agreement of the nodes on their ranks and their TCPStore. A *spare* is a node that
-waits because the round is full. In this file, an *agent* is torchrun's process on a node.
+In this file, a round is a rendezvous round, and an *agent* is torchrun's process on a node.
 """
 
 import datetime

@@ -2,8 +2,8 @@
 
 torchtitan's trainer believes that it trains alone, on the ranks of its group. This module adds what
 several groups need: it averages the gradients, picks the group's part of the data, repeats aborted
-steps, and registers the state that a joining group fetches. Only the *first* group writes
-checkpoints and logs. That is the lowest-ranked of the groups that made the most recent step.
+steps, and registers the state that a joining group fetches. Only the first group writes checkpoints
+and logs.
 
 The trainer and the Manager each count steps. Normally their counts are equal. With DiLoCo, the
 Manager counts only the averages. If there is one after every 5 steps, the trainer's step 20 is the

@@ -2,9 +2,6 @@
 
 Each of these trainers believes that it trains alone. So it needs a loader that yields only this
 replica group's batches, and a way to let one group write checkpoints for all.
-
-The *first* group is the lowest-ranked of the groups that made the most recent step. Its rank 0 is
-the *main* process, which saves and logs. If the first group dies, the next one takes its place.
 """
 
 import functools
@@ -186,7 +183,7 @@ class ReplicaGroupLoader:
         """Do nothing. The integrations load a checkpoint's position with `restore_position`.
 
         They do that before this group joins the job. Lightning calls this method only after the
-        join. By then the group may have taken over a newer position from the others, and must keep
+        join. By then the group may have fetched a newer position from the others, and must keep
         that one.
         """
 

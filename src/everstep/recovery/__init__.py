@@ -1,9 +1,16 @@
 """Moves live state from a donor's memory to a joiner's.
 
-A *joiner* is a replica group that enters the running job, and a *donor* is a member that gives it
-the state. The donor offers a snapshot of its state, which the joiner fetches. Three things are
-sent: a *manifest* (the state's structure), the tensors' raw bytes in *chunks*, and a *digest* (a
-checksum) of each chunk.
+Begin with transport.py for the interface, and then http_transport.py, the default.
+
+- A *transport* moves the bytes from a *snapshot*, the donor's view of its live tensors, into an
+  *arrival*, the joiner's buffer.
+- The *manifest* describes the state without the tensors' bytes, and is sent first.
+- A *region* is the bytes of one tensor, or of several that share memory.
+- The regions are laid end to end and cut into *chunks*. A *piece* is what a chunk has of one
+  region.
+- A chunk's *digest* is its xxh3_64, and its *sample* is the digest of its first bytes.
+- Where donors differ, the bytes of the *primary* donor count. A chunk from anywhere else needs a
+  *check*: its digest must equal the primary's.
 """
 
 import torch

@@ -1,8 +1,7 @@
 """The buffer in which a joining group receives the state, and its record of the verified chunks.
 
-The *donor*, the member that sends the state, first describes it in a manifest (manifest.py). The
-state's memory consists of *regions*, each with one tensor or several tied ones. For the transfer
-the regions are cut into chunks, and each chunk is verified against its digest.
+The donor first sends the manifest (manifest.py). Each chunk that follows is verified against its
+digest.
 """
 
 import time
@@ -52,9 +51,8 @@ class FetchReport(msgspec.Struct):
 class Arrival:
     """The place into which a transport writes a peer's state.
 
-    A *transport* is the code that moves the bytes, for example over HTTP. It calls `begin` with one
-    donor's manifest. For each chunk it writes the bytes into `chunk(index)`, and calls `landed`.
-    Then it takes the `state`.
+    A transport calls `begin` with one donor's manifest. For each chunk it writes the bytes into
+    `chunk(index)`, and calls `landed`. Then it takes the `state`.
 
     The chunks may come from several donors. Their states differ in some bytes, since each donor has
     its own random number generators. So all digests must come from the donor of the manifest. Bytes
@@ -177,7 +175,7 @@ class Arrival:
     def may_have(self, index: int) -> bool:
         """Return whether the joiner seems to have the chunk, judging by its first bytes."""
         assert self._manifest is not None
-        # A *sample* is a digest of the chunk's first bytes. It is empty if the manifest has none.
+        # The sample is empty if the manifest has none.
         sample = self._manifest.samples[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
         local_parts = self._local_parts(index, SAMPLE_BYTES) if sample else None
         return local_parts is not None and sample_of(self._in_host_memory(local_parts)) == sample

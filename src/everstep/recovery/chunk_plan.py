@@ -1,10 +1,8 @@
 """Decides which donor a joiner asks for which chunks of a state. It uses no clock, I/O or lock.
 
-A *joiner*, a replica group that enters the running job, fetches the state from several members, its
-*donors*. Their states may differ in some bytes: each donor has its own random number generators,
-for example. So one donor, the *primary*, defines the state. A chunk from another donor, or one that
-the joiner already held, is accepted only after a check that the primary has the same digest for it.
-Otherwise it is fetched again. A chunk has these states:
+The donors' states may differ in some bytes: each donor has its own random number generators, for
+example. So a chunk that has not come from the primary is accepted only after its check. Otherwise
+it is fetched again. A chunk has these states:
 
     free ──claim──> claimed ──landed, from the primary──────────────────────> done
      ^                 │ └────landed, from another──> unchecked ──matches───> done

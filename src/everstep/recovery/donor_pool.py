@@ -1,15 +1,11 @@
 """Holds what the threads of one fetch share: which donors are left, and which chunks have come.
 
-A *donor* is a member that sends the state, and a fetch has one thread for each (http_fetch.py). A
-thread asks the pool for work, and reports what came of it. chunk_plan.py decides which donor is
-asked for which chunks. The chunks are written into an `Arrival` (arrival.py), which holds the
-joiner's memory for the state.
-
-Where donors differ, the bytes of the *primary* donor count. So a chunk from any other donor needs a
-*check*: its digest (checksum) must equal the primary's digest of that chunk.
+A fetch has one thread for each donor (http_fetch.py). A thread asks the pool for work, and reports
+what came of it. chunk_plan.py decides which donor is asked for which chunks. The chunks are written
+into an `Arrival` (arrival.py).
 
 The joiner's own state may already contain some chunks. Such a *held* chunk is copied from there
-into the arrival, and checked in the same way. It is fetched only if the check fails.
+into the arrival, and checked against the primary's digest. It is fetched only if the check fails.
 
 The fetch's only lock is here. The threads receive the bytes without it, since each writes only the
 chunks that it has claimed.

@@ -1,10 +1,7 @@
 """Fetches the job's state over HTTP for a group that joins, from all its donors at once.
 
-A *donor* is a member that sends the state, and http_transport.py is its side. This file runs one
-thread for each donor. The thread connects, gets the donor's *manifest*, which describes the state,
-and then fetches *chunks* of the tensors' bytes into an `Arrival` (arrival.py). Where donors differ,
-the bytes of the *primary* donor count. So a chunk that has not come from the primary needs a
-*check*: the primary sends its digest of that chunk, and the joiner compares it with its own digest.
+http_transport.py is the donor's side. This file runs one thread for each donor. The thread
+connects, gets the donor's manifest, and then fetches chunks into an `Arrival` (arrival.py).
 
 The requests are in http_requests.py. What the threads share is in donor_pool.py, with its lock.
 """

@@ -1,8 +1,7 @@
 """Makes a joiner's HTTP requests to one donor, and reads the answers.
 
-A *donor* is a member that sends the state. http_transport.py is its side, and lists the requests.
-The donor offers a *snapshot* of its state, which its *manifest* describes. The tensors' bytes come
-in *chunks*, each followed by its digest. The joiner receives them into an `Arrival` (arrival.py).
+http_transport.py is the donor's side, and lists the requests. Each chunk is followed by its digest.
+The joiner receives them into an `Arrival` (arrival.py).
 
 The threads of a fetch (http_fetch.py) call these functions, which block and take no lock. They
 raise OSError if a new connection may help, and RemoteProtocolError for an answer that no working

@@ -1,8 +1,6 @@
 """The default transport for live state, over HTTP. This file is the donor's side.
 
-A *donor* is a member that sends the state to a *joiner*, a replica group that enters the running
-job. It sends a manifest of the state's structure, the tensors' bytes in chunks, and each chunk's
-*digest* (its xxh3_64). A joiner fetches from all donors at once (http_fetch.py):
+A joiner fetches from all donors at once (http_fetch.py):
 
     GET /manifest                     200 the snapshot's id and manifest, preceded by their digest
                                       404 nothing is offered yet
@@ -10,10 +8,9 @@ job. It sends a manifest of the state's structure, the tensors' bytes in chunks,
     GET /{id}/digests/{first}-{end}   200 only the digests of those chunks
                                       410 (for both) the snapshot has been withdrawn
 
-A *snapshot* is the state as it is served, straight from the live tensors (snapshot.py). Each one is
-served under a *key*, a name that donor and joiner both compute, so that the joiner can ask for it.
-A later snapshot may have the same key (engine/joining/serving.py). So each also has a random *id*,
-which keeps a joiner from reading one snapshot's chunks with another's manifest.
+Each snapshot is served under a *key*, a name that donor and joiner both compute, so that the joiner
+can ask for it. A later snapshot may have the same key (engine/joining/serving.py). So each also has
+a random *id*, which keeps a joiner from reading one snapshot's chunks with another's manifest.
 
 A joiner accepts no chunk without its digest. Before the donor changes the tensors, it revokes the
 snapshot. From then on it sends none of that snapshot's digests.

@@ -1,12 +1,11 @@
 """Prepares a state for sending: checks its values, and finds the memory that its tensors cover.
 
-The result is a *manifest*, which describes the state without the tensors' bytes (manifest.py).
+The result is a manifest (manifest.py).
 
-The bytes are sent in *regions*. A region is the range of bytes that one tensor covers, or several
-overlapping ones. Suppose that the state holds the views `b[0:10]`, `b[5:20]` and `b[50:60]` of a
-large buffer `b`. The first two overlap, so they form one region: their bytes are sent once, and
-they share memory again at the receiver. The third is a region of its own, and arrives as a separate
-tensor. The rest of `b` is not sent.
+The bytes are sent in regions. Suppose that the state holds the views `b[0:10]`, `b[5:20]` and
+`b[50:60]` of a large buffer `b`. The first two overlap, so they form one region: their bytes are
+sent once, and they share memory again at the receiver. The third is a region of its own, and
+arrives as a separate tensor. The rest of `b` is not sent.
 """
 
 import contextlib

@@ -1,8 +1,7 @@
 """Defines the manifest, which describes a state's structure without its tensors' bytes.
 
-Those bytes are the payload, which is little endian and is sent in chunks. It consists of *regions*,
-one after another without gaps. A region is the bytes of one tensor, or of several that share
-memory.
+Those bytes are the payload, which is little endian and is sent in chunks. It consists of regions,
+one after another without gaps.
 
 The manifest's `tree` is the state's nested containers and plain values, encoded as MessagePack.
 `pack` encodes the types that MessagePack lacks as extension types: references to tensors,
@@ -111,8 +110,8 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     region_bytes: tuple[int, ...]
     tensors: tuple[TensorNode, ...]
     tree: bytes
-    # A *sample* for each chunk: the xxh3_64 of its first bytes. With it a joiner can tell cheaply
-    # that its own version of a chunk differs. A manifest on disk has no samples.
+    # A sample for each chunk. With it a joiner can tell cheaply that its own version of a chunk
+    # differs. A manifest on disk has no samples.
     samples: bytes = b""
     # These regions lie on the sender's GPU. A manifest on disk names none.
     on_gpu: tuple[int, ...] = ()
@@ -169,7 +168,7 @@ class Chunks:
         return self._chunk_starts[end] - self._chunk_starts[first]
 
     def pieces(self, index: int) -> Iterator[tuple[int, int, int]]:
-        """Yield (region, begin, end) for each *piece*: the bytes that a chunk has of one region.
+        """Yield (region, begin, end) for each piece of a chunk.
 
         `begin` and `end` count from the start of that region.
         """

@@ -1,11 +1,6 @@
 """Transfers a state a few chunks at a time, over several steps, while donor and joiner both train.
 
-`LiveSnapshot` is the side of the *donor*, the member that sends the state. `Pieces` is the side of
-the *joiner*, the group that enters the running job.
-
-A *region* is the bytes of one tensor, or of several that share memory. The regions are laid end to
-end and cut into *chunks*, so a chunk may span several regions. A *piece* is the part of a chunk
-that lies in one region. The donor first sends a *manifest*, which describes the regions.
+`LiveSnapshot` is the donor's side, and `Pieces` is the joiner's.
 
 Two chunks may come from different steps, and a chunk may even be read in the middle of an update.
 The joiner detects that later, by comparing digests while the donor waits at a step's vote

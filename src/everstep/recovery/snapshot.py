@@ -1,7 +1,4 @@
-"""A state that is ready to be sent to a *joiner*, a replica group that enters the running job.
-
-A snapshot has a manifest, which describes the state's structure, and the tensors' bytes, which are
-cut into chunks (manifest.py). Each chunk has a *digest*, its checksum.
+"""A state that is ready to be sent to a joiner.
 
 A snapshot copies nothing: it serves the live tensors. These rules keep a reader from accepting a
 chunk that changed while it was read (the idea of a seqlock):
@@ -30,7 +27,7 @@ from everstep.recovery.staging import on_stream
 # How many bytes are hashed and moved at a time. They stay in a core's cache, and the other end does
 # not have to wait for a whole chunk.
 BLOCK_BYTES = 512 << 10
-# A chunk's *sample* is the digest of its first SAMPLE_BYTES bytes (see `sample_of`).
+# A chunk's sample covers this many bytes (see `sample_of`).
 SAMPLE_BYTES = 4 << 10
 _CPU = torch.device("cpu")
 
@@ -45,8 +42,7 @@ class Snapshot:
     def __init__(self, manifest: Manifest, regions: Sequence[torch.Tensor]) -> None:
         """`regions` has a flat uint8 tensor for each region of the manifest.
 
-        A *region* is the bytes of one tensor, or of several that share memory. Each region is on
-        the CPU or on a GPU, and all those on a GPU are on the same one.
+        Each region is on the CPU or on a GPU, and all those on a GPU are on the same one.
         """
         # The id tells this snapshot from any other of the same step.
         self.id = secrets.token_hex(8)
@@ -89,7 +85,7 @@ class Snapshot:
 
     @cached_property
     def manifest_bytes(self) -> bytes:
-        """The encoded manifest, with a *sample* for each chunk: the digest of its first bytes."""
+        """The encoded manifest, with a sample for each chunk."""
         # A head is the first SAMPLE_BYTES bytes of one chunk, as a list of tensors.
         heads = [self._parts(index, SAMPLE_BYTES) for index in range(self.chunk_count)]
         if self._gpu_copier is not None:

@@ -1,9 +1,5 @@
 """The interface of every transport that carries live state from donors to a joiner.
 
-A *joiner* is a replica group that enters the running job, and a *donor* is a member that sends it
-the state. A *snapshot* is the donor's view of its state (snapshot.py), and an *arrival* is the
-joiner's buffer (arrival.py). Both cut the state into chunks, each with a *digest* (a checksum).
-
     donor                                          joiner
     open(place) -> its address                     open(place)
     offer(snapshot, transfers)                     fetch(transfer, arrival).run() -> the state
@@ -11,9 +7,8 @@ joiner's buffer (arrival.py). Both cut the state into chunks, each with a *diges
     withdraw(key)
     close()                                        close()
 
-The *quorum* is the groups that train together. When it forms, the members exchange their
-transports' addresses and names. The names must all be the same.
-examples/shared_directory_transport.py shows how to write a transport.
+When a quorum forms, the members exchange their transports' addresses and names. The names must all
+be the same. examples/shared_directory_transport.py shows how to write a transport.
 """
 
 from collections.abc import Sequence

@@ -1,9 +1,7 @@
 """Sends the training state to a joiner over a process group, and picks a Manager's transport.
 
-A *transport* moves the state from a *donor*, a member that has it, to a joiner. The state travels
-in *chunks* of bytes, and a *manifest* describes its structure. The donor reads the chunks from a
-`Snapshot` of its state, and the joiner writes them into an `Arrival`. A chunk that the joiner has
-already, such as one of frozen weights, is not sent.
+The donor reads the chunks from a `Snapshot` of its state, and the joiner writes them into an
+`Arrival`. A chunk that the joiner has already, such as one of frozen weights, is not sent.
 
 In this file's transport, one donor and one joiner form a Gloo group of their own, and send these
 messages in order:

@@ -1,6 +1,6 @@
 """What DistributedSampler and ShardedLoader do alike: register, and hand out batches by step.
 
-Both are *sources* of samples. A script may have several, and the engine knows each by its name
+Both are sources of samples. A script may have several, and the engine knows each by its name
 (engine/reductions/sample_sources.py). The job's state holds a source's position under that name.
 """
 

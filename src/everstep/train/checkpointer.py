@@ -6,8 +6,6 @@ The engine calls the methods here through their base class `Checkpoints`
 `is_asked_for` in the one group that writes checkpoints. The engine then calls `save`, normally
 before the next step. In an emergency, the rescue thread of any group may save as well
 (engine/rescue/rescue.py).
-
-A *history* is one unbroken run of the job's steps, which begins at step 0 or at a checkpoint.
 """
 
 import dataclasses
@@ -148,7 +146,7 @@ class Checkpointer(Checkpoints):
     def open(self, rank: int, ranks: int) -> None:
         """Check that the folder is writable, and that all ranks of this group see the same one.
 
-        Rank 0 makes a subfolder, the *probe*, and the other ranks look for it.
+        Rank 0 makes a subfolder, the probe, and the other ranks look for it.
         """
         self._rank = rank
         self._ranks = ranks

@@ -1,8 +1,6 @@
 """The Manager: this replica group's part in the job, as a training script sees it.
 
-This file holds the methods that users call, and their documentation. engine/engine.py does the
-work. A *replica group* is the processes that hold one copy of the model. The *lighthouse* is the
-server that decides which groups train together. A step *commits* in all groups, or in none.
+This file holds the methods that users call, and their documentation. engine/ does the work.
 """
 
 import atexit

@@ -1,7 +1,7 @@
 """`es.Optimizer`: a wrapper whose `step()` updates the weights in all replica groups, or in none.
 
 The groups vote on each step, which then commits or aborts. The wrapper also provides the optimizer
-state that a *joiner*, a group that enters the running job, fetches.
+state that a joiner fetches.
 """
 
 import dataclasses
@@ -108,8 +108,7 @@ class Optimizer(torch.optim.Optimizer):
         self._has_refused_job_state = False
         self._edited_settings = EditedSettings()
         self._tensor_settings = TensorSettings(optimizer.param_groups)
-        # A parameter is *fed* if its gradient comes from the script instead of from autograd, as
-        # for float32 master weights. `_fed` finds such parameters by watching the backward passes.
+        # This watches the backward passes, to find the parameters whose gradients the script sets.
         self._fed = FedParameters()
         self._watch_unaveraged()
         engine.register(

@@ -7,9 +7,7 @@ are in other files:
 - rank_blocks.py: which batches this rank draws.
 - sample_order.py: which index of the dataset a sample has in each epoch.
 
-A *block* is the samples of one batch. A step's blocks are dealt out to the ranks in turn, and a
-rank's place in that order is its *slot*. A group's samples are divided into `share.total` *shares*,
-usually one for each of its ranks.
+data/__init__.py explains blocks, slots and shares.
 
 Two epochs must be told apart. The *job's epoch* is the one that the committed samples have reached.
 The *loop's epoch* is the one that the script is in, and its loop over batches ends with that epoch.

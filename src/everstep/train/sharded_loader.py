@@ -4,8 +4,7 @@ shard_queue.py says who reads which shard, open_shard.py reads one, and loader_s
 is needed to read on in another group's shard. This file hands the batches to the script, and tells
 the other groups what this group has read.
 
-A group's *slot* is its number among the readers of a step. Its *path* is the shards that it may
-read in that step: its current shard, and a second shard in case the first ends within the step.
+data/__init__.py explains slots, paths and batch sets.
 """
 
 import functools
@@ -215,8 +214,7 @@ class ShardedLoader(Generic[Shard]):
     def _share_of(self, batches_per_step: int, paths: Sequence[Sequence[int]]) -> int:
         """Return how many of the step's batches this rank takes. Its group must have a path.
 
-        The batches are dealt out in *batch sets*, which have one batch for each reading rank of a
-        group. The groups that have a path get sets in turn. With 5 sets and two such groups, the
+        The groups that have a path get batch sets in turn. With 5 sets and two such groups, the
         first group gets 3 sets, and the second gets 2.
         """
         busy_slots = [slot for slot, path in enumerate(paths) if path]

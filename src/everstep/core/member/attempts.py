@@ -1,7 +1,7 @@
 """Describes an attempt, which is one try at a step: its id, how it begins, and how it ends.
 
-All ranks of a replica group get the same values from their *leader* (rank 0), so that their scripts
-draw matching samples and see the same result. A *quorum rank* is a group's position in the quorum.
+All ranks of a replica group get the same values from their leader, so that their scripts draw
+matching samples and see the same result.
 """
 
 import msgspec

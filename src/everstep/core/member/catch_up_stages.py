@@ -1,9 +1,7 @@
 """How the members of a quorum tell from their votes who is still copying the state.
 
-A *learner* follows the steps while it copies the state, and its *stage* says how far it
-has got (learners.py). The other members are *full members*. While a quorum has learners, each
-member sends a stage with its vote. Each member's state machine (replica.py) keeps the learners'
-stages in a dict, by their ranks in the quorum.
+While a quorum has learners, each member sends a stage with its vote. Each member's state machine
+(replica.py) keeps the learners' stages in a dict, by their ranks in the quorum.
 
 The stages are ordered: ENTERED < FETCHING < CHECKING < FULL. A learner becomes a full member
 when it sends FULL and the step commits. The rules are P1 and P3 in docs/protocol.md.
@@ -35,7 +33,7 @@ def stages_after(ended: VoteEnded, learners: dict[int, CatchUpStage]) -> dict[in
 def expected_stages(
     proposal: Quorum, full_members: set[MemberId], min_replicas: int
 ) -> dict[int, CatchUpStage]:
-    """Guess who will be learners in a proposed quorum. `full_members` are the members that are full members now.
+    """Guess who will be learners in a proposed quorum. `full_members` are those of the current one.
 
     The guess holds from the adoption until the new quorum's first collective, which tells for sure.
     """

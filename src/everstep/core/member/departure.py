@@ -15,7 +15,7 @@ class Departure:
     # This member has left, and other groups either train on or have already finished the job.
     others_stay: bool = False
     # A group that has rejoined after a failure may still be in its loop when the others finish the
-    # job. The lighthouse then *relieves* the group, which leaves instead of voting (T6).
+    # job. The lighthouse then relieves the group, which leaves instead of voting (T6).
     is_relieved: bool = False
     # The script may count its steps by itself, and so have such a loop (engine/loop/own_count.py).
     counts_by_itself: bool = False

@@ -1,8 +1,8 @@
 """The state machine of a follower, which is any rank of a replica group but rank 0.
 
-Rank 0 is the group's *leader* (leader.py). A follower decides nothing. It reports its results to
-the leader, and the leader answers with a View, which is a copy of the leader's fields. The word
-*state* below means the training state: the weights and all that goes with them.
+A follower decides nothing. It reports its results to the leader (leader.py), and the leader answers
+with a View, which is a copy of the leader's fields. The word *state* below means the training
+state: the weights and all that goes with them.
 
 The training thread makes the same moves as on the leader (`next_move`), except that it sends its
 ballot to the leader, which casts the group's vote. The base class (replica_state.py) describes the
@@ -255,8 +255,8 @@ class Follower(ReplicaState):
         self.joining.needs_all_at_once = view.needs_all_at_once
         self.joining.donor = view.donor
         self.joining.donors_named = view.donors_named
-        # A rank is *in doubt* from a failed collective until the lighthouse's decision. The view
-        # may not show this rank's own failure yet, if the leader sent it before the report arrived.
+        # The view may not show this rank's own failure yet, if the leader sent it before the report
+        # arrived.
         has_failed = self._has_reported(CollectiveFailed, view.quorum_id)
         self._set_in_doubt(is_in_doubt=view.is_in_doubt or has_failed)
 

@@ -1,6 +1,5 @@
 """Combines the ballots of a replica group's ranks into the one with which the group votes.
 
-A *ballot* is one rank's vote on a step, with a record of how it has computed the step (moves.py).
 The group's leader (leader.py) calls `group_ballot` once it has the ballots of all ranks.
 """
 

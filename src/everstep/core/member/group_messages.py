@@ -1,8 +1,7 @@
 """The messages among the ranks of one replica group.
 
-Rank 0 is the *leader* (leader.py), and the other ranks are its *followers* (follower.py). Only the
-leader's state machine takes part in the protocol with other groups. A follower reports its events
-to the leader, and keeps what the leader has sent last.
+Only the leader's state machine (leader.py) takes part in the protocol with other groups. A follower
+(follower.py) reports its events to the leader, and keeps what the leader has sent last.
 
 Each follower has one ordered connection to the leader (engine/member/group_channel.py), which is
 never reopened: when it ends, the group ends. docs/protocol.md has the whole picture.
@@ -89,9 +88,8 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     quorum: Quorum | None
     lineage: Lineage | None
     attempt: int
-    # How many units of this attempt all ranks have reduced. A *unit* is the reductions of one
-    # backward pass, or one reduction that the script issues itself. Every rank's script gets the
-    # results of the counted units, whatever fails afterwards.
+    # How many units of this attempt all ranks have reduced. Every rank's script gets the results of
+    # the counted units, whatever fails afterwards.
     units: int
     evictions: int
     # The group has passed the quorum's first collective. It also holds the training state, or
@@ -114,8 +112,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     waiting_for: str
     # The interval of the group's heartbeats, as the lighthouse has set it.
     beat_interval_s: float
-    # A *learner* is a group that follows the steps while it still copies the training state
-    # (learners.py). This dict has the progress of each such group, by its position in the quorum.
+    # Each learner's stage, by quorum rank.
     learners: dict[int, CatchUpStage] = {}
     # This group has failed to copy the state piece by piece while the other groups train. They must
     # now pause while this group fetches the whole state.

@@ -11,8 +11,8 @@ rules of replica.py for the whole group:
     heartbeat, Hello                    is sent only while no rank is silent (vouching.py)
     Goodbye                             is sent when the script has ended on all ranks
 
-The *barrier* is the first collective of a new quorum. The ranks' messages are in group_messages.py.
-A report names its quorum, step and attempt, so that a late report changes nothing.
+The ranks' messages are in group_messages.py. A report names its quorum, step and attempt, so that a
+late report changes nothing.
 
 The machine does no I/O, but returns effects for its caller to carry out: Send goes to the
 lighthouse, Tell goes to the followers, and Sever aborts collectives.
@@ -170,8 +170,6 @@ class Leader(Replica):
     @property
     def _is_vote_on_its_way(self) -> bool:
         """Whether the group has cast a vote that has neither ended nor failed."""
-        # The group is *frozen* while a failure round runs. It is *in doubt* when it has reported a
-        # failure itself, and awaits the lighthouse's decision.
         has_failed = self.is_frozen or self.is_in_doubt
         return self.phase is Phase.VOTING and not has_failed and not self._is_comparing
 

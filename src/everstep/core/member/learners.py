@@ -1,16 +1,14 @@
 """The progress and the failures of a joiner that copies the state while the others keep training.
 
-A group that returns *runs along*: it takes part in every reduction and vote, but contributes
-nothing. Meanwhile it copies the state of one member, its *donor*, piece by piece. Until its copy is
-verified, it is a *learner*. The members with the state are *full members*. The rules are
-P1 to P6 of docs/protocol.md.
+A learner takes part in every reduction and vote, but contributes nothing. Meanwhile it copies the
+state of one donor, piece by piece, until its copy is verified. The rules are P1 to P6 of
+docs/protocol.md.
 
     ENTERED --> FETCHING --> CHECKING --> FULL
 
-A *setback* is anything that keeps a learner from catching up. The member then *steps aside*:
-it asks for a failure round, leaves the quorum in that round, and is *away* until its script begins
-another iteration. Then it joins again, or after too many setbacks *stays out* until it is
-restarted.
+A *setback* is anything that keeps a learner from catching up. The member then steps aside: it asks
+for a failure round, leaves the quorum in that round, and is away until its script begins another
+iteration. Then it joins again, or after too many setbacks *stays out* until it is restarted.
 """
 
 import collections

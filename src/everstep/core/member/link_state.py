@@ -1,4 +1,4 @@
-"""What a member's state machine (replica.py) knows of its *link*, the connection to the lighthouse.
+"""What a member's state machine (replica.py) knows of its link to the lighthouse.
 
 On each new link the member sends Hello, and the lighthouse answers with Welcome or Refused. From
 the Welcome until the link closes, the member sends heartbeats. The methods do no I/O, but return

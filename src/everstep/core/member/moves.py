@@ -1,10 +1,8 @@
-"""The *moves*, by which a member's state machine tells the training thread what to do next.
+"""The moves, by which a member's state machine tells the training thread what to do next.
 
 The training thread asks `next_move()` (replica_state.py), makes the move, and reports the result as
 an event (replica_events.py). The move Vote also needs the last two classes: the thread hands the
 machine a Ballot, and gets back the VoteCast that it exchanges with the other groups.
-
-A *rank* is a process of one group here. A *quorum rank* is a group's position in the quorum.
 """
 
 import msgspec

@@ -1,9 +1,7 @@
 """The proposals that a member has received, and which of them it votes for.
 
-A *proposal* is a next quorum that the lighthouse suggests, with joiners or without leavers. With
-its vote on a step, each member also names the quorum that it wants for the next step. If all name
-the same proposal, they adopt it. The member's state machine (replica.py) is the caller. Labels such
-as T4b name rules in docs/protocol.md.
+With its vote on a step, each member also names the quorum that it wants for the next step. If all
+name the same proposal, they adopt it. The member's state machine (replica.py) is the caller.
 """
 
 import dataclasses
@@ -53,8 +51,7 @@ class Proposals:
     ) -> QuorumId:
         """Return the quorum to vote for: the newest proposal, or else the current quorum.
 
-        `quorum` is the current one. `learners` has the ranks of its *learners*, which are
-        still copying the state (learners.py).
+        `quorum` is the current one, and `learners` has the quorum ranks of its learners.
 
         The member puts a proposal off, by voting for the current quorum, in two cases:
 
@@ -97,5 +94,5 @@ def has_joiners(proposal: Quorum, quorum: Quorum) -> bool:
 
 
 def _keeps_a_full_member(proposal: Quorum, full_members: Quorum) -> bool:
-    """Return whether the proposal keeps a member of `full_members`, or is empty and so ends the job."""
+    """Return whether the proposal keeps one of `full_members`, or is empty and ends the job."""
     return not proposal.members or any(map(proposal.is_member, full_members.member_ids))

@@ -1,18 +1,5 @@
 """The state machine by which a replica group follows the protocol: it joins, votes and recovers.
 
-Labels such as T1, L7 and P3 name rules in docs/protocol.md. T rules run on the training thread, L
-rules on the link thread, and P rules concern learners (learners.py). These words recur:
-
-- *Frozen*: after a failure the lighthouse sends a Notice. The member then aborts its collectives,
-  and accepts no result until the lighthouse's decision arrives, which is called a Grant.
-- *In doubt*: the member has reported a failure itself, and waits for the lighthouse's decision.
-- *Barrier*: the first collective of a new quorum, in which the members compare their states.
-- *Settled*: the member has passed that barrier and has a `lineage`, so it can reduce and vote. A
-  joiner gets its `lineage` when it has received the state, or when it begins to run along.
-- *Without state*: `holds_state` is False. That is so for a member that has no `lineage`. It is also
-  so for a learner, whose `lineage` only says which step it follows.
-- *Away*: a joiner has stepped aside, and is not let in until its script begins another iteration.
-
 Each replica group has one such machine, in its leader (rank 0). Two threads share it under one
 lock, and every call is one critical section:
 
@@ -191,7 +178,7 @@ class Replica(ReplicaState):
     def _leave_at(self) -> float | None:
         """When `tick` makes this member leave and abort its collectives, or None.
 
-        A member that is asked to leave (a *drain*) has a grace period, until `departure.deadline`.
+        A member that is drained has a grace period, until `departure.deadline`.
         """
         # A member that has left needs no deadline any more. Exception: it may still wait for the
         # result of a vote (`_job_ended`), and then the deadline ends that wait.
@@ -215,7 +202,7 @@ class Replica(ReplicaState):
         return self._link_up() if self._link.is_up else []
 
     def _allow_running_along(self, now: float) -> list[Effect]:
-        """Allow running along from the next claim on, though this member has joined without (P1)."""
+        """Allow running along from the next claim on, though this member joined without (P1)."""
         if self.joining.runs_along:
             return []
         self.joining.runs_along = True
@@ -364,8 +351,7 @@ class Replica(ReplicaState):
             )
         action_name = self._apply_action(grant)
         # A group that was restarted after a failure may still be in its loop when the others finish
-        # the job. The Grant then names the group as *relieved*, which means that the group leaves
-        # instead of voting on another step (`_ends_with_job`).
+        # the job. The Grant then names the group as relieved (`_ends_with_job`).
         self.departure.is_relieved = self.departure.is_relieved or self.member in grant.relieved
         self._proposals.clear()
         self.is_frozen = False
@@ -462,8 +448,7 @@ class Replica(ReplicaState):
     def _refused(self, message: Refused) -> list[Effect]:
         """Handle a refusal. Most refusals end this member's part in the job.
 
-        A *stranger*, whose state the lighthouse does not know, asks again. An evicted member joins
-        again without its state (L5).
+        A stranger asks again. An evicted member joins again without its state (L5).
         """
         if message.code is RefusalCode.STUCK and message.member == self.member:
             self.departure.refusal = message
@@ -587,8 +572,8 @@ class Replica(ReplicaState):
     def cast_ballot(self, ballot: Ballot) -> tuple[VoteCast | None, list[Effect]]:
         """Record this rank's ballot. Return the group's vote if it is complete, and effects.
 
-        A *ballot* is one rank's part of the group's vote. In a group of one rank it is the whole
-        vote. leader.py overrides this method for several ranks.
+        In a group of one rank the ballot is the whole vote. leader.py overrides this method for
+        several ranks.
         """
         if self._ends_with_job:
             return None, self._end_with_job()
@@ -647,8 +632,8 @@ class Replica(ReplicaState):
 
         Suppose that a script loops over `range(1000)`, and its group restarts at step 600. Its loop
         would run until step 1600, but the other groups finish at step 1000. The lighthouse then
-        *relieves* this group, which leaves instead of voting on another step. A vote that it had
-        cast before is still completed. A loop that tests the job's step never gets this far.
+        relieves this group, which leaves instead of voting on another step. A vote that it had cast
+        before is still completed. A loop that tests the job's step never gets this far.
         """
         return self.departure.is_relieved and self.vote is None
 

@@ -1,10 +1,8 @@
-"""The *events*, by which a member's own process tells its state machine what has happened.
+"""The events, by which a member's own process tells its state machine what has happened.
 
 The link thread reports on the connection to the lighthouse. The training thread reports the result
-of each *move*, such as Recover or Compare, that the machine has asked for (moves.py). The rules
-that handle the events are in replica.py.
-
-A *rank* is a process of one group here. A *quorum rank* is a group's position in the quorum.
+of each move, such as Recover or Compare, that the machine has asked for (moves.py). The rules that
+handle the events are in replica.py.
 """
 
 import enum

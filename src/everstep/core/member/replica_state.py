@@ -5,10 +5,6 @@ Follower (follower.py) is for the other ranks of a group, and copies the fields 
 
 After the fields come the methods: simple questions, what the training thread does next, what the
 member tells others, how its time is counted, and the state changes that the rules call.
-
-The *barrier* is the first collective of a new quorum, in which the members compare their training
-states. The top of replica.py explains the words *frozen*, *settled* and *in doubt*. Labels such as
-L2 and T1 name rules in docs/protocol.md.
 """
 
 from typing import NamedTuple
@@ -109,7 +105,7 @@ class ReplicaState:
         self._waiting_for: str | None = None
         self._proposals = Proposals()
         # The newest quorums that this member has heard of, including those that were only proposed.
-        # The lighthouse sends a new member list as a difference from one of these, the *base*.
+        # The lighthouse sends a new member list as a difference from one of these.
         self._known_quorums: dict[QuorumId, Quorum] = BoundedDict(LISTS_KEPT_MAX)
         # The quorum that this member left most recently, and must never enter again.
         self._left_quorum: QuorumId | None = None
@@ -261,7 +257,7 @@ class ReplicaState:
 
     @property
     def _awaits_joiners(self) -> bool:
-        """Whether joiners fetch the state as this quorum begins, and no step has committed in it."""
+        """Whether joiners fetch the state as this quorum begins, and it has committed no step."""
         # `source_of` has one entry for each such joiner.
         plan = self.plan
         return plan is not None and len(plan.source_of) > 0 and plan.lineage.step == self.step
@@ -481,8 +477,7 @@ class ReplicaState:
     def book(self, move: Move, now: float) -> None:
         """Tell the stopwatch what this move's time counts as, such as training or waiting.
 
-        A *move* is what the training thread must do next (`next_move`). That thread calls this
-        under the lock, before it makes the move.
+        The training thread calls this under the lock, before it makes the move.
         """
         # A whole failure round may have passed while the script computed. A new id in `self.round`
         # shows that.

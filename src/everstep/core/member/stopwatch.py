@@ -7,8 +7,7 @@ and how long it has waited in a collective.
 
 The thread is always in one *activity*. `mark` begins the next, and `evaluate` and `train` switch to
 and from EVALUATING. A *stretch* is one span of COMPUTING, in which the script runs no collective.
-A *section* is a named span of time, such as writing a checkpoint, in which the member does not
-count as stuck.
+Within a section, such as the writing of a checkpoint, the member does not count as stuck.
 
 The training thread writes without the state machine's lock, and other threads read at any time. So
 values that belong together are kept in a tuple, which is replaced in one assignment.

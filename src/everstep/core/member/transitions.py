@@ -1,8 +1,7 @@
 """The table of transitions between the phases of a member's step, RUNNING and VOTING.
 
-The member's state machine (replica.py) changes its phase only by calling the function `after`.
-Labels such as T3 and L2 name rules in docs/protocol.md. After a failure the lighthouse sends a
-*Notice*, which freezes the member, and then a *Grant*, whose action is COMMIT, ABORT or GO_ON.
+The member's state machine (replica.py) changes its phase only by calling the function `after`. A
+Grant's action is COMMIT, ABORT or GO_ON.
 """
 
 import enum

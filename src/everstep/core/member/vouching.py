@@ -3,7 +3,7 @@
 A rank that is stopped or unreachable must not hide behind a healthy leader. The whole group must
 then look silent to the lighthouse, as a single process would. So the leader sends heartbeats and
 Hello only while it hears from every rank. And it sends Ready, its answer in a failure round, only
-when every rank has aborted its collectives. The other ranks are the leader's *followers*.
+when every rank has aborted its collectives.
 
 Hello is the first message on each new connection to the lighthouse, and Welcome is the answer.
 """
@@ -37,7 +37,7 @@ class Vouching:
         # The heartbeat interval, or 0 until the Welcome. A rank not heard for this long is silent.
         self.interval_s = 0.0
         # For each follower: when it was last heard, its latest heartbeat, and the newest failure
-        # round for which it has *frozen*, that is, aborted its collectives.
+        # round for which it has frozen.
         self.heard_at = dict.fromkeys(ranks, now)
         self.beats: dict[int, RankBeat] = {}
         self._frozen_round: dict[int, FailureRound] = dict.fromkeys(self.heard_at, NO_ROUND)

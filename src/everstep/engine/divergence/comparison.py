@@ -1,12 +1,11 @@
 """Compares the members' weights, a part in each step, and finds out why they differ.
 
-Hashing all weights in every step would be slow. So a *layout* (weight_parts.py) divides the bytes
-of all parameters into *parts*, by default up to 100, and the steps take the parts in turn. Each
-member sends a *digest* (a hash) of the step's part with its vote.
+Hashing all weights in every step would be slow. So the steps take the parts in turn, of which there
+are by default up to 100 (weight_parts.py). Each member sends a digest of the step's part with its
+vote.
 
-If the digests differ, an *investigation* compares all weights, and ends in a `Finding`
-(findings.py). A harmless difference, such as one by rounding, is *levelled*: one member's weights
-are copied to all others.
+If the digests differ, an investigation follows (findings.py). A harmless difference, such as one by
+rounding, is levelled.
 
 copies.py uses the same class to compare the ranks of one replica group.
 """
@@ -269,7 +268,7 @@ class Comparison:
             if not is_dense(values):
                 values.detach().copy_(flat.view(values.dtype).view(values.shape))
 
-    # ---- what a joiner takes over
+    # ---- what a joiner fetches
 
     def state_dict(self) -> dict[str, object]:
         """Return what a joiner has to know: whether the members round differently."""

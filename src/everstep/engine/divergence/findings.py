@@ -1,9 +1,7 @@
 """Says what a difference between the members' weights means, and what the user is told of it.
 
-At each vote the members compare digests of one *part* of the weights, taking the parts in turn.
-When the digests differ, the members compare all their weights (`Comparison.investigate` in
-comparison.py). That *investigation* ends in a `Finding`. The functions here only compute from what
-the members have exchanged, so every member arrives at the same verdict.
+An investigation (`Comparison.investigate` in comparison.py) ends in a `Finding`. The functions here
+only compute from what the members have exchanged, so every member arrives at the same verdict.
 """
 
 import dataclasses
@@ -94,7 +92,7 @@ def when_last_equal(
 
     - `first_steps`: when the member began to compare weights.
     - `last_compared_steps`: when it most recently found this vote's part of the weights equal.
-    - `levelled_steps`: when the weights were most recently *levelled*. Members whose hardware
+    - `levelled_steps`: when the weights were most recently levelled. Members whose hardware
       rounds differently level periodically: they all take over the weights of one member. The
       number is -1 unless the members are currently known to round differently.
     """

@@ -1,8 +1,7 @@
 """Divides the bytes of a list of parameters into parts of equal size.
 
-To detect diverging weights, the members compare a digest of one *part* in each step
-(comparison.py). A `Layout` says which bytes belong to which part. A part consists of `Piece`s, each
-a byte range of one parameter. watched.py makes the layout, and weight_digest.py hashes the pieces.
+A `Layout` says which bytes belong to which part. A part consists of `Piece`s, each a byte range of
+one parameter. watched.py makes the layout, and weight_digest.py hashes the pieces.
 """
 
 import dataclasses

@@ -1,21 +1,17 @@
 """Splits a validation among the replica groups. The validation survives a group's death.
 
 An evaluation begins no training step. The groups that made the latest step have equal weights, and
-are at the same place of the script. Each gets a *share* of the batches. There are three stages:
+are at the same place of the script. Each gets a share of the batches. There are three stages:
 
-1. One group, the *source*, sends its modules' buffers to the others (evaluation_handover.py).
+1. The source sends its modules' buffers to the others (evaluation_handover.py).
 2. Each group sums the script's function `measure` over its share, and exchanges sums with each of
    the others.
 3. If a group has died or times out, each of the others evaluates the missing share itself. So they
    need not agree on who has failed. All get the same bits, since neither the shares nor the order
    in which they are added change.
 
-A group that was still catching up in the latest step is a *learner*, and has no share. It receives
-the sums of the others, so that its script acts on the same result as theirs.
-
-The evaluation's *members* are the groups with a share, and the learners. evaluation_peers.py makes
-their exchanges, and gives each member a *number*. Share n belongs to member n, and the learners
-are numbered last.
+A learner receives the sums of the others, so that its script acts on the same result as theirs.
+evaluation_peers.py makes the exchanges.
 
 If the ranks of a group hold copies of the model, they divide the group's share among them. Rank r
 does all of the above with rank r of the other groups, and then the ranks of each group add up their
@@ -51,9 +47,8 @@ from everstep.errors import ConfigError
 SHARE_TIMEOUT_FACTOR = 5.0
 # However quick its own share was, a group is ready to wait this long for buffers and sums together.
 SHARE_TIMEOUT_S = 60.0
-# If the others have not begun the evaluation after this time, a learner *steps aside*: it leaves
-# the quorum, to join again later. The timeout doubles each time that happens, in case the others
-# always need longer to reach the evaluation.
+# If the others have not begun the evaluation after this time, a learner steps aside. The timeout
+# doubles each time that happens, in case the others always need longer to reach the evaluation.
 LEARNER_TIMEOUT_S = 2.0
 _EVALUATES_ALONE = (
     "its script calls manager.evaluate(), and the others have not done so within {:g} s. If the "
@@ -285,9 +280,9 @@ class Evaluation:
 
         Rank 0 steps aside for its whole group, which ends the wait of the other ranks too.
 
-        Exception: only a *learner*, one that is still catching up, can step aside. A
-        learner may have finished catching up at the end of the latest step. Such a learner waits
-        for up to SHARE_TIMEOUT_S, and then just returns False.
+        Exception: only a group that is still catching up can step aside. A learner may have
+        finished catching up at the end of the latest step. Such a learner waits for up to
+        SHARE_TIMEOUT_S, and then just returns False.
         """
         runtime = self._runtime
         may_step_aside = runtime.view().is_learner and runtime.group_rank == 0

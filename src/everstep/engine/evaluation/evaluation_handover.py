@@ -1,10 +1,8 @@
 """Sends one group's module buffers to the other groups of an evaluation, before they evaluate.
 
-A member either evaluates a *share* of the batches, or is a *learner*, which only gets the result.
-
-The sender is called the *source*. It exchanges digests of its buffers with each other member that
-has a share, and then sends that member only the buffers that differ. evaluation.py calls this, and
-evaluation_buffers.py reads and writes the buffers.
+The source exchanges digests of its buffers with each other member that has a share, and then sends
+that member only the buffers that differ. evaluation.py calls this, and evaluation_buffers.py reads
+and writes the buffers.
 """
 
 from collections.abc import Iterable

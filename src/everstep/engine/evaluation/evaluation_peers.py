@@ -1,11 +1,8 @@
 """Exchanges bytes between the groups that take part in one evaluation (evaluation.py).
 
 The exchanges use no process group, which any member's death would break. They go through the
-members' *stores*, small servers that all-gather bytes (collectives/store.py). If a member is gone
-or late, its value is simply missing from the result.
-
-A member is named by its *number*. The members that evaluate a *share* of the batches have the first
-numbers, and the *learners*, which only receive the result, have the rest.
+members' stores, which can all-gather bytes (collectives/store.py). If a member is gone or late, its
+value is simply missing from the result.
 """
 
 import contextlib

@@ -2,9 +2,6 @@
 
 The groups exchange no message to agree on these. Each derives them from the last committed step,
 which the Engine reports here. evaluation.py then shares the batches out and adds the results up.
-
-The groups that made that step each evaluate a share of the batches. A group that only ran along in
-the step is a *learner*: it gets no share, and only receives the result.
 """
 
 from collections.abc import Callable, Iterable

@@ -1,8 +1,7 @@
-"""Reports the progress of a *catch-up*, in which a joiner copies the state while the others train.
+"""Reports the progress of a catch-up, in which a joiner copies the state while the others train.
 
-A catch-up consists of many fetches (catching_up.py). The first fetch is the *entry*, which the
-joiner makes before its first step. The figures of all fetches are added up in one RecoveryReport,
-so that people see one recovery. The heartbeats carry that report to the lighthouse.
+A catch-up consists of many fetches (catching_up.py). The figures of all fetches are added up in one
+RecoveryReport, so that people see one recovery. The heartbeats carry that report to the lighthouse.
 """
 
 import time
@@ -26,7 +25,7 @@ class CatchUpReport:
         self.sent_bytes = 0
 
     def show_entry(self, report: RecoveryReport) -> None:
-        """Report the entry's progress. DONE is reported only later, when this group is a full member."""
+        """Report the entry's progress. DONE follows only when this group is a full member."""
         if report.outcome is RecoveryOutcome.DONE:
             report = msgspec.structs.replace(report, outcome=RecoveryOutcome.FETCHING)
         self.latest = report

@@ -1,8 +1,7 @@
 """Copies the job's state to a joiner bit by bit, while the other members keep training.
 
-Such a joiner is a learner: it follows the steps without contributing, and copies from one
-donor (core/member/learners.py). The state is compared and sent in *chunks*, which are ranges of its
-tensors' bytes. The joiner catches up in three stages:
+Such a joiner is a learner, and copies from one donor (core/member/learners.py). It catches up in
+three stages:
 
     entry    When it enters the quorum, it fetches all that its script needs to begin. It skips
              the large tensors if it has older values of them. It may have read those before it
@@ -13,7 +12,7 @@ tensors' bytes. The joiner catches up in three stages:
              donor's. Some chunks do differ again, so a further sweep may follow.
     check    At a vote, while the members wait, the joiner compares its state with the donor's, and
              replaces what still differs. Once its own optimizer has stepped and a check finds all
-             weights equal, the joiner is a *full member*, and contributes.
+             weights equal, the joiner is a full member, and contributes.
 
 If a check has replaced weights and they differ again one step later, the group steps aside: it
 leaves the quorum, and fetches the whole state at its next entry.
@@ -154,7 +153,7 @@ class CatchUp:
             all_chunks = range(pieces.chunk_count)
             if takes_all:
                 return all_chunks
-            # A *bulk* chunk holds only bytes of large tensors, and can be left to the sweeps.
+            # A bulk chunk can be left to the sweeps.
             return [index for index in all_chunks if not pieces.is_bulk(index)]
 
         # `roles` tells which tensors are weights, and which are a weight's optimizer state.
@@ -285,7 +284,7 @@ class CatchUp:
             # This group has stepped aside.
             return
         progress.report.add(pieces.report)
-        # A *part* is one registered object. `unknown_parts` are those that only the donor has.
+        # `unknown_parts` are those that only the donor has.
         if not pieces.unknown_parts:
             # The fetch has written into the tensors that `state_dict()` returned, which may be mere
             # copies. So each part that differed must also be loaded into the script's object.

@@ -1,12 +1,8 @@
 """Fetches the job's state from other members when this group joins a quorum, and loads it.
 
-The members that send the state are its *donors*. They wait in a barrier during the fetch
-(recovering.py). The joiner either fetches the whole state, or only enough to enter as a
-*learner*. A learner *runs along*: it follows the steps, and copies the rest of the state while
-the others train (catching_up.py).
-
-A rank's state is *torn* while its tensors hold fetched values that are not yet proven to be the
-job's whole state (held_state.py).
+The donors wait in a barrier during the fetch (recovering.py). The joiner either fetches the whole
+state, or only enough to enter as a learner, which copies the rest while the others train
+(catching_up.py).
 
 The Stepper calls `fetch` and `apply` on the training thread, when the member's state machine asks
 for them. The bytes travel on the transport's own threads (recovery/transport.py).

@@ -1,8 +1,8 @@
 """Fetches a running job's state once, before this process joins, while the members train.
 
-That way a script never computes with untrained weights, and the members need not pause. The member
-that serves the state is the *donor*. Since it keeps training, the fetched pieces come from
-different steps. catching_up.py makes them exact later, while this group follows the steps.
+That way a script never computes with untrained weights, and the members need not pause. Since the
+donor keeps training, the fetched pieces come from different steps. catching_up.py makes them exact
+later, while this group follows the steps.
 
 The fetch happens at whichever of these comes first:
 

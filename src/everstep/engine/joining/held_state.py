@@ -1,17 +1,15 @@
 """Keeps track of whether this rank's tensors really hold the job's training state.
 
-The member's state *machine* (core/member/replica.py) tells the other groups which state this group
-has. That is its *claim*. The machine sees no tensors, so HeldState checks the claim.
+The member's machine (core/member/replica.py) makes this group's claim. The machine sees no tensors,
+so HeldState checks the claim.
 
 A rank gets the job's state in one of two ways. It fetches the state from another group
-(fetching.py), or it begins a *history*: the job's steps since it last started, from step 0 or
-from a checkpoint. In the second case the checkpoint is read here, when the rank enters its quorum
-(recovering.py). A *lineage* names a history and a step in it.
+(fetching.py), or it begins a history. If that begins from a checkpoint, the checkpoint is read
+here, when the rank enters its quorum (recovering.py).
 
-A *torn* state is neither this rank's old state nor surely the job's, so no history may begin with
-it. The state is torn once a transfer from another group has begun to overwrite this rank's tensors.
-A learner's state is torn too, since it is not yet proven to equal the job's. A state stays
-torn until it is known to be the job's, or a checkpoint replaces it.
+No history may begin with a torn state. The state is torn once a transfer from another group has
+begun to overwrite this rank's tensors. A learner's state is torn too, since it is not yet proven to
+equal the job's. A state stays torn until it is known to be the job's, or a checkpoint replaces it.
 """
 
 from everstep.core.messages import Activity

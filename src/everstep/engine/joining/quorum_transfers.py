@@ -1,8 +1,7 @@
 """What the two sides of a transfer of the state must agree on, in the current quorum.
 
-*Donors* are the members that send the state (recovering.py), and a *joiner* fetches it
-(fetching.py). Both sides describe the transfer alike to the transport, and afterwards wait in
-the same barrier. A `rank` here is a group's position in the quorum.
+The donors (recovering.py) and the joiner (fetching.py) describe the transfer alike to the
+transport, and afterwards wait in the same barrier. A `rank` here is a quorum rank.
 """
 
 import time

@@ -1,8 +1,7 @@
 """The message that the members exchange in the first operation of a new quorum.
 
-A member's *claim* says which state it has (core/recovery.py). Each rank sends it together with the
-facts about its own setup that the others need. `Recovery.settle` makes the exchange
-(recovering.py).
+Each rank sends its member's claim (core/recovery.py), together with the facts about its own setup
+that the others need. `Recovery.settle` makes the exchange (recovering.py).
 """
 
 from collections.abc import Sequence

@@ -1,15 +1,11 @@
 """Brings a rank into a new quorum, and serves the training state to that quorum's joiners.
 
-To *settle* is to build the quorum's process group and exchange claims, in which each member says
-which state it has (rank_claim.py). Some members, the *donors*, then *serve* their state: they let
-the joiners read the live tensors, without a copy. The joiners' side is in fetching.py. If nobody
-has the state, it may come from a checkpoint (held_state.py). This file also triggers the writing of
-checkpoints.
+The members first settle (rank_claim.py), and then the donors serve their state. The joiners' side
+is in fetching.py. If nobody has the state, it may come from a checkpoint (held_state.py). This file
+also triggers the writing of checkpoints.
 
 The member's state machine decides what is due, and the Stepper then calls
 `Recovery`. The state itself is in live_state.py, and recovery/transport.py moves its bytes.
-
-"This rank" is this process. A *quorum rank* is a group's position in the quorum.
 """
 
 import contextlib

@@ -1,8 +1,7 @@
 """Lets joiners read this member's live state while this member keeps training.
 
-To *serve* is to let others read the live tensors over the network. The member that serves is the
-reader's *donor*. There are three kinds of offer. To open one, the donor neither copies its state
-nor waits for the reader.
+There are three kinds of offer. To open one, the donor neither copies its state nor waits for the
+reader.
 
     pre-join offer   for groups that have not joined yet; open as long as one of them reads
     offer of a pass  for learners that fetch the state; open from a step's start to its vote
@@ -74,7 +73,7 @@ def roles_of(registry: Registry) -> Roles:
 
 
 class StateServer:
-    """Makes and ends the offers of one rank. Only the training thread calls it, and it never raises.
+    """Makes and ends one rank's offers. Only the training thread calls it, and it never raises.
 
     To open an offer it calls the script's `state_dict()` functions, which may be collectives. So
     all ranks of a group open their offers at the same points.

@@ -1,11 +1,9 @@
 """Chooses what a joiner's check compares, and finds what it must load afterwards.
 
-In a *check*, a joiner that has copied the state while the others trained compares it with that of
-its *donor*, the member that it copies from (catching_up.py). The comparison goes by *chunks*, which
-are ranges of the tensors' bytes. `Pieces` receives the chunks that differ, and records them.
+A check compares the state with the donor's chunk by chunk (catching_up.py). `Pieces` receives the
+chunks that differ, and records them.
 
-A *part* of the state is one object that the script has registered. Besides tensors it may have
-*plain values*, such as a counter.
+Besides tensors, a part of the state may have *plain values*, such as a counter.
 """
 
 from collections.abc import Callable, Container, Mapping, Sequence
@@ -89,7 +87,7 @@ def _differs(own_part: object, donors_part: object, pieces: Pieces, compares_val
     """
     assert isinstance(own_part, Mapping)
     assert isinstance(donors_part, Mapping)
-    # `flatten` splits a state into its tensors and a *tree* of all the rest, with the plain values.
+    # `flatten` splits a state into its tensors and a tree of all the rest, with the plain values.
     # It takes parts by name, and any name will do here.
     donors_tree, tensors = flatten({"": donors_part})
     # The tensors of `donors_part` are the ones into which the check has written the donor's bytes.

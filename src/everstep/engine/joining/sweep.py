@@ -1,9 +1,7 @@
 """Keeps the progress of a sweep, and decides whether another one follows.
 
-A joiner copies the state from a member, its *donor*, while the others train (catching_up.py). The
-large tensors are divided into *chunks* of bytes. A *sweep* goes through these chunks once, and
-replaces those that differ from the donor's. A sweep may take several steps, with one fetch in each.
-A fetch records in its `Pieces` which chunks were equal, and which were fetched.
+A sweep may take several steps, with one fetch in each (catching_up.py). A fetch records in its
+`Pieces` which chunks were equal, and which were fetched.
 """
 
 import dataclasses

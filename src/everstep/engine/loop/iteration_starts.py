@@ -1,9 +1,9 @@
 """Finds the place in the script's loop at which a joiner enters and copies the members' state.
 
 Within an iteration, a script may change its weights for a moment: it adds noise, or swaps an
-average in. A joiner must not copy those weights. So the state is taken over at an *iteration
-start*, where an iteration begins. That is a draw from our sampler or loader, `start_step()`,
-`manager.steps()`, or the call in a loop's condition such as `while manager.current_step() < 1000`.
+average in. A joiner must not copy those weights. So the state is fetched at an iteration start: a
+draw from our sampler or loader, `start_step()`, `manager.steps()`, or the call in a loop's
+condition such as `while manager.current_step() < 1000`.
 
 An iteration may have several steps, as in PPO. So the steps from one iteration start to the next
 are counted. If that count was the same in recent iterations, the next iteration start can be
@@ -52,8 +52,8 @@ class IterationStarts:
     2. At the forward pass: `step_begins`, then `note_forward`.
     3. Before the vote: `step_made`.
 
-    `step_begins` comes twice because the Engine calls it at each place where a step can begin, even
-    if the step has already begun.
+    `step_begins` comes twice because the ScriptLoop calls it at each place where a step can begin,
+    even if the step has already begun.
     """
 
     def __init__(self) -> None:
@@ -70,14 +70,13 @@ class IterationStarts:
         self._steps_since_start = 0
         # The script's loop has an iteration start, but the current step has begun somewhere else.
         self._began_mid_iteration = False
-        # When this group joins, it copies the state of a member, its *donor*. This is the donor's
-        # `_began_mid_iteration` at that moment.
+        # The donor's `_began_mid_iteration` at the moment when this group copied its state.
         self._donor_began_mid_iteration = False
         # How often `declines_entry` has returned True.
         self._declines = 0
 
     def is_condition(self) -> bool:
-        """Return whether this call of `current_step()` is a loop's condition, and so an iteration start.
+        """Return whether this call of `current_step()` is a loop's condition.
 
         A script may also call `current_step()` anywhere else, as for its log, and only the call
         stack tells the two apart. A call before the process's first forward pass is at the top of
@@ -95,7 +94,7 @@ class IterationStarts:
         return _current_stack() in self._condition_stacks
 
     def note_start(self) -> None:
-        """Note that the script is at an iteration start, and has reduced nothing since the last vote."""
+        """Note an iteration start. The script has reduced nothing since the last vote."""
         if self._passage is _Passage.NOTHING:
             self._passage = _Passage.ENTERED
         elif self._passage is _Passage.FORWARD:
@@ -121,7 +120,7 @@ class IterationStarts:
 
     @property
     def _has_passed_start(self) -> bool:
-        """Whether any iteration start came since the last vote, even one that may be just a prefetch."""
+        """Whether any iteration start came since the last vote, even a mere prefetch."""
         return self._passage in (_Passage.ENTERED, _Passage.FORWARD_THEN_START)
 
     def declines_entry(self) -> bool:
@@ -161,7 +160,7 @@ class IterationStarts:
 
     @property
     def _steps_to_start(self) -> int | None:
-        """How many more steps come before the next iteration start, or None if that is not known."""
+        """How many more steps come before the next iteration start, or None if unknown."""
         if not self._loop_has_start or len(set(self._iteration_lengths)) != 1:
             return None
         length = self._iteration_lengths[0]
@@ -177,10 +176,10 @@ class IterationStarts:
 
         The result is None if the next iteration start cannot be predicted.
 
-        It is also None if every step has an iteration start, since some of those iteration starts
-        may lie in the middle of the loop's body. A GAN may draw one batch for its critic's step,
-        and another for its generator's step. Both draws count as iteration starts, though only the
-        first is at the top of the loop.
+        It is also None if every step has an iteration start, since some of them may lie in the
+        middle of the loop's body. A GAN may draw one batch for its critic's step, and another for
+        its generator's step. Both draws count as iteration starts, though only the first is at the
+        top of the loop.
         """
         steps = self._steps_to_start
         if steps is None or self._iteration_lengths[0] == 1:
@@ -189,7 +188,7 @@ class IterationStarts:
 
     @property
     def is_start_ahead(self) -> bool:
-        """Whether the script is expected to pass an iteration start before it computes its next step."""
+        """Whether an iteration start is expected before the script computes its next step."""
         return self._steps_to_start == 0 and not self._has_passed_start
 
     def state_dict(self) -> dict[str, object]:
@@ -200,7 +199,7 @@ class IterationStarts:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take over the donor's counts. A donor of release 0.2.0 sends none."""
+        """Load the donor's counts. A donor of release 0.2.0 sends none."""
         self._iteration_lengths = list(state.get("lengths", ()))
         self._steps_since_start = state.get("since", 0)
         self._donor_began_mid_iteration = state.get("is_between", False)

@@ -55,7 +55,7 @@ class OptimizerOrder:
         return self._letter_of.setdefault(optimizer, next_letter)
 
     def take(self, letter: str) -> None:
-        """Note whose turn the current step is. The engine calls this before each vote."""
+        """Note whose turn the current step is. The gate calls this before each vote."""
         if self._step_count == 0:
             self._first_turn = letter
         self._recent_turns = (self._recent_turns + letter)[-STEPS_KEPT:]
@@ -115,7 +115,7 @@ class OptimizerOrder:
         return {"taken": self._recent_turns, "first": self._first_turn, "since": self._step_count}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take over the turns of a group that is between two iterations, as this one is."""
+        """Load the turns of a group that is between two iterations, as this one is."""
         self._recent_turns = state["taken"]
         self._first_turn = state["first"]
         self._step_count = state["since"]

@@ -1,11 +1,11 @@
 """Finds gradients that belong to weights which this group has replaced since their forward pass.
 
 A group normally fetches the job's state at the top of its loop. But the step may begin later:
-the script makes an unexpected extra step, or calls only submodules, which the Engine does not see.
+the script makes an unexpected extra step, or calls only submodules, which Everstep does not see.
 The state then arrives between the forward pass and the reduction, and the Engine votes no.
 
-Only the step's latest forward pass is judged. If the Engine has seen none, the start of the
-gradients' reduction stands in for it, so a state that arrives earlier goes unnoticed.
+Only the step's latest forward pass is judged. If none was seen, the start of the gradients'
+reduction stands in for it, so a state that arrives earlier goes unnoticed.
 """
 
 from everstep.engine.state.live_state import LiveState

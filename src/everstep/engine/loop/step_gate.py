@@ -1,20 +1,19 @@
 """Decides whether a step may begin at this place of the script's loop, or has to wait.
 
-A joiner's script starts at the top of its loop, so it must fetch the state that the members
-have at the top of theirs. A group that is *left out* has lost its place in the quorum. It must join
-again, and it too may fetch the state only at the top of its loop. A group finds out that it is
-left out either from the result of a vote, or between two votes.
+A joiner's script starts at the top of its loop, so it must fetch the state that the members have at
+the top of theirs. A group that is left out must join again, and it too may fetch the state only at
+the top of its loop. A group finds out that it is left out either from the result of a vote, or
+between two votes.
 
 A transfer of state starts when a step begins. So the gate holds a step back in two cases:
 
-- The group *awaits an iteration start*, a call at which an iteration begins (iteration_starts.py).
-  The group has to send or receive the state, and its script is about to reach that call. The step
-  begins there.
+- The group *awaits an iteration start* (iteration_starts.py). It has to send or receive the state,
+  and its script is about to reach that call. The step begins there.
 - The group *sits out*. It was left out in the middle of an iteration. Until the iteration ends its
   script goes on, but nothing is reduced or voted on.
 
-The Engine tells the gate what the script does, and asks it before it begins a step, reduces or
-votes. The gate itself talks to no other group.
+The ScriptLoop tells the gate what the script does, and asks it before a step begins. The Engine
+asks it before it reduces or votes. The gate itself talks to no other group.
 """
 
 from types import CodeType
@@ -107,9 +106,9 @@ class StepGate:
     def give_up_iteration_start(self) -> bool:
         """Stop awaiting an iteration start, and return whether the caller must now begin the step.
 
-        The Engine calls this when the script is about to reduce or vote. If this group still awaits
-        an iteration start by then, the iteration start has failed to come. What happens next
-        depends on why the group has waited:
+        The ScriptLoop calls this when the script is about to reduce or vote. If this group still
+        awaits an iteration start by then, that has failed to come. What happens next depends on why
+        the group has waited:
 
         - It has to send its state to joiners. The step begins now.
         - It is left out, and has to receive the state. The group sits the step out.
@@ -132,7 +131,7 @@ class StepGate:
     def left_out_between_votes(self) -> None:
         """Sit out the rest of the iteration, unless the most recent step has ended it.
 
-        The Engine calls this when it is about to begin a step, and finds this group left out.
+        The ScriptLoop calls this when it is about to begin a step, and finds this group left out.
         """
         if not self.ends_iteration() and not self.sits_out:
             self._steps_to_sit_out = SIT_OUT_STEPS_MAX
@@ -146,7 +145,7 @@ class StepGate:
     # ---- at the end of a step
 
     def step_made(self, turn: str) -> None:
-        """Count the step that is about to be decided. `turn` says whose step it is (optimizer_order.py)."""
+        """Count the step that is about to be decided. `turn` says whose step it is."""
         self.iteration_starts.step_made()
         self._has_made_step = True
         self.optimizer_order.take(turn)

@@ -2,6 +2,6 @@
 
 Begin with runtime.py. group_runtime.py extends it for groups of several ranks.
 
-Rank 0 of a replica group is its *leader*, and the other ranks are *followers*. The ranks of one
-group are each other's *siblings*. The *link* is the connection to the lighthouse.
+The ranks of one group are each other's *siblings*. A *channel* is the connection between a follower
+and its leader.
 """

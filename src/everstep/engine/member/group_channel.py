@@ -1,7 +1,5 @@
 """The connections between a replica group's leader and its followers.
 
-The *leader* is rank 0 of the group, and the *followers* are its other ranks.
-
 Each follower has one connection, which is never reopened. First both ends prove that they know the
 group's key (net/peer_auth.py). The key consists of the job token and a secret that the leader has
 published with its address. Then the ends exchange the messages of core/member/group_messages.py in

@@ -1,7 +1,7 @@
 """The MemberRuntime of the leader and of the followers in a replica group of several ranks.
 
-A MemberRuntime connects one process to the job (runtime.py). Only the leader, rank 0, has a link to
-the lighthouse. Each follower has a *channel* to the leader instead, which has a thread of its own.
+A MemberRuntime connects one process to the job (runtime.py). Only the leader has a link to the
+lighthouse. Each follower has its channel instead, with a thread of its own.
 
 At the start, the followers find the leader through a torch Store (leader_address.py).
 

@@ -1,10 +1,9 @@
 """Tells the followers of a replica group where their leader listens.
 
-The *leader* is the group's rank 0, and the *followers* are its other ranks. At the start, the
-leader publishes an entry in a torch Store that all ranks can reach, such as the launcher's. The
-followers read it there (group_runtime.py). The entry has three words:
+At the start, the leader publishes an entry in a torch Store that all ranks can reach, such as the
+launcher's. The followers read it there (group_runtime.py). The entry has three words:
 
-- The address of the leader's *channel*, over which it talks with the followers.
+- The address of the leader's channel.
 - A secret, from which the ranks derive the key that authenticates their connections.
 - The address of the *siblings' store*. The leader hosts it, and the ranks exchange values in it.
 """

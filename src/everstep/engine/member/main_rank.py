@@ -103,6 +103,6 @@ class MainRank:
 
 def _may_be_main(runtime: MemberRuntime) -> bool:
     # Suppose that this group has failed and joined again, and that all older members then finish
-    # the job. This group is now *relieved* (core/lighthouse/state/ending.py). It must not become
-    # the main group, because saving the final model is the task of one of the older members.
+    # the job. This group is now relieved (core/lighthouse/state/ending.py). It must not become the
+    # main group, because saving the final model is the task of one of the older members.
     return runtime.group_rank == 0 and not runtime.replica.departure.is_relieved

@@ -1,8 +1,8 @@
 """Shows the rank monitor what the training thread does, so scripts need no heartbeats of their own.
 
 The monitor runs in the agent's process, and reads this worker's heartbeats and sections from a
-*page* of shared memory (monitor/beats.py). A *section* is a named span of time. The Manager writes
-a heartbeat for each step. While it waits, reduces, votes or recovers, it keeps a section open.
+*page* of shared memory (monitor/beats.py). The Manager writes a heartbeat for each step. While it
+waits, reduces, votes or recovers, it keeps a section open.
 
 `here` is the object that writes this process's page. Only timekeeper.py, which tracks where a
 Manager's time goes, calls this module.

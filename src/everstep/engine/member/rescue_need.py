@@ -1,7 +1,6 @@
 """Says when a group must rescue its state (rescue.py), from what its leader's machine knows.
 
-A *holder* is a group that has the job's newest state. The holders that a group is sure of are those
-that made its last step, and are still in its quorum.
+The holders that a group is sure of are those that made its last step, and are still in its quorum.
 """
 
 import time

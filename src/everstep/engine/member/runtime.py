@@ -265,7 +265,7 @@ class MemberRuntime:
         return open_transport(self.transport, place)
 
     def waiting(self) -> contextlib.AbstractContextManager[None]:
-        """Mark the training thread as waiting. This is for parts that exist before the timekeeper."""
+        """Mark the training thread as waiting, for parts that exist before the timekeeper."""
         return self.timekeeper.waiting()
 
     def _make_machine(self, config: ReplicaConfig) -> Replica | Follower:

@@ -63,7 +63,7 @@ class OwnRank(Protocol):
         """Do as `check`, but wait that long for such an error."""
 
     def has_left_without_sibling(self) -> bool:
-        """Return whether the group has left the job, and the script of one of its ranks has ended."""
+        """Return whether the group has left the job, and one of its ranks' scripts has ended."""
 
     def waiting(self) -> contextlib.AbstractContextManager[None]:
         """Mark the training thread as waiting during a block."""

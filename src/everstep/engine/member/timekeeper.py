@@ -3,9 +3,9 @@
     Timekeeper --> Stopwatch (core/member/stopwatch.py) --> heartbeats, metrics, the job's time
                --> Phases (phases.py) --> the rank monitor
 
-The Stopwatch adds up the time in categories (*accounts*), and everything in this process reads the
-times from it. The rank monitor, which detects hangs, runs in another process and cannot read the
-Stopwatch. So the Timekeeper also writes each change to the monitor's shared memory.
+The Stopwatch adds up the time in its accounts, and everything in this process reads the times from
+it. The rank monitor, which detects hangs, runs in another process and cannot read the Stopwatch. So
+the Timekeeper also writes each change to the monitor's shared memory.
 """
 
 import contextlib

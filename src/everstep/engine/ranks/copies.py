@@ -1,8 +1,8 @@
 """Keeps the copies of a module equal on the ranks of a replica group.
 
 The copies begin with the weights of rank 0, and a part of the weights is compared after every step.
-copied_gradients.py averages their gradients, and shared_buffers.py shares their buffers. The ranks
-of one group are *siblings*, and siblings.py has the collectives among them.
+copied_gradients.py averages their gradients, and shared_buffers.py shares their buffers.
+siblings.py has the collectives among the ranks.
 """
 
 import logging

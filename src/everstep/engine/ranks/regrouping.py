@@ -1,9 +1,9 @@
 """Asks `everstep run` to restart its workers as replica groups.
 
-By default the agent (`everstep run`) starts all workers as one torch.distributed *world*, as
-torchrun does, since a model may be sharded over all of them. Only the script knows whether its
-ranks hold copies of the model instead. If they do, they can run as replica groups, and the job can
-go on when some of them die.
+By default the agent (`everstep run`) starts all workers as one torch.distributed world, as torchrun
+does, since a model may be sharded over all of them. Only the script knows whether its ranks hold
+copies of the model instead. If they do, they can run as replica groups, and the job can go on when
+some of them die.
 """
 
 import threading

@@ -57,7 +57,7 @@ def parameters_of(module: torch.nn.Module) -> Iterator[Place]:
 class ModuleBuffers:
     """Some tensors of a module, which are read and written together.
 
-    A *snapshot* is a flat tensor of their bytes, so any dtype will do. It begins with one flag per
+    A snapshot is a flat tensor of their bytes, so any dtype will do. It begins with one flag per
     tensor, which is 1 if the snapshot contains that tensor. A tensor whose shape or dtype has
     changed since this object was made, such as a cache that grows, is left out and never written.
     """

@@ -1,10 +1,8 @@
 """Records the reductions of the current step, so that the step can be completed after a failure.
 
-A *unit* is a set of reductions whose results the script gets together: those of a whole backward
-pass, or a single allreduce that the script has called. Once any member's script has a unit's
-results, they are *final*, and nobody reduces that unit again. After a failure, a member that lacks
-final results copies them from the members that have them. The remaining units are reduced again in
-the new quorum, from their saved inputs.
+Once any member's script has a unit's results, they are *final*, and nobody reduces that unit again.
+After a failure, a member that lacks final results copies them from the members that have them. The
+remaining units are reduced again in the new quorum, from their saved inputs.
 """
 
 import dataclasses

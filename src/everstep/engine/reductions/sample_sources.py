@@ -1,9 +1,9 @@
-"""Lets each sampler or loader of a script (each *source*) learn what all members have drawn.
+"""Lets each sampler or loader of a script learn what all members have drawn.
 
-Members report their samples in a *step header* (header.py), a small matrix that is reduced with the
-gradients of each backward pass. Each member fills one row of it, a `Contribution`. That is enough
-for one source. With several sources, each source also gets a header of its own, a *source header*.
-One extra reduction carries all the source headers.
+The step's header (header.py) is reduced with the gradients of each backward pass. Each member fills
+one row of it, a `Contribution`. That is enough for one source. With several sources, each source
+also gets a header of its own, a *source header*. One extra reduction carries all the source
+headers.
 
 The extra reduction is in the same unit as the step header and the gradients. After a failure, a
 unit is either kept or reduced again as a whole (reduction_log.py). So a source counts a batch as

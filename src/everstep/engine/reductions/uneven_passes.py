@@ -123,9 +123,8 @@ class UnevenPasses:
 
         `members` are those that made the committed step. All of them get the same answer.
         """
-        # The fingerprint of the members is their count and their highest *incarnation*, which is
-        # the serial number of a group's start. A group that leaves lowers the count. A group that
-        # starts later brings a higher incarnation.
+        # The fingerprint of the members is their count and their highest incarnation. A group that
+        # leaves lowers the count. A group that starts later brings a higher incarnation.
         fingerprint = [
             len(members),
             max((member.incarnation for member in members), default=0),

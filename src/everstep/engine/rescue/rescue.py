@@ -1,4 +1,4 @@
-"""Saves the last committed step when the job's state is in danger. Such a save is a *rescue*.
+"""Saves the last committed step when the job's state is in danger.
 
 A group that holds the newest state rescues it in three cases (rescue_need.py):
 

@@ -1,4 +1,4 @@
-"""The training thread's part in rescues (rescue.py), as the Engine calls it.
+"""The training thread's part in rescues (rescue.py), as the Engine and the ScriptLoop call it.
 
 It notes where the script's state is that of a committed step, lets the rescue thread in, and says
 which of the script's exceptions deserve a rescue. Without a Checkpointer it does nothing.

@@ -1,7 +1,7 @@
 """Keeps track of the modules that a script has wrapped in es.DistributedDataParallel.
 
 It also checks that optimizers update only weights whose gradients are averaged over the groups, and
-only after the groups have agreed on the step. The groups agree by a *vote* at each step's end.
+only after the groups have agreed on the step.
 """
 
 from collections.abc import Iterable, Iterator
@@ -113,7 +113,7 @@ class WrappedModules:
     def refuse_early_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Raise ConfigError if this optimizer, which is about to step, trains a wrapped module.
 
-        The engine calls this if a torch optimizer's `step()` comes before the vote. Only the
+        The ScriptLoop calls this if a torch optimizer's `step()` comes before the vote. Only the
         optimizer's first parameter is checked. `_is_inner_optimizer` explains the one exception.
         """
         first = next(_parameters_of(optimizer), None)

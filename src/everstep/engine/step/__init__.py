@@ -3,6 +3,5 @@
 Begin with stepper.py, whose one loop makes the moves that the member's machine asks for. voter.py
 casts the vote.
 
-An *attempt* is one try at a step. A *move* is what the machine tells the training thread to do
-next. A *ballot* is what one rank says of an attempt, and the *vote* combines the members' ballots.
+The words of the machine, such as move and ballot, are in core/member/__init__.py.
 """

@@ -3,12 +3,11 @@
 The members notice such a *mismatch* before anybody uses a result (collectives/votes.py). The
 Stepper then calls the functions here, on every member. There are two ways out:
 
-- An *optional* reduction is one that the step can do without. If the mismatch involves one, the
-  members may stop making them, and train on. The Stepper tries this only in groups of one rank.
+- If the mismatch involves an optional reduction, the members may stop making those, and train
+  on. The Stepper tries this only in groups of one rank.
 - Otherwise the members find the group whose script is the odd one, and that group ends.
 
-A *learner* follows the steps while it copies the state, and the others are *full members*
-(running_along.py). A learner whose script differs only steps aside.
+A learner whose script differs only steps aside.
 """
 
 from typing import NoReturn

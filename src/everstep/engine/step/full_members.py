@@ -1,10 +1,9 @@
 """A view of the quorum's process group that hides the joiners which still copy the state.
 
-Such a joiner is a *learner*, and the other members are *full members*. A learner takes part
-in every operation and gets every result, but contributes nothing: its input is replaced by the
-neutral element, such as 0 for a sum. So the reductions of a step need not know about
-learners. This view's size and ranks count only the full members. A learner needs a valid
-rank too, and borrows that of the last full member.
+A learner takes part in every operation and gets every result, but contributes nothing: its input is
+replaced by the neutral element, such as 0 for a sum. So the reductions of a step need not know
+about learners. This view's size and ranks count only the full members. A learner needs a valid rank
+too, and borrows that of the last full member.
 """
 
 import dataclasses

@@ -1,13 +1,10 @@
 """The extra work in each step while a joiner copies the state and the others keep training.
 
-Such a joiner *runs along*, and is a *learner*: it follows the steps without contributing.
-The members that have the state are *full members* (core/member/learners.py).
+The rules for such a learner, and its stages, are in core/member/learners.py.
 
 The Stepper calls this at the beginning of a step, before its vote, and at its end. At these points
 a full member offers its state for reading (serving.py), and a learner copies or checks the
 state of one of them, its donor (catching_up.py). docs/protocol.md has the rules, P1 to P7.
-
-A learner's *stage* is its progress: ENTERED, FETCHING, CHECKING, and at last FULL.
 """
 
 from typing import NoReturn
@@ -63,7 +60,7 @@ class RunningAlong:
     def prepare_to_join(self) -> bool:
         """Fetch a running job's weights if needed, and return whether to allow running along."""
         first_weights = self._catch_up.first_weights
-        # A script may make a forward pass before its first step. The Engine may have set a hook
+        # A script may make a forward pass before its first step. The ScriptLoop may have set a hook
         # that fetches the job's weights for such a pass. From here on the hook is not needed.
         first_weights.stop_watching()
         if self.mode is JoinMode.WAIT:

@@ -8,14 +8,9 @@ the moves, and everything here runs on the training thread.
 The longer moves have files of their own: recovering.py settles, fetching.py recovers, voter.py
 votes, and unequal_digests.py compares. This file keeps the order of the moves, and the reductions.
 
-An *attempt* is one try at a step. A *unit* is the reductions whose results the script gets at once,
-such as those of one backward pass. The *reduction log* holds the attempt's units
-(reduction_log.py). A *header* is a small reduction that tells every member which samples each has
-put into the step (header.py).
-
-An *optional* reduction is one that the step can do without. There is one kind: the broadcast of a
-module's buffers before a forward pass (shared_buffers.py). That broadcast works only while all
-members make the same number of forward passes.
+There is one kind of optional reduction: the broadcast of a module's buffers before a forward pass
+(shared_buffers.py). That broadcast works only while all members make the same number of forward
+passes.
 
 `runtime.process_group` is the process group that connects this rank with the same rank of the
 other replica groups. But `runtime.group_rank` and `runtime.group_size` are about this replica
@@ -91,7 +86,7 @@ class Stepper:
         contribution: Callable[[bool], tuple[Contribution, Reduction | None]],
         ends_iteration: Callable[[], bool],
     ) -> None:
-        """`contribution` and `ends_iteration` are callbacks into the Engine.
+        """`contribution` and `ends_iteration` call back into the Engine and the gate.
 
         `contribution(is_of_backward)` is called for each header. It returns the samples that this
         rank has drawn, and an extra reduction to make together with the header, or None.
@@ -126,7 +121,7 @@ class Stepper:
         # The most recently logged reason for the current wait. It is kept so as not to repeat it.
         self._logged_wait = ""
 
-    # ---- what the Engine calls
+    # ---- what the Engine and the ScriptLoop call
 
     @property
     def is_in_step(self) -> bool:

@@ -5,9 +5,8 @@ differ, the state machine asks for the move Compare, and the Stepper calls `reso
 member. The members first take over the settings of the oldest group. If the weights differ too,
 comparison.py finds out which members differ, and this file acts on its verdict.
 
-A *learner* is a joiner that still copies the state. It runs this code too, and gets the
-result of every collective. But its own settings and weights are not compared: the process group
-that is used here ignores its inputs (full_members.py).
+A learner runs this code too, and gets the result of every collective. But its own settings and
+weights are not compared: the process group that is used here ignores its inputs (full_members.py).
 """
 
 from collections.abc import Callable
@@ -59,7 +58,7 @@ class UnequalDigests:
         if finding.text:
             self._runtime.log.warning("%s", finding.text)
         has_no_majority = finding.verdict is Verdict.NO_MAJORITY
-        # With `on_difference="level"`, weights without a majority are made equal (*levelled*).
+        # With `on_difference="level"`, weights without a majority are levelled.
         levels_without_majority = self._comparison.levels_without_majority
         difference = Difference.NONE
         if finding.verdict is Verdict.ROUNDING or (has_no_majority and levels_without_majority):

@@ -1,9 +1,9 @@
 """The numbers that the members exchange in a vote, and what their minimum means.
 
-The *vote* decides whether a step commits. It is one reduction with MIN over all members. Most
-values are sent twice, as x and as -x. That yields both the minimum and the maximum of x: if two
-members have x = 5 and x = 7, the results are 5 and -7. So every member learns whether all members
-sent the same value.
+The vote decides whether a step commits. It is one reduction with MIN over all members. Most values
+are sent twice, as x and as -x. That yields both the minimum and the maximum of x: if two members
+have x = 5 and x = 7, the results are 5 and -7. So every member learns whether all members sent the
+same value.
 """
 
 from collections.abc import Sequence

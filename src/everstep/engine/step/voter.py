@@ -1,11 +1,8 @@
 """Casts this rank's vote on a step, and exchanges it with the other members.
 
 The Stepper calls this on the training thread, once the script has every result of the step. The
-rank hands a *ballot* to the member's state machine: its yes or no, with a record of how it has
-computed the step. The ballots of a group's ranks make up the group's *vote*, which travels as a
-few numbers (vote.py). The machine gets the result, and commits or aborts the step.
-
-A *learner* follows the steps while it copies the state (running_along.py).
+rank hands its ballot to the member's machine, and the group's vote travels as a few numbers
+(vote.py). The machine gets the result, and commits or aborts the step.
 """
 
 import dataclasses
@@ -28,9 +25,9 @@ from everstep.engine.step.vote import END_OF_STEP, decode_vote, encode_vote
 class AttemptRecord:
     """What the Stepper gathers during one attempt at a step, for the ballot and the result."""
 
-    # A *header* tells all members which samples each has drawn (header.py). The Stepper adds one
-    # for each backward pass whose gradients are reduced. It also adds one if the step begins with
-    # another reduction, such as `manager.allreduce`, or if the step reduces nothing.
+    # The Stepper adds a header for each backward pass whose gradients are reduced. It also adds one
+    # if the step begins with another reduction, such as `manager.allreduce`, or if the step reduces
+    # nothing.
     headers: list[StepHeader] = dataclasses.field(default_factory=list)
     # The digest of the weights that the step began with, once it is computed.
     weights: int | None = None
@@ -81,7 +78,6 @@ class Voter:
             # Learners do not count towards min_replicas.
             _, full_members = self._along.without_learners(quorum)
             objection = f"{len(full_members.members)} replica groups are fewer than min_replicas"
-        # A *stage* says how far a learner has got with copying the state.
         stage = self._along.before_vote(quorum)
         vote = self._runtime.cast_ballot(
             self._ballot(begun, attempt, reduction_log, objection, stage)
@@ -109,8 +105,8 @@ class Voter:
         stage: CatchUpStage,
     ) -> Ballot:
         """Return this rank's ballot, with a record of how the rank has computed the step."""
-        # A *unit* is the reductions whose results the script gets at once. `needed_units` leaves
-        # out the optional ones, which broadcast a module's buffers before a forward pass.
+        # `needed_units` leaves out the optional units, which broadcast a module's buffers before a
+        # forward pass.
         first_unit = reduction_log.needed_units[0]
         contributions = merge_headers(attempt.headers)
         assert first_unit.issued_in is not None

@@ -1,5 +1,7 @@
 """Writes, reads and deletes a Checkpointer's files. docs/checkpoints.md describes them for users.
 
+Begin with files.py, and then saving.py. A *part* is the bytes of one value or shard in a data file.
+
 | file | subject |
 |---|---|
 | storage.py | calls to a disk or an object store, which are tried again when they fail |

@@ -1,6 +1,6 @@
 """What a Checkpointer tells the agent: how the job's last save has ended.
 
-The *agent* is the process of `everstep run` that has started this worker. There may be none.
+A worker that `everstep run` has not started has no agent.
 """
 
 import atexit

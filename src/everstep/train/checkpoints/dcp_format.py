@@ -1,7 +1,7 @@
 """Writes and reads the file format of torch.distributed.checkpoint, without using collectives.
 
-A data file is a sequence of *parts*, each of which `torch.load` reads. `.metadata` is a pickle that
-says which part holds which value, or which *box* (a rectangular slice) of which tensor.
+`torch.load` reads each part of a data file. `.metadata` is a pickle that says which part holds
+which value, or which *box* (a rectangular slice) of which tensor.
 
 torch's own `save` and `load` are not used: they need a process group, overwrite existing files, and
 treat a failed look-up as a missing file. Only torch's load planner is used, for resharding.

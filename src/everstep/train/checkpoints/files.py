@@ -15,7 +15,7 @@ Three ids say who has written a checkpoint, from the longest-lived to the shorte
 
 - The *job's name* stays the same over all starts, since a job that resumes from a checkpoint
   inherits the name in it. By this name a job knows which checkpoints it may delete (pruning.py).
-- The *history* changes whenever the job begins again, at step 0 or from a checkpoint. One history
+- The history changes whenever the job begins again, at step 0 or from a checkpoint. One history
   at a time owns the folder (ownership.py).
 - WRITER stands for the replica group that writes. It changes with the history, and also when that
   group restarts. No writer overwrites another's data: if the step's folder already has data, the

@@ -1,6 +1,6 @@
 """Decides who may write and delete in a folder of checkpoints, when several jobs use the same one.
 
-The owner is a *history*: one unbroken run of a job's steps, from step 0 or from a checkpoint.
+The owner is a history.
 
 A file cannot show whether its writer is still alive, and a restarted job must not have to wait. So
 a new history always takes the folder over. If the former owner still runs, it notices the takeover

@@ -24,8 +24,7 @@ from everstep.train.checkpoints import dcp_format, files, tree
 from everstep.train.checkpoints.files import METADATA, Damaged, Intent, Proof
 from everstep.train.checkpoints.storage import GivenUp, Storage, StorageFailed
 
-# A *part* is the bytes of one value or shard in a data file. Parts that lie side by side are read
-# in one request, up to this size.
+# Parts that lie side by side are read in one request, up to this size.
 _REQUEST_BYTES = 32 << 20
 # Bytes may also be corrupted in transit. So damage counts only after this many bad reads in a row.
 _READ_TRIES = 3

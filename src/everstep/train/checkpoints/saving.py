@@ -166,8 +166,8 @@ class Saving:
         parts = {
             receipt.file: tuple(entry.part for entry in receipt.entries) for receipt in receipts
         }
-        # A data file is a sequence of *parts*, one for each value, and must end where its last part
-        # ends. There is always a last part: each rank writes at least its state's layout (tree.py).
+        # A data file must end where its last part ends. There is always a last part: each rank
+        # writes at least its state's layout (tree.py).
         for file, (*_, last) in parts.items():
             if sizes.get(file) != last.offset + last.length:
                 raise NotWritten(f"{self.url}/{file} does not have the size that was written")

@@ -1,4 +1,4 @@
-"""Splits a state into named tensors and a *tree* of everything else, and rebuilds it from them.
+"""Splits a state into named tensors and a tree of everything else, and rebuilds it from them.
 
 Tensors are stored under their usual names, such as `model.weight`, so any tool that reads torch's
 format finds them. One more entry, `everstep.tree`, keeps what that format loses: integer keys,
@@ -178,7 +178,7 @@ class StateCopy:
     def _manifest(self) -> Manifest:
         """Return this rank's tree as a Manifest.
 
-        A Manifest places tensors in numbered *regions* of bytes. Here each tensor has its own.
+        A Manifest places tensors in numbered regions of bytes. Here each tensor has its own.
         """
         nodes = tuple(
             TensorNode(

@@ -6,8 +6,8 @@ There are three ways to seek to that batch. The first that the shard's loader su
 2. For a DataLoader over a map-style dataset, load only the remaining indices.
 3. Read from the beginning, and drop the batches that were already trained on (*committed*).
 
-The ranks of a group take the loader's batches in turn. A *batch set* is one batch for each rank.
-So `start_batch`, `committed` and `LoaderState.batches` all count batch sets.
+The ranks of a group take the loader's batches in turn. So `start_batch`, `committed` and
+`LoaderState.batches` all count batch sets.
 """
 
 import itertools

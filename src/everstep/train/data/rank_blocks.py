@@ -1,10 +1,5 @@
 """Follows this rank's batches of a DistributedSampler, from the DataLoader to their commit.
 
-A *block* is the samples of one batch, given by their *positions* in the stream of all epochs. A
-replica group's samples are split into *shares*, usually one for each of its ranks. A step deals its
-blocks out in turn to the shares of all groups, and a share's place in that order is its *slot*
-(sample_stream.py). For example, 3 groups with 4 shares each have 12 slots.
-
 A DataLoader's workers fetch ahead, so this rank's blocks pass through these places:
 
     drawn for the loader  ->  `_prefetched`  ->  given to the script  ->  `used`  ->  committed
@@ -85,8 +80,8 @@ class RankBlocks:
     def update_slot(self) -> None:
         """Work out this rank's slot and number of blocks from the members of the step at hand."""
         members, me = self._engine.participant.members()
-        # `groups` is in the order of the slots. The *contributors* come first: the groups that made
-        # the latest committed step. The new members follow.
+        # `groups` is in the order of the slots. The contributors come first, and the new members
+        # follow.
         #
         # A contributor that has died since still has its slots in this step. Members learn of a
         # death at different times. If each member renumbered the slots as soon as it knew, two
@@ -158,8 +153,8 @@ class RankBlocks:
             return 0
 
         # With `global_batch_size`, every step is meant to commit `usual_blocks` blocks. A step in
-        # which a group has died commits fewer, and the missing blocks are *owed*. The epoch's
-        # remaining steps make up for the owed blocks, by taking *extra* blocks.
+        # which a group has died commits fewer, and the missing blocks are owed. The epoch's
+        # remaining steps make up for the owed blocks, by taking extra blocks.
         #
         # All ranks of a group must draw equally often, so a step takes its extra blocks in *sets*.
         # A set gives one more block to each share of one group. With 4 shares, a set has 4 blocks.

@@ -1,7 +1,6 @@
 """Turns a DistributedSampler's positions into indices of the dataset, shuffled for each epoch.
 
-*Positions* number the samples of all epochs in a row. With a dataset of 100 samples, position 250
-is the sample at offset 50 in the order of epoch 2.
+With a dataset of 100 samples, position 250 is the sample at offset 50 in the order of epoch 2.
 """
 
 import torch

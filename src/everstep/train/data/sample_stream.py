@@ -1,15 +1,13 @@
 """Tracks which samples have been trained on, and divides the rest among the replica groups.
 
-Samples are numbered in one endless stream of positions, epoch after epoch. A step cuts the
-uncommitted positions into *blocks* of one batch each, and deals them out round-robin. A member's
-*slot* is its place in that order, so its j-th batch is block `j * slots + slot`. With three members
-and two batches each:
+A step cuts the uncommitted positions into blocks, and deals them out round-robin. So a member's
+j-th batch is block `j * slots + slot`. With three members and two batches each:
 
     block    0  1  2  3  4  5
     slot     0  1  2  0  1  2
 
 If the member in slot 1 dies, blocks 0, 2, 3 and 5 commit. The positions of blocks 1 and 4 become
-*holes*, which the next step draws first. So the stream depends on nothing but what was committed.
+holes, which the next step draws first. So the stream depends on nothing but what was committed.
 """
 
 from collections.abc import Iterable, Sequence
@@ -69,10 +67,10 @@ class SampleStream:
 def slots_of(last_contributors: Sequence[str], members: Sequence[str]) -> list[str]:
     """Return the member of each slot: the last step's contributors in order, then new members.
 
-    A *contributor* is a member that took part in the last committed step. It keeps its slot even if
-    it has died since, because members learn of a death at different times. Suppose that A, B and C
-    have the slots 0, 1 and 2, and A dies. If the slots moved up, C would take slot 1 as soon as it
-    knew. B may not know yet, and would draw the same samples.
+    A contributor keeps its slot even if it has died since the last committed step, because members
+    learn of a death at different times. Suppose that A, B and C have the slots 0, 1 and 2, and A
+    dies. If the slots moved up, C would take slot 1 as soon as it knew. B may not know yet, and
+    would draw the same samples.
     """
     known = set(last_contributors)
     return [*last_contributors, *(member for member in members if member not in known)]

@@ -3,14 +3,12 @@
 sampler.py commits each step here, and rank_blocks.py asks what this rank draws next. Every member
 commits the same steps, so the progress is equal on all of them.
 
-*Positions* number the samples of all epochs, and a *block* is the positions of one batch. A step
-deals its blocks out in turn to *slots*, one for each rank that draws samples (sample_stream.py).
 Without `global_batch_size` a step has one block for each slot.
 
 With `global_batch_size` the number of steps must not depend on failures. Suppose that it makes 16
-blocks a step, and one of four groups dies. The step commits with 12 blocks, so 4 blocks are *owed*.
+blocks a step, and one of four groups dies. The step commits with 12 blocks, so 4 blocks are owed.
 They are spread evenly over the epoch's end: each of its last four steps takes 17 blocks, of which
-one is an *extra* block.
+one is an extra block.
 
 The owed blocks are only a count, which decides how large steps are. They do not decide which
 samples a step draws: the very next step begins with the samples that the dead group had drawn.
@@ -84,7 +82,6 @@ class SamplerProgress:
         """
         if self.global_batch_size is None:
             return self.stream.first_uncommitted
-        # The *holes* are the positions before the cursor that are not committed.
         committed_samples = self.stream.cursor - len(self.stream.holes)
         return committed_samples + self._owed_samples
 

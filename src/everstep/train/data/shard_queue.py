@@ -3,9 +3,6 @@
 Shards are read in order, and a member (a replica group that trains) keeps its shard to the end. If
 a member dies, its shard is the next one to be handed out. The queue depends on the committed steps
 alone, so every member computes the same queue without communication.
-
-A member's *slot* is its number among the readers of a step. Its *path* is the shards that it may
-read in that step: its current one, and the one that follows if that ends.
 """
 
 from collections.abc import Mapping

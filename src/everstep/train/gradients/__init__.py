@@ -2,5 +2,6 @@
 
 Begin with reducer.py. shared_buffers.py does the same for buffers, such as BatchNorm's.
 
-To *overlap* is to reduce buckets while the backward pass still runs.
+A bucket (engine/reductions/) is *launched* when its reduction begins. To *overlap* is to launch
+buckets while the backward pass still runs.
 """

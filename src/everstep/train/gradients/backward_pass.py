@@ -1,8 +1,5 @@
 """Follows a backward pass for a Reducer (reducer.py): which buckets are ready, and when it ends.
 
-A *bucket* is a set of parameters whose gradients are reduced together (buckets.py). It is
-*launched* when its reduction begins.
-
 One `backward()` of the script may consist of several passes of autograd, since reentrant activation
 checkpointing runs a pass within a pass. Only the end of the outermost one counts.
 """

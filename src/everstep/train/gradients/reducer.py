@@ -4,8 +4,7 @@
     a gradient is ready         each bucket that is complete now is reduced
     the backward pass ends      the rest is reduced, and all results are waited for
 
-As in torch's DDP, a *bucket* is a set of parameters whose gradients are reduced together
-(buckets.py). train/ddp.py makes one Reducer for each module that a script wraps.
+train/ddp.py makes one Reducer for each module that a script wraps.
 
 trained_parameters.py keeps the buckets and the parameters' hooks, and backward_pass.py detects the
 end of a pass. The module's own hook, `BeforeForward`, is at the end of this file.
@@ -112,9 +111,9 @@ class Reducer:
         self._pass: BackwardPass | None = None
         self._pass_ends = PassEndWatcher()
 
-        # To *overlap* is to reduce buckets while the backward pass still runs. That is safe only if
-        # a gradient is final when its hook runs. It is not final if torch's DDP or FSDP1 changes it
-        # at the end of the pass, or if autograd adds to it twice in one pass.
+        # To overlap is safe only if a gradient is final when its hook runs. It is not final if
+        # torch's DDP or FSDP1 changes it at the end of the pass, or if autograd adds to it twice in
+        # one pass.
         self._may_overlap = not changes_gradients_at_the_end(module)
         # Whether the next pass does overlap. The first pass never does: it shows whether autograd
         # adds to a gradient twice. And no pass does if the script has wrapped several modules,
@@ -198,10 +197,10 @@ class Reducer:
     def _begin_step(self) -> None:
         """Begin the step, with the module's real parameters in place.
 
-        torch.func may have replaced the parameters with temporary tensors, the *stand-ins*.
-        Beginning a step may send, load or save the weights, so the stand-ins are set aside for that
-        time, and so they are for a rescue. But they stay in place if the step has begun already, or
-        if torch.compile is tracing this call.
+        torch.func may have replaced the parameters with stand-ins (stand_ins.py). Beginning a step
+        may send, load or save the weights, so the stand-ins are set aside for that time, and so
+        they are for a rescue. But they stay in place if the step has begun already, or if
+        torch.compile is tracing this call.
         """
         engine = self._engine
         if torch.compiler.is_compiling() or not (

@@ -1,9 +1,7 @@
 """Decides when a module's buffers, such as BatchNorm's statistics, are copied between groups.
 
 As under torch's DDP, each group has buffers of its own from one forward pass to the next, and
-`step()` leaves them alone. Of the groups that contributed to the most recent step, the one with the
-lowest rank is the *first group*. (A group that has just rejoined has not contributed yet.) The
-first group's buffers reach the others in two ways:
+`step()` leaves them alone. The first group's buffers reach the others in two ways:
 
     sent     A forward pass that trains begins with a broadcast of the current buffers, which are
              written into the module at once.
@@ -178,9 +176,9 @@ class SharedBuffers:
         if not self.are_shared:
             return False
         holds_part_of_model = copies is None and self._engine.participant.ranks_per_group > 1
-        # The broadcast is an *optional* reduction, which a step can do without. It works only while
-        # all groups make the same number of forward passes. Once the numbers differ, or are likely
-        # to, `makes_optional` is False.
+        # The broadcast is an optional reduction. It works only while all groups make the same
+        # number of forward passes. Once the numbers differ, or are likely to, `makes_optional` is
+        # False.
         return not holds_part_of_model and self._engine.participant.makes_optional
 
     def _save_for_rollback(self) -> torch.Tensor | None:

@@ -1,8 +1,8 @@
 """Follows which parameters of a wrapped module are trained, and keeps their buckets and hooks.
 
 Scripts freeze and unfreeze parameters, and GANs do so in every step. All members must freeze the
-same ones. Each set of trained parameters has *buckets* of its own: sets of parameters whose
-gradients are reduced together (buckets.py). Each Reducer (reducer.py) has one `TrainedParameters`.
+same ones. Each set of trained parameters has buckets of its own (buckets.py). Each Reducer
+(reducer.py) has one `TrainedParameters`.
 """
 
 import operator

@@ -157,7 +157,7 @@ class Agents:
         return []
 
     def fail(self, peer: Peer, why: str, now: float) -> list[Effect]:
-        """Treat the full member as failed, because its script or one of its processes failed."""
+        """Treat the whole member as failed, because its script or one of its processes failed."""
         member = peer.member
         out: list[Effect] = []
         # The link is closed from this side, because a forked child may keep it open.
