@@ -13,7 +13,7 @@ from everstep.errors import ConfigError, LighthouseRefused
 from everstep.link.operate import Subscription, ask, job_report, job_status
 from everstep.link.subscribe import target
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import run_command, script, stderr_of
+from tests.kit.agents import script, start_agent, stderr_of
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
 
@@ -32,7 +32,7 @@ def test_the_commands_in_the_agents_log_run_as_they_stand(spawn: Spawner, tmp_pa
     token.write_text("a token of a job")
     options = ["--rdzv-id", JOB, "--token-file", os.path.relpath(token), "--no-standby"]
     end = tmp_path / "end"
-    agent = run_command(spawn, tmp_path, *options, script(tmp_path, WAITS), str(end))
+    agent = start_agent(spawn, tmp_path, *options, script(tmp_path, WAITS), str(end), as_typed=True)
     wait_until(lambda: "waits" in agent.stdout_path.read_text())
 
     def paste(name: str) -> str:

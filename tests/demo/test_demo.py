@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from everstep.exit_codes import ExitCode
+from tests.kit.agents import start_agent
 from tests.support import proc
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
@@ -72,9 +73,9 @@ def test_whatever_ends_the_demo_ends_all_that_it_has_started(
 
 
 @pytest.mark.soak
-def test_the_demos_worker_trains_until_it_is_asked_to_leave(spawn: Spawner) -> None:
-    run = ["-m", "everstep.cli", "run", "--replica-groups", "2", "-m", "everstep.demo.worker"]
-    job = spawn(run, env={"CUDA_VISIBLE_DEVICES": ""})
+def test_the_demos_worker_trains_until_it_is_asked_to_leave(spawn: Spawner, tmp_path: Path) -> None:
+    arguments = ["--replica-groups", "2", "-m", "everstep.demo.worker"]
+    job = start_agent(spawn, tmp_path, *arguments, as_typed=True, CUDA_VISIBLE_DEVICES="")
     job.expect_line("2 groups", DEADLINE_S)
     job.kill(signal.SIGINT)
     assert job.wait(END_S) == ExitCode.DRAINED

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.kit.agents import run_command, script
+from tests.kit.agents import script, start_agent
 from tests.launcher.workers.test_step_watch import PATIENCE_S, wait_for
 from tests.support.ports import reserved_port
 from tests.support.waiting import wait_until
@@ -19,7 +19,7 @@ def test_the_node_that_came_last_tells_when_all_others_have_died(spawn, tmp_path
         options = f"--nnodes {nodes} {meeting} --no-standby --notify {hook.url} --log-level debug"
         agents = []
         for _ in range(nodes):
-            agents.append(run_command(spawn, tmp_path, *options.split(), path))
+            agents.append(start_agent(spawn, tmp_path, *options.split(), path, as_typed=True))
             wait_for(agents[-1], "this agent's turn")
         *others, last = agents
         last.expect_line("up", PATIENCE_S)

@@ -97,10 +97,6 @@ class Rain(Job):
         self._step_at = time.monotonic()
         self.done: dict[str, int] = dict.fromkeys(KINDS, 0)
 
-    def __enter__(self) -> "Rain":
-        super().__enter__()
-        return self
-
     def __exit__(self, *details: object) -> None:
         super().__exit__(*details)
         self._faults.close()

@@ -13,7 +13,6 @@ from everstep.core.types import Cause, worker_name
 from tests.faults.agent import StandInAgent, name_of, token_of
 from tests.kit.job import Job, Running, assert_nothing_lost, assert_same_bits
 from tests.kit.outage import OutageJob
-from tests.kit.ranks import RankedJob
 from tests.support.processes import Spawner
 
 SOON_S = 5.0  # on a machine that does other things, too
@@ -140,7 +139,7 @@ def test_a_report_of_another_process_that_has_the_same_token_changes_nothing() -
 
 
 def test_the_death_of_any_rank_fails_its_group_at_once() -> None:
-    with RankedJob(2, ranks=2, heartbeat_timeout_s=20.0) as job, StandInAgent(job.address) as agent:
+    with Job(2, ranks=2, heartbeat_timeout_s=20.0) as job, StandInAgent(job.address) as agent:
         for group in range(2):
             job.start_team(
                 group, {rank: {"agent_token": token_of(group, rank)} for rank in range(2)}

@@ -12,14 +12,13 @@ import pytest
 from everstep.core.events import EventKind
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
-from tests.kit.job import assert_nothing_lost
-from tests.kit.ranks import RankedJob, assert_ranks_agree, samples_by_step
+from tests.kit.job import Job, assert_nothing_lost, assert_ranks_agree, samples_by_step
 from tests.support.ports import reserved_port
 from tests.support.processes import Spawner
 
 
 def test_two_groups_of_two_ranks_hold_two_shards_and_draw_each_sample_once() -> None:
-    with RankedJob(2) as job:
+    with Job(2, ranks=2) as job:
         job.start_teams()
         members = job.everyone()
         job.until_steps(members, 20)
@@ -41,7 +40,7 @@ def test_two_groups_of_two_ranks_hold_two_shards_and_draw_each_sample_once() -> 
 def test_a_rank_killed_anywhere_ends_its_group_alone_and_the_group_comes_back() -> None:
     """One job, group 1 started again after each kill: the others commit every step, the one of the kill included."""
     kills = [(1, "backward"), (0, "vote"), (1, "clip"), (0, "optimizer")]
-    with RankedJob(3, heartbeat_timeout_s=10.0) as job:
+    with Job(3, ranks=2, heartbeat_timeout_s=10.0) as job:
         job.start_teams({(1, kills[0][0]): {"die_in": kills[0][1], "after_steps": 5}})
         survivors = job.everyone(1)
         job.until_steps(survivors, 5)
@@ -71,7 +70,7 @@ def test_a_rank_killed_while_its_group_recovers_costs_nobody_a_step() -> None:
     """No rank applies its part while another may not get one; one that dies as it lets go of the donors, or applies,
     takes its group along. By then some of the donors' ranks may have gone on, and others not.
     """
-    with RankedJob(2, heartbeat_timeout_s=10.0) as job:
+    with Job(2, ranks=2, heartbeat_timeout_s=10.0) as job:
         job.start_teams()
         survivors = job.team[0]
         job.until_steps(job.everyone(), 5)
@@ -114,7 +113,7 @@ def test_a_donors_ranks_whose_forward_passes_need_each_other_are_let_go_together
 ) -> None:
     """A joiner dies when one has been let go: it waits in its forward pass for the other, whose quorum is gone."""
     files = (str(tmp_path / str(number)) for number in itertools.count())
-    with RankedJob(2, heartbeat_timeout_s=10.0) as job:
+    with Job(2, ranks=2, heartbeat_timeout_s=10.0) as job:
         for group in range(2):
             job.start_team(group, forward_file=next(files))
         survivors = job.team[0]
@@ -133,7 +132,7 @@ def test_a_donors_ranks_whose_forward_passes_need_each_other_are_let_go_together
 
 @pytest.mark.soak
 def test_a_group_founds_no_history_with_the_state_that_only_one_of_its_ranks_had_fetched() -> None:
-    with RankedJob(2, heartbeat_timeout_s=20.0) as job:
+    with Job(2, ranks=2, heartbeat_timeout_s=20.0) as job:
         job.start_teams()
         job.until_steps(job.everyone(), 5)
         job.kill(job.team[0][1])
@@ -167,7 +166,7 @@ def test_a_group_founds_no_history_with_the_state_that_only_one_of_its_ranks_had
 
 @pytest.mark.soak
 def test_the_objection_of_one_rank_aborts_the_step_on_every_rank_of_every_group() -> None:
-    with RankedJob(2) as job:
+    with Job(2, ranks=2) as job:
         job.start_teams({(0, 0): {"object_at_step": 6}, (1, 1): {"object_at_step": 8}})
         members = job.everyone()
         job.until_steps(members, 10)
@@ -185,7 +184,7 @@ def test_the_objection_of_one_rank_aborts_the_step_on_every_rank_of_every_group(
 @pytest.mark.soak
 def test_a_notice_frees_followers_from_a_reduction_that_would_never_end() -> None:
     """The peer that they wait for is stopped, so no socket of it closes; only the leaders' links tell of it."""
-    with RankedJob(3, heartbeat_timeout_s=20.0) as job:
+    with Job(3, ranks=2, heartbeat_timeout_s=20.0) as job:
         job.start_teams({(1, 1): {"die_in": "backward", "at_step": 6, "signal": signal.SIGSTOP}})
         survivors = job.everyone(1)
         leader, stopped = job.team[1]
@@ -207,7 +206,7 @@ def test_a_notice_frees_followers_from_a_reduction_that_would_never_end() -> Non
 
 @pytest.mark.soak
 def test_a_stopped_follower_gets_its_group_evicted_and_it_returns_with_its_peers_state() -> None:
-    with RankedJob(3, heartbeat_timeout_s=1.0) as job:
+    with Job(3, ranks=2, heartbeat_timeout_s=1.0) as job:
         job.start_teams()
         members, survivors = job.everyone(), job.everyone(1)
         job.until_steps(members, 5)
@@ -305,7 +304,7 @@ def test_two_torchruns_of_two_ranks_train_one_model(tmp_path: Path, spawn: Spawn
 
 @pytest.mark.parametrize("rank", [0, 1])
 def test_sigterm_to_one_rank_lets_its_whole_group_leave_and_no_step_fails(rank: int) -> None:
-    with RankedJob(2) as job:
+    with Job(2, ranks=2) as job:
         job.start_teams()
         stayers, leavers = job.team[0], job.team[1]
         job.until_steps(job.everyone(), 5)
@@ -329,7 +328,7 @@ def test_sigterm_to_one_rank_lets_its_whole_group_leave_and_no_step_fails(rank: 
 
 @pytest.mark.soak
 def test_a_group_of_ranks_that_puts_notices_off_goes_on_after_a_kill() -> None:
-    with RankedJob(3) as job:
+    with Job(3, ranks=2) as job:
         options = {"proactive_recovery": False, "collective_timeout_s": 3.0}
         job.start_teams({(1, 1): {"die_in": "backward", "at_step": 6}}, options=options)
         survivors = job.everyone(1)

@@ -57,25 +57,20 @@ class SharedJob(Job):
         self._ports = free_ports(2)
 
     def __enter__(self) -> "SharedJob":
-        os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
-        self.address = ",".join(f"127.0.0.1:{port}" for port in self._ports)
-        self.leader = self.start_lighthouse(self._ports[0])
-        self.leader.expect_line("listening on")
-        self.other = self.start_lighthouse(self._ports[1])
-        self.other.expect_line("stands by")
+        super().__enter__()
         self.start_all()
         self.until_steps(self.living(), 5)
         return self
 
+    def open_lighthouse(self) -> str:
+        self.leader = self.start_lighthouse(self._ports[0])
+        self.leader.expect_line("listening on")
+        self.other = self.start_lighthouse(self._ports[1])
+        self.other.expect_line("stands by")
+        return ",".join(f"127.0.0.1:{port}" for port in self._ports)
+
     def start_lighthouse(self, port: int) -> Spawned:
         return start_lighthouse(self._spawn, port, self._state)
-
-    def living(self) -> list[Running]:
-        return [member for member in self.running.values() if not member.has_ended]
-
-    def kill_group(self, group: int) -> None:
-        self.running[group].process.kill()
-        self.until_gone(self.running[group])
 
     def until_they_are(self, count: int) -> float:
         """How long it took until all that live train together."""

@@ -14,18 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes import Spawned, Spawner
+from tests.kit.agents import start_agent
+from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 240.0
-
-
-def everstep_run(spawn: Spawner, folder: Path, *arguments: str, **environment: str) -> Spawned:
-    """Start `everstep run` with the emulation, which lies on PYTHONPATH, and with these tests."""
-    paths = f"{os.environ['PYTHONPATH']}{os.pathsep}{ROOT}"
-    environment = {"PYTHONPATH": paths, "TMPDIR": str(folder), **environment}
-    return spawn(["-m", "everstep.cli", "run", *arguments], env=environment)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -65,7 +59,7 @@ class Job:
         options = ["--replica-groups", str(groups), "--nproc-per-node", str(ranks)]
         options += ["--max-restarts", "100", "--no-standby"]
         worker = [str(ROOT / "tests/gpu/worker.py"), str(folder), model]
-        self.agent = everstep_run(spawn, folder, *options, *worker, **environment)
+        self.agent = start_agent(spawn, folder, *options, *worker, as_typed=True, **environment)
 
     def until(self, is_wanted: Callable[[Report], bool]) -> Report:
         self.agent.expect_line(

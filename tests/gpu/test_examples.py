@@ -9,7 +9,8 @@ import pytest
 import torch
 
 from tests.gpu import EMULATED
-from tests.gpu.jobs import DEADLINE_S, ROOT, everstep_run
+from tests.gpu.jobs import DEADLINE_S, ROOT
+from tests.kit.agents import start_agent
 from tests.support import proc
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
@@ -23,7 +24,7 @@ def start(spawn: Spawner, folder: Path, example: str, *arguments: str, **environ
     script = str(ROOT / "examples" / example)
     # On a real machine the launcher gives each group a GPU of its own, and hides the others.
     environment["CUDA_VISIBLE_DEVICES"] = "0"
-    return everstep_run(spawn, folder, *TWO_GROUPS, script, *arguments, **environment)
+    return start_agent(spawn, folder, *TWO_GROUPS, script, *arguments, as_typed=True, **environment)
 
 
 def kill_a_worker(agent: Spawned) -> None:

@@ -1,1 +1,10 @@
-"""What tests of training are written with: a loop, and groups that run it (docs/testing.md)."""
+"""What tests of training are written with: a loop (loop.py), and three ways to start groups.
+
+- `run_groups` (groups.py) runs a function in each group, and returns the results. Take it unless
+  the test needs one of the others. returns.py builds a death and a return on it.
+- `Job` (job.py) lets a test strike from outside at a chosen moment, and follow each step of each
+  process. The processes run the scripts in worker/. outage.py lets its lighthouse die too.
+- `start_agent` (agents.py) starts `everstep run`, for tests of the launcher and of whole scripts.
+
+docs/testing.md has an example, and says which tests start their processes themselves.
+"""

@@ -1,6 +1,7 @@
-"""Agents as real processes for tests: `python -m tests.kit.agents PAUSE_S` and then what `everstep run` takes.
+"""Starts `everstep run` as a real process.
 
-PAUSE_S is the first pause between restarts of workers that fail at once; nobody wants to wait for that in a test.
+`python -m tests.kit.agents` takes the same arguments. It hardly pauses between restarts, logs bare
+messages, and fails if the agent has imported torch.
 """
 
 import logging
@@ -20,9 +21,9 @@ QUIET = {"TORCH_CPP_LOG_LEVEL": "ERROR", "EVERSTEP_LIGHTHOUSE": None, "EVERSTEP_
 
 def main() -> int:
     logging.basicConfig(level=logging.INFO, format="%(message)s")
-    settings = settings_of(sys.argv[2:], os.environ)
+    settings = settings_of(sys.argv[1:], os.environ)
     try:
-        code = run(settings, budget=BudgetPolicy(pause_s=float(sys.argv[1]), pause_max_s=0.1))
+        code = run(settings, budget=BudgetPolicy(pause_s=0.001, pause_max_s=0.1))
     except ConfigError as error:
         sys.stderr.write(f"everstep: {error}\n")
         return 90
@@ -31,20 +32,21 @@ def main() -> int:
 
 
 def start_agent(
-    spawn: Spawner, folder: Path, *arguments: str, pause_s: float = 0.0, **environment: str | None
+    spawn: Spawner, folder: Path, *arguments: str, as_typed: bool = False, **environment: str | None
 ) -> Spawned:
-    """`everstep run ARGUMENTS`. `folder`: what an agent that is killed leaves behind is left there."""
-    env = QUIET | {"PYTHONPATH": f"{ROOT / 'src'}:{ROOT}", "TMPDIR": str(folder)} | environment
+    """Start `everstep run ARGUMENTS`. Its script can import `tests.kit`.
+
+    An agent that is killed leaves its files in `folder`. With `as_typed` it is the command itself,
+    with the log that people see and the real pauses between restarts.
+    """
+    # The emulation of GPUs lies on the inherited path.
+    paths = filter(None, [os.environ.get("PYTHONPATH"), str(ROOT / "src"), str(ROOT)])
+    env = QUIET | {"PYTHONPATH": os.pathsep.join(paths), "TMPDIR": str(folder)} | environment
+    if as_typed:
+        return spawn(["-m", "everstep.cli", "run", *arguments], env=env)
     if "--no-standby" in arguments:  # nor does the script use torch: nobody needs a store
         env.setdefault("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
-    return spawn(["-m", "tests.kit.agents", str(pause_s or 1e-3), *arguments], env=env)
-
-
-def run_command(spawn: Spawner, folder: Path, *arguments: str) -> Spawned:
-    """Start `everstep run` with the log that people see. Its script can import `tests.kit`."""
-    paths = filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)])
-    env = QUIET | {"PYTHONPATH": os.pathsep.join(paths), "TMPDIR": str(folder)}
-    return spawn(["-m", "everstep.cli", "run", *arguments], env=env)
+    return spawn(["-m", "tests.kit.agents", *arguments], env=env)
 
 
 def script(folder: Path, source: str, name: str = "script.py") -> str:

@@ -36,22 +36,27 @@ class Processes:
     environment: dict[str, str] = dataclasses.field(default_factory=dict)
     # Each rank calls `init_process_group` before it makes its Manager.
     has_process_group: bool = False
+    # Without a Manager the script gets None for it, and shows what torch alone does.
+    has_manager: bool = True
     # A rank that raises has its traceback as its result, and the test goes on.
     may_fail: bool = False
 
 
-def run_groups(count, script, *arguments, on=None, **options):
+def run_groups(count, script, *arguments, on=None, lighthouse=None, **options):
     """Run `script(manager, group, *arguments)` in `count` groups, and return the results in order.
 
     Each group is a thread, unless `on` is a `Processes`. Then there is a result for each rank, and
     a `count` of 0 stands for one world without a lighthouse. es.Manager gets `options`.
+    A test that runs the lighthouse itself gives its address as `lighthouse`.
 
     What a script raises is raised here. A group that has crashed has no result if the others finish
     before it is back.
     """
-    settings = es.LighthouseSettings(port=0, **(PATIENT if on else {}))
-    with es.Lighthouse.in_thread(settings) as lighthouse:
-        job = _Job(lighthouse.address, count, script, arguments, options)
+    with contextlib.ExitStack() as stack:
+        if lighthouse is None:
+            settings = es.LighthouseSettings(port=0, **(PATIENT if on else {}))
+            lighthouse = stack.enter_context(es.Lighthouse.in_thread(settings)).address
+        job = _Job(lighthouse, count, script, arguments, options)
         return _in_processes(job, on) if on else _in_threads(job)
 
 
@@ -201,7 +206,7 @@ def _run_rank(job, on, group, environment, pipe):
     try:
         if on.has_process_group:
             dist.init_process_group("gloo")
-        with es.Manager(**job.options) as manager:
+        with es.Manager(**job.options) if on.has_manager else contextlib.nullcontext() as manager:
             try:
                 ending.result = job.script(manager, group, *job.arguments)
             except Crash:

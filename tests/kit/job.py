@@ -11,6 +11,8 @@ from multiprocessing.context import ForkServerProcess
 from pathlib import Path
 from typing import Any
 
+from torch.distributed import TCPStore
+
 import everstep as es
 from everstep.core.events import EventKind, JobEvent
 from everstep.lighthouse.app import Lighthouse
@@ -76,18 +78,24 @@ class Running:
 
 
 class Job:
-    """`with Job(groups) as job`: a lighthouse in this process, workers in their own."""
+    """`with Job(groups) as job`: a lighthouse in this process, workers in their own.
+
+    A group of one rank begins with `start`, and its latest start is `running[group]`. A group of
+    several `ranks` begins with `start_team`, and is `team[group]`. `all` has every process so far.
+    """
 
     def __init__(
         self,
         groups: int,
         *,
+        ranks: int = 1,
         network: Network | None = None,
         token_file: Path | None = None,
         **lighthouse: Any,
     ) -> None:
         """With a `network` the lighthouse and each group live on hosts of their own."""
         self.groups = groups
+        self.ranks = ranks
         self._network = network
         self._token_file = network.token_file if network is not None else token_file
         if network is not None:
@@ -97,6 +105,9 @@ class Job:
         self._settings = LighthouseSettings(port=0, **lighthouse)
         self._stack = contextlib.ExitStack()
         self.running: dict[int, Running] = {}
+        self.team: dict[int, list[Running]] = {}
+        # Each group of several ranks has a store on its host, as under torchrun.
+        self._stores: dict[int, TCPStore] = {}
         self.all: list[Running] = []
         self.address = ""
 
@@ -115,6 +126,7 @@ class Job:
         self._stack.close()
 
     def open_lighthouse(self) -> str:
+        """Start the lighthouse, and return its address. A subclass may make it a process."""
         with self._at("lighthouse"):
             return self._stack.enter_context(Lighthouse.in_thread(self._settings)).address
 
@@ -138,6 +150,17 @@ class Job:
     def start_all(self, plans: dict[int, dict[str, Any]] | None = None) -> None:
         for group in range(self.groups):
             self.start(group, **(plans or {}).get(group, {}))
+
+    def living(self) -> list[Running]:
+        return [member for member in self.running.values() if not member.has_ended]
+
+    def kill(self, member: Running) -> None:
+        assert member.process.pid is not None
+        os.kill(member.process.pid, signal.SIGKILL)
+
+    def kill_group(self, group: int) -> None:
+        self.kill(self.running[group])
+        self.until_gone(self.running[group])
 
     def until(
         self, is_reached: Callable[[], bool], what: str, deadline_s: float = DEADLINE_S
@@ -186,11 +209,7 @@ class Job:
 
     def stop(self, members: list[Running] | None = None) -> None:
         """Let these (all that live) end after the same step, some steps from here."""
-        members = (
-            members
-            if members is not None
-            else [r for r in self.running.values() if not r.has_ended]
-        )
+        members = members if members is not None else self.living()
         # and so do the others: who hears of the step last is not beyond it
         with _standing_still(members[0]):
             # on a busy machine they are further by now than what was heard of them
@@ -251,6 +270,57 @@ class Job:
             lines.append(f"group {r.plan.group} {state} step {r.step} " + " | ".join(r.logs[-6:]))
         return "\n".join(lines)
 
+    # ---- groups of several ranks
+
+    def start_team(
+        self, group: int, plans: dict[int, dict[str, Any]] | None = None, **plan: Any
+    ) -> list[Running]:
+        """`plans` are by rank; `plan` is everybody's."""
+        if group not in self._stores:
+            with self._at(str(group)):
+                self._stores[group] = TCPStore(
+                    "127.0.0.1", 0, is_master=True, wait_for_workers=False
+                )
+        place = {"ranks": self.ranks, "store_port": self._stores[group].port, **plan}
+        self.team[group] = [
+            self.start(group, rank=rank, **(place | (plans or {}).get(rank, {})))
+            for rank in range(self.ranks)
+        ]
+        self.running.pop(group)
+        return self.team[group]
+
+    def start_teams(
+        self, plans: dict[tuple[int, int], dict[str, Any]] | None = None, **plan: Any
+    ) -> None:
+        for group in range(self.groups):
+            self.start_team(
+                group, {r: p for (g, r), p in (plans or {}).items() if g == group}, **plan
+            )
+
+    def everyone(self, *but: int) -> list[Running]:
+        return [member for group, team in self.team.items() if group not in but for member in team]
+
+    def until_all_recover(self, team: list[Running]) -> None:
+        size = self.groups
+        self.until(
+            lambda: all(m.step > 0 and m.participants == size for m in team),
+            "the team trains with the others",
+        )
+        for member in team:
+            assert any(line.startswith("recovered step=") for line in member.logs), member.logs
+
+    def until_team_fails(self, group: int) -> None:
+        """One of its ranks is killed, which may first have to come to that point; then the others end soon."""
+        self.until(
+            lambda: any(m.has_ended for m in self.team[group]), f"a rank of group {group} ends"
+        )
+        self.until(
+            lambda: all(m.has_ended for m in self.team[group]), f"group {group} ends", deadline_s=15
+        )
+        for member in self.team[group]:
+            member.process.join(10)
+            assert member.process.exitcode not in (0, None), self.describe()
+
 
 @contextlib.contextmanager
 def _standing_still(member: Running) -> Iterator[None]:
@@ -285,3 +355,27 @@ def assert_nothing_lost(survivors: list[Running]) -> None:
         assert not lost, lost
         steps = [report["step"] for report in survivor.steps]
         assert steps == list(range(steps[0], steps[0] + len(steps)))
+
+
+def assert_ranks_agree(job: Job) -> None:
+    """Rank r of every group holds the same bits at the same lineage; the ranks of a group ended each step alike."""
+    for rank in range(job.ranks):
+        assert_same_bits([member for member in job.all if member.plan.rank == rank])
+    for team in (job.all[i : i + job.ranks] for i in range(0, len(job.all), job.ranks)):
+        outcomes = [
+            [(s["step"], s["committed"], s["participants"], s["why"]) for s in m.steps]
+            for m in team
+        ]
+        for each in outcomes[1:]:
+            both = min(len(each), len(outcomes[0]))
+            assert each[:both] == outcomes[0][:both]
+
+
+def samples_by_step(members: list[Running]) -> dict[int, list[int]]:
+    """The sample ids of each committed step, over all of these."""
+    found: dict[int, list[int]] = {}
+    for member in members:
+        for report in member.steps:
+            if report["committed"]:
+                found.setdefault(report["step"], []).extend(report["ids"])
+    return found

@@ -1,13 +1,11 @@
 """A job whose lighthouse is a process of its own, which may die and be started again on the same port."""
 
 import json
-import os
-import signal
 import urllib.request
 from pathlib import Path
 from typing import Any
 
-from tests.kit.job import Job, Running
+from tests.kit.job import Job
 from tests.support.ports import reserved_port
 from tests.support.processes import Spawned, Spawner
 
@@ -22,11 +20,10 @@ class OutageJob(Job):
         self.options = settings
         self.lighthouse: Spawned | None = None
 
-    def __enter__(self) -> "OutageJob":
-        os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
+    def open_lighthouse(self) -> str:
         self._port = self._stack.enter_context(reserved_port())
         self.start_lighthouse()
-        return self
+        return self.address
 
     def __exit__(self, *error: object) -> None:
         super().__exit__(*error)
@@ -55,12 +52,6 @@ class OutageJob(Job):
         self.lighthouse.expect_line("dies at")
         return self.lighthouse
 
-    def kill_group(self, group: int) -> None:
-        victim = self.running[group]
-        assert victim.process.pid is not None
-        os.kill(victim.process.pid, signal.SIGKILL)
-        self.until_gone(victim)
-
     def status(self) -> dict[str, Any]:
         """Of the job, as the lighthouse tells it; empty when it knows no such job."""
         with urllib.request.urlopen(
@@ -68,6 +59,3 @@ class OutageJob(Job):
         ) as response:
             jobs: dict[str, dict[str, Any]] = json.load(response)["jobs"]
         return jobs.get("default", {})
-
-    def living(self) -> list[Running]:
-        return [member for member in self.running.values() if not member.has_ended]

@@ -12,7 +12,7 @@ import pytest
 
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import run_command, script, stderr_of
+from tests.kit.agents import script, start_agent, stderr_of
 from tests.support.processes import Spawner
 from tests.support.waiting import quickest, wait_until
 
@@ -57,7 +57,7 @@ def _took_s(
 ) -> float:
     """Until the last line of the log has it. `after`: since the script has printed this."""
     began_at = time.monotonic()
-    agent = run_command(spawn, folder, *arguments)
+    agent = start_agent(spawn, folder, *arguments, as_typed=True)
     if after:
         agent.expect_line(after)
         began_at = time.monotonic()
@@ -108,7 +108,7 @@ def test_the_last_line_says_what_is_wrong_and_what_to_do(spawn: Spawner, tmp_pat
         here, guarded = ("--lighthouse", open_to_all.address), ("--lighthouse", with_token.address)
         port = open_to_all.address.rpartition(":")[2]
         group = (*here, "--rdzv-id", "job", "--replica-group-id", "a", up)
-        first = run_command(spawn, tmp_path, *group)
+        first = start_agent(spawn, tmp_path, *group, as_typed=True)
         first.expect_line("up")
         mistakes: list[tuple[tuple[str, ...], str]] = [
             (("--nprocs-per-node", "2", up), "did you mean --nproc-per-node?"),

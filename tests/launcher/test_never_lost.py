@@ -14,7 +14,7 @@ from everstep.exit_codes import ExitCode
 from everstep.launcher.config.settings import SHUTDOWN_TIMEOUT_S
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import run_command, script, stderr_of
+from tests.kit.agents import script, start_agent, stderr_of
 from tests.launcher.workers.test_step_watch import PATIENCE_S, wait_for
 from tests.support import proc
 from tests.support.waiting import wait_until
@@ -76,7 +76,7 @@ def run(spawn, tmp_path):
 
     def run(options, settings=""):
         arguments = *options.split(), "--no-standby", path, str(tmp_path), *settings.split()
-        return run_command(spawn, tmp_path, *arguments)
+        return start_agent(spawn, tmp_path, *arguments, as_typed=True)
 
     return run
 
@@ -234,7 +234,7 @@ def test_a_rank_that_is_done_waits_for_an_export_but_not_for_a_rank_that_waits_f
 ):
     options = "--standalone --no-standby --replica-groups 1 --nproc-per-node 2 --max-restarts 0"
     arguments = script(tmp_path, EXPORTS), str(tmp_path), how, str(ABANDONED_S + 10)
-    agent = run_command(spawn, tmp_path, *options.split(), *arguments)
+    agent = start_agent(spawn, tmp_path, *options.split(), *arguments, as_typed=True)
     assert agent.wait(PATIENCE_S) == code, agent.output()
     assert saved_steps(tmp_path) == saved
     assert ("let all ranks make the same steps" in stderr_of(agent)) == bool(code)
@@ -248,7 +248,7 @@ def test_a_writer_that_is_killed_at_each_save_degrades_the_job_and_notifies(spaw
     told = tmp_path / "told"
     options = "--standalone", "--replica-groups", "3", "--max-restarts", "100", "--notify"
     arguments = script(tmp_path, TRAIN), str(tmp_path), "every=300", "kills=writer"
-    agent = run_command(spawn, tmp_path, *options, f"cat >>{told}", *arguments)
+    agent = start_agent(spawn, tmp_path, *options, f"cat >>{told}", *arguments, as_typed=True)
     wait_until(lambda: told.exists() and "overdue" in told.read_text(), PATIENCE_S, every_s=0.5)
     assert re.search("DEGRADED: .*checkpoints fail", told.read_text())
     agent.kill(signal.SIGTERM)

@@ -259,7 +259,7 @@ IN_CGROUP = """
 import os, sys
 with open(sys.argv[1], "w") as file:
     file.write(str(os.getpid()))
-os.execv(sys.executable, [sys.executable, "-u", "-m", "tests.kit.agents", "0.001", *sys.argv[2:]])
+os.execv(sys.executable, [sys.executable, "-u", "-m", "tests.kit.agents", *sys.argv[2:]])
 """
 
 

@@ -1,14 +1,12 @@
 """Any training loop that works with torch's DDP works with Everstep, and learns the same."""
 
-from collections.abc import Iterator
-
 import pytest
 import torch
 
 import everstep as es
 from tests.kit.groups import run_groups
 from tests.loops.habits import LOOPS, TOLERANCE
-from tests.loops.pair import Pair
+from tests.loops.pair import under_ddp, under_everstep
 from tests.loops.strategy import EverstepStrategy
 from tests.loops.table import ROWS
 
@@ -46,16 +44,10 @@ IN_PROCESSES = ("torchs_ddp_inside",)  # of their own: those who die and return 
 LEARNED_AT = {"means_for_the_log": 5}
 
 
-@pytest.fixture(scope="module")
-def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-    with Pair(tmp_path_factory.mktemp("loops")) as pair:
-        yield pair
-
-
 @pytest.mark.parametrize("loop", LOOPS)
-def test_two_groups_learn_what_torchs_ddp_learns(pair: Pair, loop: str) -> None:
-    expected = pair.under_ddp(loop)
-    one, other = pair.under_everstep(loop)
+def test_two_groups_learn_what_torchs_ddp_learns(loop: str) -> None:
+    expected = under_ddp(loop)
+    one, other = under_everstep(loop)
     tolerance = TOLERANCE.get(loop, 0.0)
     assert one.equal_everywhere
     exactly = {"rtol": 0.0, "atol": 0.0, "equal_nan": True}

@@ -11,6 +11,7 @@ import torch
 
 import everstep as es
 from everstep.settings.config import LighthouseSettings
+from tests.kit.agents import start_agent
 from tests.manual.test_docs import RUN_SNIPPETS
 from tests.releases import recorded
 from tests.support.processes import Spawned, Spawner
@@ -83,10 +84,12 @@ def group(spawn: Spawner, address: str, number: int, groups: int, *arguments: ob
 
 @pytest.mark.soak
 @pytest.mark.parametrize("release", recorded.RELEASES)
-def test_the_command_of_each_readme_trains_two_groups(release: str, spawn: Spawner) -> None:
+def test_the_command_of_each_readme_trains_two_groups(
+    release: str, spawn: Spawner, tmp_path: Path
+) -> None:
     example = str(recorded.program(release, "example-train_ddp"))
-    run = ["-m", "everstep.cli", "run", "--replica-groups", "2", "--max-restarts", "10"]
-    job = spawn([*run, example, "--steps", "200"], env=ALONE)
+    arguments = ["--replica-groups", "2", "--max-restarts", "10", example, "--steps", "200"]
+    job = start_agent(spawn, tmp_path, *arguments, as_typed=True, **ALONE)
     job.expect_line("participants 2", DEADLINE_S)
     assert job.wait(DEADLINE_S) == 0, job.output()
 

@@ -11,6 +11,7 @@ from everstep.lighthouse.app import Lighthouse
 from everstep.link.discovery import local_lighthouses
 from everstep.link.discovery.local_lighthouses import LocalLighthouse
 from everstep.settings.config import LighthouseSettings
+from tests.kit.agents import start_agent
 from tests.support.processes import Spawner
 
 DEADLINE_S = 10.0
@@ -32,8 +33,7 @@ def test_the_lighthouse_of_everstep_run_obeys_its_user_and_nobody_else(
 ) -> None:
     script = tmp_path / "looks.py"
     script.write_text(LOOKS)
-    command = ["-m", "everstep.cli", "run", "--no-standby", str(script)]
-    agent = spawn(command, env={"TMPDIR": str(tmp_path)})
+    agent = start_agent(spawn, tmp_path, "--no-standby", str(script), as_typed=True)
     keys, refused = json.loads(agent.expect_line("uptime_s"))
     assert "jobs" in keys
     assert refused == 401

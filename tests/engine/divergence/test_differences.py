@@ -4,8 +4,7 @@ import pytest
 
 from everstep.core.events import EventKind, JobEvent
 from everstep.exit_codes import ExitCode
-from tests.kit.job import Job, Running, assert_nothing_lost, assert_same_bits
-from tests.kit.ranks import RankedJob, assert_ranks_agree
+from tests.kit.job import Job, Running, assert_nothing_lost, assert_ranks_agree, assert_same_bits
 
 STEP = 6
 
@@ -80,7 +79,7 @@ def test_two_groups_that_differ_go_on_with_the_firsts_weights_where_the_script_s
 
 @pytest.mark.parametrize("rank", [pytest.param(0, marks=pytest.mark.soak), 1])
 def test_a_flipped_bit_on_one_rank_makes_its_whole_group_recover(rank: int) -> None:
-    with RankedJob(3) as job:
+    with Job(3, ranks=2) as job:
         job.start_teams({(1, rank): {"flip_at_step": STEP}})
         job.until(
             lambda: all(has_recovered(member) for member in job.team[1]),

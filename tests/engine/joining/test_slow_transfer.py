@@ -9,8 +9,15 @@ from typing import Any
 import pytest
 
 from everstep.core.events import EventKind
-from tests.kit.job import DEADLINE_S, Job, Network, Running, assert_nothing_lost, assert_same_bits
-from tests.kit.ranks import RankedJob, assert_ranks_agree
+from tests.kit.job import (
+    DEADLINE_S,
+    Job,
+    Network,
+    Running,
+    assert_nothing_lost,
+    assert_ranks_agree,
+    assert_same_bits,
+)
 from tests.support.namespaces import Hosts, why_not
 from tests.support.waiting import wait_until
 
@@ -213,7 +220,7 @@ def test_a_group_that_comes_during_a_failure_gets_in_after_it(network: Network) 
         end_well(job, [silent, *others, early, late], left_out=1)
 
 
-def until_ranks_are_in_the_middle(job: RankedJob, network: Network, group: int) -> list[Running]:
+def until_ranks_are_in_the_middle(job: Job, network: Network, group: int) -> list[Running]:
     """A joiner of several ranks, all on its one slow host."""
     network.hosts.slow(str(group), BYTES_PER_S)
     team = job.start_team(group, **RANKS_STATE)
@@ -225,7 +232,7 @@ def until_ranks_are_in_the_middle(job: RankedJob, network: Network, group: int) 
 def test_a_rank_of_a_joiner_killed_in_the_middle_costs_no_rank_a_step(
     network: Network, rank: int
 ) -> None:
-    with RankedJob(3, network=network) as job:
+    with Job(3, ranks=2, network=network) as job:
         job.start_teams(**RANKS_STATE)
         survivors = job.everyone(2)
         job.until_steps(job.everyone(), 5)
@@ -245,7 +252,7 @@ def test_a_rank_of_a_joiner_killed_in_the_middle_costs_no_rank_a_step(
 
 def test_a_donors_rank_killed_in_the_middle_costs_the_other_ranks_no_step(network: Network) -> None:
     """All of its group ends with it; the joiner's ranks begin anew with the donor that is left."""
-    with RankedJob(3, network=network) as job:
+    with Job(3, ranks=2, network=network) as job:
         job.start_teams(**RANKS_STATE)
         job.until_steps(job.everyone(), 5)
         job.kill(job.team[2][1])

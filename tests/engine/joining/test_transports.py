@@ -15,8 +15,7 @@ from everstep.errors import RecoveryFailed, StepInterrupted
 from everstep.recovery import Arrival, Snapshot, Transfer
 from everstep.recovery.transports import GroupFetch, GroupTransport
 from everstep.settings.config import ManagerSettings
-from tests.kit.job import Job, Running, assert_same_bits
-from tests.kit.ranks import RankedJob, assert_ranks_agree
+from tests.kit.job import Job, Running, assert_ranks_agree, assert_same_bits
 from tests.recovery.wires import fetching
 
 OVER_GROUP = {"width": 1024, "options": {"recovery_transport": "process_group"}}
@@ -93,7 +92,7 @@ def test_a_donor_that_dies_costs_the_joiner_a_new_try_and_nobody_else_anything()
 @pytest.mark.soak
 def test_each_rank_of_a_group_takes_its_part_over_a_group_of_its_own() -> None:
     options = {"recovery_transport": "process_group"}
-    with RankedJob(2) as job:
+    with Job(2, ranks=2) as job:
         job.start_teams(options=options)
         job.until_steps(job.everyone(), 3)
         job.kill(job.team[1][1])

@@ -12,8 +12,7 @@ from torch.distributed.tensor import DTensor, Partial, Replicate
 
 import everstep as es
 from everstep.engine.ranks.inner_parallelism import parameters_in_order, redistribute_gradient
-from tests.kit.job import Running, assert_nothing_lost
-from tests.kit.ranks import RankedJob, assert_ranks_agree
+from tests.kit.job import Job, Running, assert_nothing_lost, assert_ranks_agree
 from tests.kit.worker.sharded_loops import KINDS
 from tests.recovery.test_sharded import mesh  # noqa: F401 - a fixture
 
@@ -27,7 +26,7 @@ KILLS = list(itertools.product(KINDS, ("forward", "backward"), (0, 1)))
 def test_a_sharded_model_learns_what_torch_alone_learns_on_the_same_ranks(
     kinds: list[str], tmp_path: Path
 ) -> None:
-    with RankedJob(2) as job:
+    with Job(2, ranks=2) as job:
         job.start_teams(loop=f"compare:{','.join(kinds)}", forward_file=str(tmp_path / "world"))
         members = job.everyone()
         for kind in kinds:
@@ -39,7 +38,7 @@ def test_a_sharded_model_learns_what_torch_alone_learns_on_the_same_ranks(
             assert max(found.values()) < APART_MAX, found
 
 
-def until_compared(job: RankedJob, kind: str) -> None:
+def until_compared(job: Job, kind: str) -> None:
     """Each has its own deadline, however many there are."""
     job.until(
         lambda: all(kind in compared(member) for member in job.everyone()), f"{kind} is compared"
@@ -64,7 +63,7 @@ def compared(member: Running) -> dict[str, float]:
 def test_a_group_that_comes_back_has_the_same_bits_shard_by_shard(
     kind: str, point: str, rank: int, tmp_path: Path
 ) -> None:
-    with RankedJob(2) as job:
+    with Job(2, ranks=2) as job:
         for group in range(2):
             plans = {rank: {"die_in": point, "at_step": 5}} if group == 1 else {}
             job.start_team(group, plans, loop=kind, forward_file=str(tmp_path / str(group)))
@@ -83,7 +82,7 @@ def test_a_group_that_comes_back_has_the_same_bits_shard_by_shard(
 
 @pytest.mark.soak
 def test_pipeline_stages_learn_as_the_whole_model_in_one_process(tmp_path: Path) -> None:
-    with RankedJob(2) as job:
+    with Job(2, ranks=2) as job:
         for group in range(2):
             job.start_team(group, loop="pipeline", forward_file=str(tmp_path / str(group)))
         members = job.everyone()
@@ -104,12 +103,12 @@ def test_a_checkpoint_of_two_groups_of_two_ranks_resumes_as_three_groups_of_one(
 ) -> None:
     found = {}
     for groups, ranks, when in ((2, 2, "saved"), (3, 1, "loaded")):
-        with RankedJob(groups, ranks) as job:
+        with Job(groups, ranks=ranks) as job:
             for group in range(groups):
                 place = str(tmp_path / f"{groups} {group}")
                 job.start_team(group, loop=f"checkpoint:{tmp_path / 'folder'}", forward_file=place)
             members = job.everyone()
-            job.until(lambda: all(member.has_ended for member in job.started), "all have trained")
+            job.until(lambda: all(member.has_ended for member in job.all), "all have trained")
             records = [
                 record for member in members for record in member.records if record["event"] == when
             ]

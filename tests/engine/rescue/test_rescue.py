@@ -64,7 +64,7 @@ def survivor(folder, meanwhile, change=lambda net: None):
             make_step(model, optimizer, torch.randn(6, 4))
             wait_for_saves()
         if group == 0:
-            raise Ended
+            return manager.__exit__(Ended, Ended(), None)
         committed = state_of(net)
         wait_until(lambda: manager.num_participants() == 1)
         watched = threads.submit(watch, manager)
@@ -82,15 +82,11 @@ def survivor(folder, meanwhile, change=lambda net: None):
             running.close()
             manager.drain()
 
-    def run(group):
-        place = {"lighthouse": lighthouse.address, "replica_group_id": group, "replica_groups": 2}
-        manager = es.Manager(**place, min_replicas=2, drain_grace_s=0.1)
-        with contextlib.suppress(Ended), manager:
-            return script(manager, group)
-
-    with contextlib.ExitStack() as running, ThreadPoolExecutor(3) as threads:
+    with contextlib.ExitStack() as running, ThreadPoolExecutor(1) as threads:
         lighthouse = running.enter_context(es.Lighthouse.in_thread(es.LighthouseSettings(port=0)))
-        return list(threads.map(run, range(2)))[1]
+        return run_groups(
+            2, script, lighthouse=lighthouse.address, min_replicas=2, drain_grace_s=0.1
+        )[1]
 
 
 def waited_s(manager):

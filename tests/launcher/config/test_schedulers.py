@@ -14,7 +14,7 @@ from everstep.errors import ConfigError
 from everstep.launcher.config.settings import settings_of
 from everstep.launcher.health.start_checks import check_start
 from everstep.launcher.run import run as run_launcher
-from tests.kit.agents import QUIET, run_command, script, stderr_of
+from tests.kit.agents import QUIET, script, start_agent, stderr_of
 from tests.launcher.config.typed import TOKEN, settings
 from tests.support.processes import Spawner
 
@@ -155,7 +155,7 @@ def test_a_node_that_the_user_may_not_drain_is_left_with_the_command_for_an_oper
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setenv("SLURMD_NODENAME", "n1")
     options = ("--rdzv-id=night", "--cordon-nodes=1", "--health-check=echo '$(hot)'; exit 3")
-    run = run_command(spawn, tmp_path, *options, "--no-python", "/bin/true")
+    run = start_agent(spawn, tmp_path, *options, "--no-python", "/bin/true", as_typed=True)
     assert run.wait() == 92, run.output()
     assert (
         "could not be cordoned (Invalid user id): have an operator run `scontrol update "
@@ -170,7 +170,7 @@ def test_a_pod_is_excluded_by_the_name_of_its_node_since_the_next_has_another_ad
 
 def test_a_line_may_begin_with_the_hosts_name(spawn: Spawner, tmp_path: Path) -> None:
     options = ("--tee=1", "--log-line-prefix-template=${hostname}:${rank}: ", "--no-python")
-    run = run_command(spawn, tmp_path, *options, "echo", "hello")
+    run = start_agent(spawn, tmp_path, *options, "echo", "hello", as_typed=True)
     assert run.read_line() == f"{os.uname().nodename}:0: hello"
     assert run.wait() == 0
 

@@ -11,7 +11,7 @@ from everstep.core.lighthouse.membership.leaving import GRACE_S
 from everstep.errors import ConfigError
 from everstep.link.operate import ask
 from everstep.link.subscribe import target
-from tests.kit.agents import QUIET, run_command, script, stderr_of
+from tests.kit.agents import QUIET, script, start_agent, stderr_of
 from tests.launcher.workers.plain_scripts import line_of
 from tests.launcher.workers.test_step_watch import (
     PATIENCE_S,
@@ -188,11 +188,16 @@ def test_a_lighthouse_tells_of_a_job_whose_only_node_has_died(spawn, tmp_path):
 
 def test_ctrl_c_says_what_was_saved_and_the_job_stays_listed_by_its_script(spawn, tmp_path):
     path = script(tmp_path, TRAIN, "train.py")
-    other = run_command(
-        spawn, tmp_path, script(tmp_path, "import signal; print('up'); signal.pause()")
+    other = start_agent(
+        spawn,
+        tmp_path,
+        script(tmp_path, "import signal; print('up'); signal.pause()"),
+        as_typed=True,
     )
     other.expect_line("up", PATIENCE_S)
-    agent = run_command(spawn, tmp_path, "--replica-groups", "2", path, str(tmp_path))
+    agent = start_agent(
+        spawn, tmp_path, "--replica-groups", "2", path, str(tmp_path), as_typed=True
+    )
     wait_for(agent, "the job begins at step 0")
     choices = everstep(spawn, tmp_path, "why", code=90)
     assert re.search(r"--job \w+  # \S+train\.py \S+, started \w+ \d+ \d\d:", choices)

@@ -9,7 +9,7 @@ import pytest
 
 from everstep.lighthouse.app import Lighthouse
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import QUIET, run_command, script, start_agent, stderr_of
+from tests.kit.agents import QUIET, script, start_agent, stderr_of
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 
@@ -192,7 +192,7 @@ def test_a_job_that_went_well_has_done_so_though_its_report_finds_no_room(
 
 def test_a_crash_in_c_shows_the_line_of_the_script(spawn: Spawner, tmp_path: Path) -> None:
     path = script(tmp_path, "import ctypes\nctypes.string_at(0)")
-    command = run_command(spawn, tmp_path, *PLAIN, path)
+    command = start_agent(spawn, tmp_path, *PLAIN, path, as_typed=True)
     assert command.wait() == 1
     assert f'File "{path}", line 2 in <module>' in stderr_of(command)
     assert last_line(command).startswith("everstep: signal 11 (SIGSEGV)")
@@ -453,7 +453,9 @@ def test_an_exception_in_one_group_is_one_line_and_the_others_go_on_while_it_cle
     spawn: Spawner, tmp_path: Path
 ) -> None:
     arguments = ("--no-standby", "--replica-groups", "2", "--max-restarts", "10")
-    command = run_command(spawn, tmp_path, *arguments, script(tmp_path, TRAINS), str(tmp_path))
+    command = start_agent(
+        spawn, tmp_path, *arguments, script(tmp_path, TRAINS), str(tmp_path), as_typed=True
+    )
     command.expect_line("cleaned up", START_S)
     for _ in range(2):
         command.expect_line("done", START_S)
@@ -579,7 +581,9 @@ def test_a_group_that_hangs_is_told_with_the_line_where_it_does(
 
 
 def test_the_protocols_lines_are_there_for_who_asks(spawn: Spawner, tmp_path: Path) -> None:
-    command = run_command(spawn, tmp_path, *PLAIN, "--log-level", "debug", script(tmp_path, "pass"))
+    command = start_agent(
+        spawn, tmp_path, *PLAIN, "--log-level", "debug", script(tmp_path, "pass"), as_typed=True
+    )
     assert command.wait() == 0
     assert "rendezvous completed job=" in stderr_of(command)
 

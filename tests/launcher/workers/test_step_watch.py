@@ -10,7 +10,7 @@ from everstep.lighthouse.app import Lighthouse
 from everstep.link.operate import ask, job_status
 from everstep.link.subscribe import target
 from everstep.settings.config import LighthouseSettings
-from tests.kit.agents import run_command, script, stderr_of
+from tests.kit.agents import script, start_agent, stderr_of
 from tests.launcher.workers import plain_scripts
 from tests.launcher.workers.plain_scripts import line_of
 from tests.support.waiting import wait_until
@@ -52,8 +52,15 @@ def lighthouse():
 
 
 def start(spawn, folder, lighthouse, *arguments):
-    return run_command(
-        spawn, folder, "--lighthouse", lighthouse.url, "--rdzv-id", "plain", *arguments
+    return start_agent(
+        spawn,
+        folder,
+        "--lighthouse",
+        lighthouse.url,
+        "--rdzv-id",
+        "plain",
+        *arguments,
+        as_typed=True,
     )
 
 
@@ -165,7 +172,9 @@ from torch.optim.optimizer import _global_optimizer_post_hooks as hooks
 print("hooks", len(hooks))
 """
     for options, hooks in [((), 1), (("--no-step-watch",), 0)]:
-        agent = run_command(spawn, tmp_path, "--no-standby", *options, script(tmp_path, source))
+        agent = start_agent(
+            spawn, tmp_path, "--no-standby", *options, script(tmp_path, source), as_typed=True
+        )
         assert agent.expect_line("hooks", PATIENCE_S) == f"hooks {hooks}"
         assert agent.wait() == 0
 
@@ -187,7 +196,9 @@ print("graphs", len(graphs))
 """
     lines = []
     for options in [("--no-step-watch",), ()]:
-        agent = run_command(spawn, tmp_path, "--no-standby", *options, script(tmp_path, source))
+        agent = start_agent(
+            spawn, tmp_path, "--no-standby", *options, script(tmp_path, source), as_typed=True
+        )
         lines.append(agent.expect_line("graphs", PATIENCE_S))
         assert agent.wait(PATIENCE_S) == 0
         assert not re.search("Warning|recompile", stderr_of(agent))
@@ -203,10 +214,12 @@ def test_groups_are_warned_when_they_train_without_a_manager_and_not_when_they_o
 ):
     warning = "no replica group has made an es.Manager"
     groups = ("--no-standby", "--replica-groups", "2")
-    agent = run_command(spawn, tmp_path, *groups, script(tmp_path, "print('loads')"))
+    agent = start_agent(spawn, tmp_path, *groups, script(tmp_path, "print('loads')"), as_typed=True)
     assert agent.wait() == 0
     assert warning not in stderr_of(agent)
-    agent = run_command(spawn, tmp_path, *groups, script(tmp_path, plain_scripts.ONE_PROCESS))
+    agent = start_agent(
+        spawn, tmp_path, *groups, script(tmp_path, plain_scripts.ONE_PROCESS), as_typed=True
+    )
     wait_for(agent, warning)
     agent.kill(signal.SIGTERM)
     agent.wait()

@@ -3,7 +3,7 @@
 import json
 import re
 
-from tests.kit.agents import QUIET, ROOT
+from tests.kit.agents import QUIET, ROOT, start_agent
 
 START_S = 200.0
 JOB = str(ROOT / "tests" / "train" / "checkpoints" / "job.py")
@@ -12,10 +12,10 @@ JOB = str(ROOT / "tests" / "train" / "checkpoints" / "job.py")
 class Starts:
     """The starts of one job. `lines` and `log` are those of the last one."""
 
-    def __init__(self, spawn, folder, **environment):
+    def __init__(self, spawn, tmp_path, folder):
         self._spawn = spawn
         self._folder = folder
-        self._environment = QUIET | {"PYTHONPATH": f"{ROOT / 'src'}:{ROOT}"} | environment
+        self._tmp_path = tmp_path
         self._weights = {}
         self.last_saved = 0
         self.began_at = None
@@ -24,12 +24,13 @@ class Starts:
 
     def run(self, steps, *fault, groups=1, ranks=1, options=()):
         """Return the exit code. With `groups=0` the script runs without `everstep run`."""
-        launcher = (
-            f"-m everstep.cli run --standalone --no-standby --replica-groups {groups}".split()
-        )
+        launcher = ["--standalone", "--no-standby", "--replica-groups", str(groups)]
         launcher += ["--nproc-per-node", str(ranks), *options]
         script = [JOB, str(self._folder), *map(str, (steps, *fault))]
-        job = self._spawn([*launcher, *script] if groups else script, env=self._environment)
+        if groups:
+            job = start_agent(self._spawn, self._tmp_path, *launcher, *script, as_typed=True)
+        else:
+            job = self._spawn(script, env=QUIET | {"PYTHONPATH": f"{ROOT / 'src'}:{ROOT}"})
         code = job.wait(START_S)
         self.log = job.stderr_path.read_text()
         found = re.findall(r'\{"event".*?\}', job.stdout_path.read_text())

@@ -15,6 +15,7 @@ import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 import everstep as es
+from tests.kit.agents import start_agent
 from tests.kit.groups import run_groups
 from tests.kit.loop import make_step, wrap
 from tests.support.processes import Spawner
@@ -185,8 +186,9 @@ def test_every_kind_of_value_comes_back_as_it_was(tmp_path: Path, tree: dict[str
 
 def train_sharded(spawn: Spawner, folder: Path, steps: int, ranks: int = 2) -> list[dict[str, Any]]:
     """What each rank has in the end."""
-    group = f"-m everstep.cli run --standalone --no-standby --replica-groups 1 --nproc-per-node {ranks}".split()
-    run = spawn([*group, str(Path(__file__).parent / "sharded.py"), str(folder), str(steps)])
+    group = f"--standalone --no-standby --replica-groups 1 --nproc-per-node {ranks}".split()
+    script = [str(Path(__file__).parent / "sharded.py"), str(folder), str(steps)]
+    run = start_agent(spawn, folder.parent, *group, *script, as_typed=True)
     assert run.wait(100.0) == 0, run.output()
     lines = re.findall(r'\{"rank".*', run.stdout_path.read_text())
     assert len(lines) == ranks
@@ -212,9 +214,9 @@ def test_a_group_of_more_ranks_or_fewer_goes_on_with_the_same_state(
             for shards in zip(*(end["shards"] for end in ends), strict=True)
         ]
 
-    saved = train_sharded(spawn, tmp_path, 4)
-    three = train_sharded(spawn, tmp_path, 4, ranks=3)
+    saved = train_sharded(spawn, tmp_path / "run", 4)
+    three = train_sharded(spawn, tmp_path / "run", 4, ranks=3)
     assert whole(three) == whole(saved)
     assert [end["own"] for end in three] == [end["own"] for end in (*saved, saved[0])]
-    saved = train_sharded(spawn, tmp_path, 5, ranks=3)
-    assert whole(train_sharded(spawn, tmp_path, 5, ranks=1)) == whole(saved)
+    saved = train_sharded(spawn, tmp_path / "run", 5, ranks=3)
+    assert whole(train_sharded(spawn, tmp_path / "run", 5, ranks=1)) == whole(saved)

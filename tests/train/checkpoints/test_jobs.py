@@ -14,7 +14,7 @@ pytestmark = pytest.mark.soak
 def test_on_a_storage_that_fails_at_random_every_start_has_the_last_saved_weights(
     spawn, tmp_path, groups, ranks
 ):
-    starts = Starts(spawn, f"faulty://{tmp_path}/run")
+    starts = Starts(spawn, tmp_path, f"faulty://{tmp_path}/run")
     for seed in range(5):
         starts.run(40 * (seed + 1), "random", seed, groups=groups, ranks=ranks)
         assert "is damaged" not in starts.log
@@ -25,7 +25,7 @@ def test_on_a_storage_that_fails_at_random_every_start_has_the_last_saved_weight
 def test_a_job_that_is_killed_at_each_file_boundary_goes_on_from_the_last_whole_one(
     spawn, tmp_path
 ):
-    starts = Starts(spawn, f"faulty://{tmp_path}/run")
+    starts = Starts(spawn, tmp_path, f"faulty://{tmp_path}/run")
     for steps in (1, 2):
         assert starts.run(steps, groups=0) == 0
     # A save opens, closes and moves 4 files, and deletes 4. Each has a moment before and after.
@@ -39,7 +39,7 @@ def test_a_job_that_is_killed_at_each_file_boundary_goes_on_from_the_last_whole_
 
 
 def test_a_last_save_that_hangs_is_no_hang_of_the_rank(spawn, tmp_path):
-    starts = Starts(spawn, f"faulty://{tmp_path}/run")
+    starts = Starts(spawn, tmp_path, f"faulty://{tmp_path}/run")
     limits = ["--ft-rank-out-of-section-timeout", "20", "--ft-rank-heartbeat-timeout", "20"]
     assert starts.run(7, "hang", 7, ranks=2, options=limits) == 1, starts.log
     assert "the checkpoint of step 7 was not written (it was given up" in starts.log
@@ -47,7 +47,7 @@ def test_a_last_save_that_hangs_is_no_hang_of_the_rank(spawn, tmp_path):
 
 
 def test_groups_of_several_ranks_go_on_from_the_checkpoint_before_a_damaged_one(spawn, tmp_path):
-    starts = Starts(spawn, tmp_path / "run")
+    starts = Starts(spawn, tmp_path, tmp_path / "run")
     assert starts.run(7, groups=2, ranks=2) == 0, starts.log
     flip_in(tmp_path / "run" / "step-7", "rank1.rng.torch")
     starts.last_saved = 5
@@ -56,7 +56,7 @@ def test_groups_of_several_ranks_go_on_from_the_checkpoint_before_a_damaged_one(
 
 
 def test_a_job_of_copies_goes_on_with_other_numbers_of_groups_and_ranks(spawn, tmp_path):
-    starts = Starts(spawn, tmp_path / "run")
+    starts = Starts(spawn, tmp_path, tmp_path / "run")
     samples, drawn = [], []
     for number, (groups, ranks) in enumerate([(2, 2), (4, 1), (1, 3)]):
         assert starts.run(6 * (number + 1), groups=groups, ranks=ranks) == 0, starts.log

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.kit.agents import QUIET
+from tests.kit.agents import QUIET, start_agent
 
 START_S = 200.0
 SCRIPT = """
@@ -36,8 +36,9 @@ def test_the_script_runs_to_its_end_and_the_exit_code_tells_of_the_last_checkpoi
     folder = tmp_path / "checkpoints"
     folder.mkdir()
     (folder / f"step-{blocked}").write_text("a file where a folder is to be")
-    launcher = f"-m everstep.cli run --standalone --no-standby --replica-groups {groups}".split()
-    job = spawn([*launcher, str(script), str(folder), str(every_steps)], env=QUIET)
+    launcher = f"--standalone --no-standby --replica-groups {groups}".split()
+    arguments = [*launcher, str(script), str(folder), str(every_steps)]
+    job = start_agent(spawn, tmp_path, *arguments, as_typed=True)
     assert job.wait(START_S) == code
     assert job.stdout_path.read_text().count("after the block") == groups
     last_line = job.stderr_path.read_text().splitlines()[-1]

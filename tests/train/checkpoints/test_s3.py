@@ -127,8 +127,8 @@ def test_a_folder_with_too_many_entries_is_refused_without_listing_them_all(s3):
         Drifting("s3://bucket/data").run(1)
 
 
-def test_real_groups_of_several_ranks_save_there_and_go_on(s3, spawn):
-    starts = Starts(spawn, "s3://bucket/run")
+def test_real_groups_of_several_ranks_save_there_and_go_on(s3, spawn, tmp_path):
+    starts = Starts(spawn, tmp_path, "s3://bucket/run")
     for steps, groups, ranks in [(6, 2, 2), (12, 2, 1)]:
         assert starts.run(steps, groups=groups, ranks=ranks) == 0, starts.log
         assert (starts.began_at, starts.last_saved) == (steps - 6, steps)
