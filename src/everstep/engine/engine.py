@@ -18,6 +18,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from everstep.collectives.torch_private.patches import Undo
 from everstep.engine.advice import Advice
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.evaluation.evaluator import Evaluator
@@ -80,6 +81,7 @@ class Engine:
         self._host = host
         self._sigterm = DrainOnSigterm(self._on_sigterm) if drain_on_sigterm else None
         self.participant = Participant(arguments)
+        self._changes_to_torch: list[Callable[[], Undo]] = []
 
         # These hold what the script has wrapped and registered.
         self.registry = Registry()
@@ -155,8 +157,16 @@ class Engine:
         # A Manager without a `with` block ends when its restartable function fails.
         at_early_end(self.end)
         self.loop.session_begins(session)
+        for change in self._changes_to_torch:
+            self.at_end(change())
 
-    def at_end(self, undo: Callable[[], object]) -> None:
+    def while_running(self, change: Callable[[], Undo]) -> None:
+        """Make this change to torch whenever the Manager runs, and undo it at each end."""
+        self._changes_to_torch.append(change)
+        if self.participant.is_running:
+            self.at_end(change())
+
+    def at_end(self, undo: Undo) -> None:
         """Call `undo` when the running Manager ends, to take back a change to torch."""
         self.participant.session.at_end.callback(undo)
 

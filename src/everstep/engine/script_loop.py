@@ -13,6 +13,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from everstep.collectives.torch_private.backward import backward_pass_id
+from everstep.collectives.torch_private.new_schedulers import NEW_SCHEDULERS
 from everstep.core.member.learners import Setback
 from everstep.engine.advice import SkipReason
 from everstep.engine.divergence.optimizer_settings import has_zero_rate
@@ -83,6 +84,7 @@ class ScriptLoop:
         self.gate.manager_starts()
         hook = register_optimizer_step_pre_hook(self._before_any_optimizer_steps)
         session.at_end.callback(hook.remove)
+        session.at_end.callback(NEW_SCHEDULERS.watch())
         if session.can_run_along and self._join_mode is not JoinMode.WAIT:
             # If the job is running already, the first forward pass fetches the job's weights.
             session.recovery.catch_up.first_weights.watch_forward_passes()

@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from everstep import __version__
+from everstep.collectives.torch_private.dcp_defaults import let_dcp_omit_keys
 from everstep.errors import ConfigError
-from everstep.train.dcp_defaults import let_dcp_omit_keys
 
 KEY = "everstep_format"
 

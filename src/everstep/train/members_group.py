@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from everstep.collectives.torch_private.group_registry import (
+    allow_get_rank,
     make_default_group,
     name_of_reduction,
     register_group,
@@ -58,6 +59,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         self._engine: Engine = weakref.proxy(engine)
         self._name = f"everstep_{next(_group_numbers)}"
         register_group(self, self._name)
+        engine.while_running(allow_get_rank)
 
     def size(self) -> int:
         members, _ = self._engine.participant.members()

@@ -5,13 +5,15 @@ the CPU. But every collective calls the private `_rank_not_in_group`. So that fu
 for as long as somebody watches, and serves as the hook.
 """
 
+import contextlib
 import sys
-from collections.abc import Callable
 from types import FrameType
 from typing import Protocol
 
 import torch
 import torch.distributed
+
+from everstep.collectives.torch_private.patches import Undo, replace
 
 
 class CollectiveWatcher(Protocol):
@@ -24,22 +26,22 @@ _watchers: list[CollectiveWatcher] = []
 _COLLECTIVES = ("all_", "barrier", "broadcast", "gather", "monitored_barrier", "reduce", "scatter")
 
 
-def watch_default_group(watcher: CollectiveWatcher) -> Callable[[], None]:
+def watch_default_group(watcher: CollectiveWatcher) -> Undo:
     """Call `watcher` before each collective on the default group. Return a function to stop this.
 
     `watcher` gets the frame of torch's collective. `is_named` says whether the collective's caller
     passed the default group explicitly, instead of None.
     """
     c10d = torch.distributed.distributed_c10d
+    undo = replace(c10d, "_rank_not_in_group", lambda _: _watched_rank_not_in_group)
 
     def stop() -> None:
-        if watcher in _watchers:
+        # Only the first call counts, whichever thread makes it.
+        with contextlib.suppress(ValueError):
             _watchers.remove(watcher)
-        if not _watchers:
-            c10d._rank_not_in_group = _original_rank_not_in_group
+            undo()
 
     _watchers.append(watcher)
-    c10d._rank_not_in_group = _watched_rank_not_in_group
     return stop
 
 

@@ -10,8 +10,8 @@ job. Unlike the ranks of torch's own groups, those come and go. These private na
 `_world.default_pg`, `pg_map`, `pg_names` and `pg_backend_config` are set to make our group the
 default group. The public way, `init_process_group`, needs a backend and a fixed number of ranks.
 
-`_get_default_group` is replaced: `get_rank(group)` always calls it, and so would raise in a
-script that has no default group.
+`_get_default_group` is replaced while the Manager runs: `get_rank(group)` always calls it, and so
+would raise in a script that has no default group.
 """
 
 import sys
@@ -23,6 +23,7 @@ import torch
 import torch.distributed
 from torch._C import _distributed_c10d as _c10d
 
+from everstep.collectives.torch_private.patches import Undo, replace
 from everstep.errors import ConfigError
 
 
@@ -86,11 +87,16 @@ def register_group(group: torch.distributed.ProcessGroup, name: str) -> None:
     _c10d._register_process_group(name, group)  # type: ignore[arg-type]  # a name is text
     world = torch.distributed.distributed_c10d._world
     world.pg_group_ranks[group] = _MemberRankTable(group)  # type: ignore[assignment]
-    if not torch.distributed.is_initialized():
-        torch.distributed.distributed_c10d._get_default_group = _default_or_members_group
 
 
-def make_default_group(group: torch.distributed.ProcessGroup) -> Callable[[], None]:
+def allow_get_rank() -> Undo:
+    """Let `get_rank` take a registered group, also in a script that has no default group."""
+    if torch.distributed.is_initialized():
+        return lambda: None
+    return replace(torch.distributed.distributed_c10d, "_get_default_group", _or_members_group)
+
+
+def make_default_group(group: torch.distributed.ProcessGroup) -> Undo:
     """Make a registered group torch's default group. Return a function that undoes this."""
     world = torch.distributed.distributed_c10d._world
     before = world.default_pg
@@ -114,19 +120,20 @@ def make_default_group(group: torch.distributed.ProcessGroup) -> Callable[[], No
     return undo
 
 
-_original_get_default_group = torch.distributed.distributed_c10d._get_default_group
+def _or_members_group(get_default_group: Callable[[], object]) -> Callable[[], object]:
+    """Wrap torch's `_get_default_group`.
 
-
-def _default_or_members_group() -> torch.distributed.ProcessGroup:
-    """Return the default group, in place of torch's `_get_default_group`.
-
-    If there is none and the caller is `get_rank(group)` with a group from `register_group`, return
-    that group.
+    If there is no default group and the caller is `get_rank(group)` with a group from
+    `register_group`, the wrapper returns that group.
     """
-    caller = sys._getframe(1)
-    if not torch.distributed.is_initialized() and _is_get_rank(caller):
-        group: torch.distributed.ProcessGroup = caller.f_locals["group"]
-        ranks: object = torch.distributed.distributed_c10d._world.pg_group_ranks.get(group)
-        if isinstance(ranks, _MemberRankTable):
-            return group
-    return _original_get_default_group()
+
+    def default_or_members_group() -> object:
+        caller = sys._getframe(1)
+        if not torch.distributed.is_initialized() and _is_get_rank(caller):
+            group = caller.f_locals["group"]
+            ranks: object = torch.distributed.distributed_c10d._world.pg_group_ranks.get(group)
+            if isinstance(ranks, _MemberRankTable):
+                return group
+        return get_default_group()
+
+    return default_or_members_group

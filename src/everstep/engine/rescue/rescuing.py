@@ -6,12 +6,12 @@ which of the script's exceptions deserve a rescue. Without a Checkpointer it doe
 
 from collections.abc import Callable
 
+from everstep.collectives.torch_private.loader_errors import QuietWorkerDeaths, is_from_data_loader
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.member.main_rank import MainRank
 from everstep.engine.member.rescue_need import RescueNeed
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.rescue.committed_state import WEIGHTS_CHANGED, CommittedState
-from everstep.engine.rescue.loader_errors import QuietWorkerDeaths, is_from_data_loader
 from everstep.engine.rescue.rescue import Rescue
 from everstep.engine.state.live_state import LiveState
 from everstep.engine.state.wrapped_modules import WrappedModules

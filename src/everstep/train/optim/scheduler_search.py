@@ -2,56 +2,19 @@
 
 A scheduler refers to its optimizer, but the optimizer has no reference back, and torch has no hook
 for a new scheduler. So those that exist already are found with `gc.get_referrers`. That is too slow
-for every step, so later ones are noted by a `__new__` that this file gives to torch's LRScheduler.
+for every step, so later ones are noted as they are made (torch_private/new_schedulers.py).
 """
 
 import contextlib
-import functools
 import gc
 import inspect
-import threading
-import weakref
 from collections.abc import Iterator
 from typing import Any
 
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
-
-class _NewSchedulers:
-    """Numbers the schedulers that this process makes. It keeps none of them alive."""
-
-    def __init__(self) -> None:
-        self.count = 0
-        self._by_number: weakref.WeakValueDictionary[int, LRScheduler]
-        self._by_number = weakref.WeakValueDictionary()
-        self._lock = threading.Lock()
-
-    def note(self, scheduler: LRScheduler) -> None:
-        with self._lock:
-            self._by_number[self.count] = scheduler
-            self.count += 1
-
-    def alive_among(self, numbers: range) -> list[LRScheduler]:
-        return [it for it in map(self._by_number.get, numbers) if it is not None]
-
-
-def _watch_new_schedulers() -> _NewSchedulers:
-    """Note every scheduler that is made from now on, for the rest of the process."""
-    new_schedulers = _NewSchedulers()
-
-    # `wraps` keeps the signature of the class, which configuration libraries read.
-    @functools.wraps(LRScheduler.__init__)
-    def make_and_note(cls: type[LRScheduler], *_: object, **__: object) -> LRScheduler:
-        scheduler = super(LRScheduler, cls).__new__(cls)
-        new_schedulers.note(scheduler)
-        return scheduler
-
-    LRScheduler.__new__ = staticmethod(make_and_note)  # type: ignore[assignment]
-    return new_schedulers
-
-
-_NEW_SCHEDULERS = _watch_new_schedulers()
+from everstep.collectives.torch_private.new_schedulers import NEW_SCHEDULERS
 
 
 class SchedulerSearch:
@@ -62,26 +25,38 @@ class SchedulerSearch:
         self._optimizers = optimizers
         # How many schedulers the process had made at the latest search.
         self._count_at_search = 0
+        self._gaps_at_search = 0
 
     def existing(self) -> list[Any]:
         """Return all schedulers. This is slow, since it looks at every object of the process."""
-        self._count_at_search = _NEW_SCHEDULERS.count
+        schedulers = self._search_process()
+        self._count_at_search = NEW_SCHEDULERS.count
+        return schedulers
+
+    def _search_process(self) -> list[Any]:
+        """Return all schedulers, and number those that were made while no Manager ran."""
+        self._gaps_at_search = NEW_SCHEDULERS.gaps
         with _unfrozen(self._optimizers[0]):
             referrers = _referrers_of(self._optimizers)
         # The search misses a scheduler whose __dict__ another thread creates at that moment.
-        noted = _NEW_SCHEDULERS.alive_among(range(self._count_at_search))
+        noted = NEW_SCHEDULERS.alive_among(range(NEW_SCHEDULERS.count))
         candidates = {id(candidate): candidate for candidate in (*noted, *referrers)}
         schedulers = self._outermost_among(list(candidates.values()))
         # Sort them, since the order of `gc.get_referrers` changes with each garbage collection.
-        return sorted(schedulers, key=_class_and_lambda_lines)
+        schedulers.sort(key=_class_and_lambda_lines)
+        for scheduler in schedulers:
+            NEW_SCHEDULERS.note(scheduler)
+        return schedulers
 
     def new(self) -> list[Any]:
         """Return the schedulers that were made since the latest search, the oldest first."""
-        numbers = range(self._count_at_search, _NEW_SCHEDULERS.count)
+        if self._gaps_at_search != NEW_SCHEDULERS.gaps:
+            self._search_process()
+        numbers = range(self._count_at_search, NEW_SCHEDULERS.count)
         if not numbers:
             return []
         self._count_at_search = numbers.stop
-        return self._outermost_among(_NEW_SCHEDULERS.alive_among(numbers))
+        return self._outermost_among(NEW_SCHEDULERS.alive_among(numbers))
 
     def _outermost_among(self, candidates: list[Any]) -> list[Any]:
         """Return this optimizer's schedulers, without those within another, such as a SequentialLR.

@@ -4,6 +4,8 @@ A script passes the current `state_dict()` to `dcp.load` to be filled, and torch
 checkpoint that lacks any of its keys. So each new key, even the version number, would make all
 older checkpoints unloadable. The script calls `dcp.load` itself, so Everstep cannot pass options.
 The only way left is to patch torch's default planner. The patch affects only Everstep's states.
+
+It is never undone, since a script loads its Manager's state while that does not run.
 """
 
 import functools
