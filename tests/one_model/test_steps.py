@@ -1,8 +1,6 @@
-"""`manager.steps()`, `manager.is_main`, and the warning about a loop that counts by itself."""
+"""`manager.steps()` and `manager.is_main`."""
 
 import io
-import runpy
-import textwrap
 
 import pytest
 import torch
@@ -119,50 +117,3 @@ def test_the_group_that_finishes_last_does_not_become_main_by_that():
         return bool(manager.is_main)
 
     assert run_groups(2, train) == [True, False]
-
-
-SCRIPT = """
-import torch
-from tqdm import tqdm, trange
-import everstep as es
-
-def step():
-    optimizer.zero_grad()
-    model(torch.ones(2)).sum().backward()
-    return optimizer.step()
-
-for run in range(1):
-    manager = es.Manager()
-    manager.load_state_dict(dict(step={start}, batches_committed=0))
-    with manager:
-        model = es.DistributedDataParallel(manager, torch.nn.Linear(2, 1))
-        optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.1))
-        total = 7
-{loop}
-"""
-
-
-@pytest.mark.parametrize(
-    ("start", "loop", "is_named"),
-    [
-        (5, "for i in range(total): step()", True),
-        (5, "for i in tqdm(range(0, total), disable=True): step()", True),
-        (5, "for i in trange(total, disable=True):\n  for _ in [1, 2]: step()", True),
-        (0, "for i in range(total): step()", False),
-        (5, "for i in manager.steps(total):\n  for _ in range(2): step()", False),
-        (5, "for i in range(manager.current_step(), total): step()", False),
-        (5, "while manager.current_step() < total:\n  for _ in range(2): step()", False),
-        (5, "for i in range(99):\n  if step().step >= total: break", False),
-    ],
-)
-def test_a_bare_range_is_named_with_its_line_when_the_job_is_further(
-    tmp_path, caplog, start, loop, is_named
-):
-    script = tmp_path / "train.py"
-    script.write_text(SCRIPT.format(start=start, loop=textwrap.indent(loop, " " * 8)))
-    runpy.run_path(str(script))
-    said = [message for message in caplog.messages if "counts by itself" in message]
-    assert len(said) == is_named
-    for message in said:
-        assert f"{script}:18: " in message
-        assert "`for step in manager.steps(total):`" in message

@@ -26,6 +26,8 @@ SRC_RULES: list[Rule] = [
     rules.core_is_pure,
     rules.torch_stays_in_its_folders,
     rules.private_torch_is_in_one_folder,
+    rules.torch_is_patched_in_one_folder,
+    rules.introspection_stays_in_its_files,
     rules.tensors_name_their_device,
     rules.environment_is_read_in_one_place,
     rules.nothing_is_pickled,
@@ -92,6 +94,13 @@ LONG_FUNCTION = "def f():\n" + "    pass\n" * rules.FUNCTION_LINES_MAX
 BROAD = "try:\n    f()\nexcept Exception:\n    pass\n"
 
 CAUGHT: list[tuple[Rule, str, str]] = [
+    (rules.torch_is_patched_in_one_folder, "train/a.py", "from torch import nn\nnn.Module.to = f"),
+    (rules.torch_is_patched_in_one_folder, "train/a.py", "import torch\nsetattr(torch, 'a', f)"),
+    (rules.introspection_stays_in_its_files, "train/a.py", "from gc import get_objects"),
+    (rules.introspection_stays_in_its_files, "train/a.py", "import sys\nsys._getframe()"),
+    (rules.introspection_stays_in_its_files, "train/a.py", "frame.f_locals"),
+    (rules.introspection_stays_in_its_files, "train/optimizer.py", "import ast\nframe.f_code"),
+    (rules.introspection_stays_in_its_files, "train/optimizer.py", ""),
     (rules.the_session_stays_in_the_engine, "train/a.py", "engine.participant.session"),
     (rules.the_session_stays_in_the_engine, "engine/a.py", "stepper.along.mode = mode"),
     (rules.the_members_machine_has_one_door, "engine/step/voter.py", "runtime.replica.step"),
@@ -215,6 +224,9 @@ CAUGHT: list[tuple[Rule, str, str]] = [
 ]
 
 ALLOWED: list[tuple[Rule, str, str]] = [
+    (rules.torch_is_patched_in_one_folder, "train/a.py", "import torch\nself.a = torch.a"),
+    (rules.introspection_stays_in_its_files, "train/optimizer.py", "frame.f_code"),
+    (rules.introspection_stays_in_its_files, "train/a.py", "from inspect import signature"),
     (rules.the_session_stays_in_the_engine, "engine/a.py", "session.stepper.begin()"),
     (rules.the_members_machine_has_one_door, "engine/step/stepper.py", "runtime.replica.step"),
     (rules.the_members_machine_has_one_door, "engine/step/voter.py", "runtime.view().step"),

@@ -98,6 +98,8 @@ TENSOR_MAKERS = (
 )
 TORCH_FILES = frozenset({f"src/{PACKAGE}/launcher/workers/store_host.py"})
 TORCH_PRIVATE_FOLDER = f"src/{PACKAGE}/collectives/torch_private/"
+# A campaign's probe measures scripts from outside, also those that have no Manager.
+MAY_PATCH_TORCH = (TORCH_PRIVATE_FOLDER, f"src/{PACKAGE}/campaign/probe.py")
 ENVIRONMENT_FILES = frozenset(
     f"src/{PACKAGE}/{name}.py"
     for name in (
@@ -227,6 +229,45 @@ WALL_CLOCK_FILES = frozenset(
         *("train/checkpoints/ownership", "train/checkpoints/saving"),
     ]
 )
+
+# What looks into the interpreter, by its kind. Frames are also known by their attributes.
+INTROSPECTION = {
+    "gc": ("gc",),
+    "source": ("ast", "dis", "linecache", "inspect.getsource", "inspect.getsourcelines"),
+    "frames": (
+        *("sys._getframe", "sys._current_frames", "sys.settrace", "sys.setprofile"),
+        *("inspect.currentframe", "inspect.stack", "inspect.trace"),
+        *("traceback.walk_stack", "traceback.extract_stack"),
+        *("traceback.walk_tb", "traceback.extract_tb"),
+    ),
+}
+FRAME_ATTRIBUTES = ("f_back", "f_code", "f_globals", "f_lasti", "f_lineno", "f_locals", "tb_frame")
+# The files that may do so, each with why. None reads a script's source.
+INTROSPECTION_ALLOWED: dict[str, dict[str, str]] = {
+    "gc": {
+        "__init__.py": "pauses collections while torch is imported",
+        "inprocess/leftovers.py": "frees the tensors of a call that has failed",
+        "inprocess/restartable.py": "keeps the collection between two calls short",
+        "train/optim/scheduler_search.py": "an optimizer does not know its schedulers",
+    },
+    "source": {},
+    "frames": {
+        # These decide something.
+        "collectives/torch_private/group_registry.py": "get_rank needs an answer of its own",
+        "collectives/torch_private/loader_errors.py": "a DataLoader's errors have no class",
+        "collectives/torch_private/script_stores.py": "finds the store that a call waits for",
+        "engine/loop/iteration_starts.py": "tells a loop's condition from other calls",
+        "inprocess/main_stack.py": "whether a call moves, and whether it may be interrupted",
+        "train/optimizer.py": "tells the zero_grad() at the top of the loop from others",
+        # These only shape what people read.
+        "collectives/torch_private/collective_hook.py": "torch has no hook for collectives",
+        "engine/default_group.py": "warns only of collectives that are not torch's own",
+        "inprocess/restart_log.py": "shows a traceback without our frames",
+        "monitor/agent_notes.py": "shows equal tracebacks once",
+        "monitor/error_file.py": "the stack of a hang, and argparse's message",
+        "monitor/script_line.py": "names the script's line",
+    },
+}
 
 VAGUE_NAMES = frozenset(["util", "utils", "common", "base", "helper", "helpers", "misc"])
 MOCK_MODULES = ("unittest.mock", "mock", "pytest_mock")
@@ -392,6 +433,34 @@ def private_torch_is_in_one_folder(source: Source) -> Iterator[str]:
             yield _at(
                 source, use.line, f"private {use.name}; wrap it in {TORCH_PRIVATE_FOLDER}, with why"
             )
+
+
+def torch_is_patched_in_one_folder(source: Source) -> Iterator[str]:
+    if not source.is_package_source or source.path.startswith(MAY_PATCH_TORCH):
+        return
+    for use in source.assigned:
+        if use.name.partition(".")[0] == "torch":
+            yield _at(
+                source,
+                use.line,
+                f"this changes {use.name}; do it in {TORCH_PRIVATE_FOLDER}, and undo it at the end",
+            )
+
+
+def introspection_stays_in_its_files(source: Source) -> Iterator[str]:
+    if not source.is_package_source:
+        return
+    for kind, names in INTROSPECTION.items():
+        prefixes = tuple(f"{name}." for name in names)
+        lines = [use.line for use in source.uses if f"{use.name}.".startswith(prefixes)]
+        if kind == "frames":
+            attributes = (node for node in source.nodes if isinstance(node, ast.Attribute))
+            lines += [node.lineno for node in attributes if node.attr in FRAME_ATTRIBUTES]
+        is_allowed = source.path.removeprefix(f"src/{PACKAGE}/") in INTROSPECTION_ALLOWED[kind]
+        if lines and not is_allowed:
+            yield _at(source, min(lines), f"this uses {kind}; let the script say it by a call")
+        if is_allowed and not lines:
+            yield _at(source, 1, f"this uses no {kind}; take it out of INTROSPECTION_ALLOWED")
 
 
 def environment_is_read_in_one_place(source: Source) -> Iterator[str]:

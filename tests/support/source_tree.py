@@ -75,6 +75,17 @@ class Source:
                     found.append(Use(name=name, line=node.lineno))
         return tuple(found)
 
+    @cached_property
+    def assigned(self) -> tuple[Use, ...]:
+        """The imported things whose attributes are set or deleted, also by `setattr`."""
+        owners = [call.args[0] for call in self.calls("setattr")]
+        owners += [
+            node.value
+            for node in self.nodes
+            if isinstance(node, ast.Attribute) and not isinstance(node.ctx, ast.Load)
+        ]
+        return tuple(Use(name=name, line=it.lineno) for it in owners if (name := self._dotted(it)))
+
     def calls(self, name: str) -> Iterator[ast.Call]:
         """Calls of this imported function (`asyncio.sleep`) or bare builtin (`open`)."""
         for node in self.nodes:

@@ -80,7 +80,6 @@ class ScriptLoop:
         self.stale_gradients = StaleGradients(live_state)
 
     def session_begins(self, session: Session) -> None:
-        self.own_count.manager_starts()
         self.gate.manager_starts()
         hook = register_optimizer_step_pre_hook(self._before_any_optimizer_steps)
         session.at_end.callback(hook.remove)
@@ -128,6 +127,7 @@ class ScriptLoop:
         It is an iteration start if it is a loop's condition, as in `while manager.current_step() <
         1000`.
         """
+        self.own_count.has_asked = True
         may_be_start = self._participant.is_running and not self._participant.has_open_step
         if may_be_start and self.gate.iteration_starts.is_condition():
             self.gate.iteration_starts.note_start()
@@ -288,7 +288,7 @@ class ScriptLoop:
         self.gate.step_made(turn)
         if not self.own_count.is_done:
             participant = self._participant
-            self.own_count.check_loop(participant.known_step(), participant.session.runtime)
+            self.own_count.step_made(participant.known_step(), participant.session.runtime)
 
     def step_decided(self) -> None:
         """Forget the step, now that every part of the script has been told of its outcome."""

@@ -386,6 +386,7 @@ class Manager(FormerMethods):
 
     def batches_committed(self) -> int:
         """Return the number of participating groups, summed over all committed steps."""
+        self._engine.loop.own_count.has_asked = True
         return self._engine.participant.batches_committed
 
     def num_participants(self) -> int:

@@ -147,6 +147,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         rest of that epoch's samples. Every group must then break after the same step.
         """
         check_count("epochs", count, 0, EPOCHS_MAX)
+        self._engine.loop.own_count.follows_job()
         self._engine.loop.start_step()
         self._blocks.update_slot()
         epoch = self._progress.epoch
@@ -220,6 +221,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     @property
     def epoch(self) -> int:
         """The number of epochs that the job has completed."""
+        self._engine.loop.own_count.has_asked = True
         return self._progress.epoch
 
     def set_epoch(self, epoch: int) -> None:
@@ -249,6 +251,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if getattr(loader, "batch_sampler", None) is not self:
             raise ConfigError("the sampler takes a DataLoader made with batch_sampler=this sampler")
         check_not_replaced(self._engine, self, self._name)
+        if not self._is_endless:
+            # Even a `range` of epochs follows the job, since a completed epoch has no batches.
+            self._engine.loop.own_count.follows_job()
         self._is_iterating = True
         self._blocks.begin_loop()
         try:

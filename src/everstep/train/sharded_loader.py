@@ -166,6 +166,7 @@ class ShardedLoader(Generic[Shard]):
 
     def _batches(self) -> Generator[Any, None, None]:
         check_not_replaced(self._engine, self, self._name)
+        self._engine.loop.own_count.follows_job()
         # The script may have drawn a batch in an earlier loop, and left that loop by `break`. If it
         # has not begun to train on the batch, rewind, so that this loop draws the batch again.
         if not self._engine.loop.has_begun_batch:

@@ -4,8 +4,8 @@ So this is the folder to read when a new release of torch breaks Everstep. Each 
 private names that it uses, and says why the public ones do not serve. They were checked with
 torch 2.13. The only file outside this folder that uses such a name is monitor/step_hook.py.
 
-All code that replaces something of torch's is here, too. What a Manager needs is undone at its end,
-except for dcp_defaults.py.
+All code that replaces something of torch's is here too, apart from campaign/probe.py. What a
+Manager needs is undone at its end, except for dcp_defaults.py.
 
     patches.py           replaces a function for as long as somebody needs that
     backends.py          a Gloo or NCCL group for one quorum, and its operations

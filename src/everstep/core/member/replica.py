@@ -642,7 +642,8 @@ class Replica(ReplicaState):
         self.departure.others_stay = True
         detail = (
             f"the other groups have finished this job at step {self.step}. This group has returned "
-            "after a failure, and its loop would go on past that end, so it ends here"
+            "after a failure, and its loop would go on past that end, so it ends here. A loop "
+            "over manager.steps(n) ends with the job"
         )
         return [replica_log.nothing_left_to_do(detail)]
 

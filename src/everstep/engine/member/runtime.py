@@ -510,10 +510,10 @@ class MemberRuntime:
             if not self.replica.is_frozen and self.replica.lineage == claimed:
                 self.feed(ReadyToJoin(step))
 
-    def note_own_count(self) -> None:
-        """Tell the lighthouse that this script's loop may run past the job's end."""
+    def note_own_count(self, may_overrun: bool) -> None:
+        """Tell the lighthouse whether this script's loop may run past the job's end."""
         with self.changed:
-            self.replica.departure.counts_by_itself = True
+            self.replica.departure.counts_by_itself = may_overrun
 
     def log_if_back(self, step: int, contributors: Collection[MemberId]) -> None:
         """Log that this group is back, at its first committed contribution after rejoining."""

@@ -1,12 +1,11 @@
 """What heartbeats tell people of the script. No rule of the protocol depends on it."""
 
-import sys
 import threading
 
 import msgspec
 
-from everstep.core.hangs.stacks import own_line
 from everstep.core.messages import SCRIPT_ACTIVITIES, Heartbeat
+from everstep.monitor.script_line import script_line
 
 # The line is only looked up once the script has been in one activity for this long, so that
 # ordinary steps pay nothing.
@@ -54,7 +53,7 @@ class ScriptStatus:
         return msgspec.structs.replace(
             beat,
             last_step=self._final_step,
-            place=_script_line() if is_lingering else "",
+            place=script_line(threading.main_thread()) if is_lingering else "",
             loss=self._loss,
             saved_s_ago=_age(self._saved_at, now),
             save_expected_s_ago=_age(self._expects_save_since, now),
@@ -65,13 +64,3 @@ class ScriptStatus:
 def _age(moment: float | None, now: float) -> float:
     """Return how long ago this moment was, or 0 for none, as heartbeats say it."""
     return 0.0 if moment is None else max(0.0, now - moment)
-
-
-def _script_line() -> str:
-    """Return the line of the script that the main thread is running, as "train.py:48", or ""."""
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)
-    places = []
-    while frame is not None:
-        places.append((frame.f_code.co_filename, str(frame.f_lineno)))
-        frame = frame.f_back
-    return own_line(places)

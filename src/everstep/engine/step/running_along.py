@@ -18,11 +18,11 @@ from everstep.core.member.replica_events import ReadyToJoin, StepAside
 from everstep.core.types import Quorum
 from everstep.engine.divergence.first_difference import TEXT_BYTES
 from everstep.engine.joining.recovering import Recovery
-from everstep.engine.loop.own_count import script_line
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.step.full_members import FullMembers
 from everstep.engine.step.vote import END_OF_STEP
 from everstep.errors import StepInterrupted
+from everstep.monitor.script_line import script_line
 from everstep.settings.config import JoinMode
 
 _ELSEWHERE = (
@@ -184,7 +184,7 @@ class RunningAlong:
             if donors_operation != operations[begun.rank]:
                 detail = _ELSEWHERE.format(
                     step=begun.attempt_id.step,
-                    line=script_line(),
+                    line=script_line() or "its call",
                     own=operation,
                     theirs=donors_operation,
                 )
