@@ -51,7 +51,13 @@ _SUMS_OVER_COPIES = (
 _VALIDATES_WITH_SAMPLER = (
     "an es.DistributedSampler is read without gradients. Its batches count as trained on, and the "
     "next loop over it gets no batches. For a validation, make a plain DataLoader and call "
-    "manager.evaluate(loader, measure) (`everstep help training-loop`)"
+    "manager.evaluate(loader, measure) (`everstep help training-loop`). If the batches are for "
+    "training, draw them outside of torch.no_grad()"
+)
+_SHARES_BATCHES = (
+    "the model has DTensors and no FSDP2, so it is taken to be tensor parallel, and all %d ranks "
+    "of a replica group draw the same batches. If each needs its own, give es.DistributedSampler "
+    "shard=(rank, ranks). To silence this warning, give it (0, 1) there"
 )
 _SAME_BATCHES = (
     "all replica groups train on the same batches, so they learn no more than one group would. "
@@ -85,6 +91,7 @@ class Advice:
         # The warning _GROUP_LOST_AFTER_COUNT is logged at most once.
         self.may_warn_of_counts = True
         self._has_summed_over_copies = False
+        self._has_shared_batches = False
         # _PAUSES_FOR_JOINER is logged once in a job. Joiners fetch this flag with the state.
         self.has_named_running_along = False
 
@@ -155,6 +162,12 @@ class Advice:
         """Warn on the main rank that one of several samplers seems to serve a validation."""
         if self._is_main():
             self._warn(_VALIDATES_WITH_SAMPLER)
+
+    def shares_batches(self, ranks: int) -> None:
+        """Say once on the main rank that a group's ranks get the same batches, by a guess."""
+        if ranks > 1 and not self._has_shared_batches and self._is_main():
+            self._warn(_SHARES_BATCHES, ranks)
+        self._has_shared_batches = True
 
     def same_batches(self) -> None:
         """Warn on the main rank that all groups compute the same gradients."""

@@ -324,7 +324,17 @@ class ScriptLoop:
             return False
         # A checkpoint that is due is normally written when the next step begins, but none follows.
         self._participant.session.recovery.save_if_due()
+        self.note_end_of_loop()
         return True
+
+    def note_end_of_loop(self) -> None:
+        """Note which schedulers the script has dropped, so that the last checkpoint lacks them.
+
+        Later that cannot be told, since a function that returns drops all of its schedulers.
+        """
+        for part in self._registry.parts.values():
+            if part.look_for_more is not None:
+                part.look_for_more()
 
     def try_end_epoch(self, is_over: bool) -> bool:
         """Return whether an epoch's loop ends here, as `ends_loop` does, but write no checkpoint.

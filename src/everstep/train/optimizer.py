@@ -33,6 +33,11 @@ from everstep.train.optim.sendable_settings import as_builtin
 # too gets a ConfigError, once it has done so this many times in a row.
 DOUBLE_STEPS_MAX = 3
 
+_ONLY_MADE_STATE = (
+    "this step changed no weight: it only made the optimizer's state. To count it as a step of the "
+    "job, call manager.should_commit()"
+)
+
 
 def _forwarded(name: str) -> Any:
     """Return a property that reads and writes this attribute of the wrapped optimizer."""
@@ -142,7 +147,7 @@ class Optimizer(torch.optim.Optimizer):
                 committed=False,
                 step=self._engine.loop.current_step(),
                 participants=self._engine.participant.num_participants(),
-                why="this step changed no weight: it only made the optimizer's state",
+                why=_ONLY_MADE_STATE,
                 loss=loss,
             )
         # The script may have made or changed this optimizer after the job's state arrived from

@@ -171,6 +171,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                     epoch = max(epoch, self._progress.epoch)
             # A checkpoint may have waited for the script's end-of-epoch code. Write it now.
             self._engine.loop.save_after_epoch()
+            self._engine.loop.note_end_of_loop()
         finally:
             self._epoch_count = 0
 

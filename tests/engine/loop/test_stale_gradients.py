@@ -128,9 +128,12 @@ def steps_with_old_gradients(manager, group, calls_submodules):
 
 
 @pytest.mark.parametrize("calls_submodules", [True, False])
-def test_gradients_do_not_count_if_the_state_has_arrived_after_their_forward_pass(calls_submodules):
+def test_gradients_do_not_count_if_the_state_has_arrived_after_their_forward_pass(
+    calls_submodules, caplog
+):
     results = run_groups(3, steps_with_old_gradients, calls_submodules, join="wait", min_replicas=3)
     assert results[2] == [False]
+    assert "call manager.start_step() before each forward pass" in caplog.text
 
 
 def test_the_first_step_after_the_scripts_own_checkpoint_commits_with_only_submodules():

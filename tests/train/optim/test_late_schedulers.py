@@ -277,6 +277,39 @@ def test_a_scheduler_that_is_made_for_each_cycle_goes_on_within_a_cycle_only(sto
     assert_resumes(tmp_path, script, stops=(stop,))
 
 
+def test_a_second_cycle_that_is_taken_for_the_first_is_told_to_delete_its_scheduler(
+    tmp_path, caplog
+):
+    caplog.set_level(logging.INFO, "everstep")
+
+    def script(training, steps, *, deletes=False):
+        for step in training.manager.steps(steps):
+            if step % 3 == 0:
+                scheduler = warm_up(training.optimizer)
+            training.step()
+            scheduler.step()
+            if deletes and step % 3 == 2:
+                del scheduler
+
+    start(tmp_path / "kept", script, 3)
+    start(tmp_path / "kept", script, 6)
+    assert said(caplog, "`del scheduler`")
+    assert_resumes(tmp_path, lambda *given: script(*given, deletes=True), stops=(3,))
+
+
+def test_a_scheduler_that_the_last_epoch_has_deleted_is_not_in_the_last_checkpoint(tmp_path):
+    def script(training, epochs):
+        sampler = es.DistributedSampler(training.manager, range(3), batch_size=1)
+        for _ in sampler.epochs(epochs):
+            scheduler = warm_up(training.optimizer)
+            for _ in sampler.batches(torch.utils.data.DataLoader(range(3), batch_sampler=sampler)):
+                training.step()
+                scheduler.step()
+            del scheduler
+
+    assert_resumes(tmp_path, script, stops=(1,))
+
+
 def test_a_warm_up_that_the_script_has_dropped_is_not_missed(tmp_path, caplog):
     def script(training, steps):
         if training.manager.current_step() < 3:

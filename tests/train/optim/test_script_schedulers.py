@@ -74,6 +74,24 @@ def test_a_script_may_step_its_scheduler_more_often_after_a_resume(tmp_path):
     assert train(tmp_path, [[True, False, True]], is_per_step=True) == 3
 
 
+@pytest.mark.parametrize(
+    ("epochs", "count", "is_wrong"),
+    [
+        # The first epoch suggests a step of the scheduler after every step.
+        ([[True], [True, False], [True, True]], 2, True),
+        # The first epoch suggests the opposite.
+        ([[True, True], [False], [True], [True]], 4, True),
+        ([[True], [False], [True], [True]], 3, False),
+        ([[True, True], [True, False], [True, True]], 3, False),
+    ],
+)
+def test_a_pace_that_proves_wrong_after_an_abort_is_named(
+    epochs, count, is_wrong, tmp_path, caplog
+):
+    assert train(tmp_path, epochs, is_per_step=False) == count
+    assert caplog.text.count("only after a step that has committed") == is_wrong
+
+
 def test_a_rate_that_the_script_sets_after_a_first_step_that_aborted_is_kept():
     with es.Manager() as manager:
         _, scheduler, step = make(manager)

@@ -12,17 +12,20 @@ from collections.abc import Hashable, Sequence
 _NO_MAJORITY = (
     "the replica groups {} train different models: {}. If a group has just returned, the script "
     "usually has state of its own that changes the weights, such as an average or a counter: call "
-    "manager.register() for it (`everstep help ema`). Or the optimizer steps a parameter that no "
-    "DistributedDataParallel averages: wrap every module that trains. Or each script changes "
-    "gradients or weights using its own random numbers or data: draw the same ones everywhere, "
-    "from a generator seeded with manager.current_step(). If none of these applies, test the "
-    "machines' memory and GPUs."
+    "manager.register() for it (`everstep help ema`). Or it has copied weights that were changed "
+    "for a moment: begin each iteration with manager.start_step(). Or an update bypasses Everstep: "
+    "wrap every module and optimizer that trains, and manager.allreduce() a gradient that you "
+    "compute yourself. Or each script changes gradients or weights using its own random numbers or "
+    "data: draw the same ones everywhere, from a generator seeded with manager.current_step(). If "
+    "the module may differ, give register_state_dict_fn `lambda: module.state_dict()`. If none of "
+    "these applies, test the machines' memory and GPUs."
 )
 _SOME_DIFFER = (
     "replica group {} has other weights than the majority: {}. If it has just returned, the script "
     "usually has state of its own that changes the weights: call manager.register() for that "
-    "state. Otherwise the script takes a different branch in that group, or memory or a GPU flips "
-    "bits. If it happens there again, test the machine."
+    "state. Or it has copied weights that were changed for a moment: begin each iteration with "
+    "manager.start_step(). Otherwise the script takes a different branch in that group, or memory "
+    "or a GPU flips bits. If it happens there again, test the machine."
 )
 _ROUNDING = (
     "the replica groups' weights differ by rounding: {}, {}. All groups will periodically take "

@@ -107,7 +107,8 @@ class WrappedModules:
                 f"the optimizer steps a parameter of shape {tuple(parameter.shape)} that no "
                 "DistributedDataParallel averages, so the replica groups would drift apart: wrap "
                 "the module that it belongs to as well (a loss with weights of its own, say), with "
-                "a name of its own"
+                "a name of its own. If it is a master weight whose gradient the script sets, leave "
+                "its .grad None until the es.Optimizer is made"
             )
 
     def refuse_early_step(self, optimizer: torch.optim.Optimizer) -> None:

@@ -21,7 +21,8 @@ from everstep.engine.step.running_along import RunningAlong
 _OVERRULED = (
     "this group's script would step with %s. The settings of group %s are used instead, since it "
     "has been in the job longest. Compute such settings from manager.current_step(): the script's "
-    "own counter starts over when a group restarts"
+    "own counter starts over when a group restarts. Call manager.register() for a scheduler that "
+    "is no LRScheduler of torch's"
 )
 
 

@@ -174,6 +174,8 @@ class RankBlocks:
 
     def begin_loop(self) -> None:
         """Prepare for a new iterator of the loader, which has fetched nothing yet."""
+        if self._given_share is None and self._engine.modules.share_batches:
+            self._engine.advice.shares_batches(self._engine.participant.ranks_per_group)
         self._prefetched.clear()
         self._stale_batches = 0
         # The script may have left its previous loop by `break`, and still hold a batch. If training

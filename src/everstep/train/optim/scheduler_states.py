@@ -35,7 +35,10 @@ FURTHER = "further_schedulers"
 # These attributes only say how far a scheduler has come, so they do not help to recognize it.
 _STEP_COUNTERS = ("last_epoch", "_step_count")
 
-_GOES_ON = "the script's %s goes on at count %d, as in the job's state"
+_GOES_ON = (
+    "the script's %s goes on at count %d, as in the job's state. If it should begin a new cycle, "
+    "end each cycle with `del scheduler`"
+)
 _NEXT_CYCLE = "the script's %s begins a new cycle, since the job's ran as long as the one before it"
 _BEGINS_ANEW = (
     "the schedule of the script's %s begins at count 0, since the job's state has no such "

@@ -10,11 +10,22 @@ in between.
 
 import copy
 import dataclasses
+import logging
 from typing import Any
 
 import torch
 
 from everstep.train.optim.scheduler_states import FollowedScheduler, SchedulerStates, are_equal
+
+_WRONG_PACE = (
+    "the script's scheduler.step() after an aborted step was %s. That is not so now, and the "
+    "schedule may be off by that call. Call scheduler.step() only after a step that has committed, "
+    "as in `if optimizer.step():`, or give es.Optimizer schedulers=[...] for a call after each"
+)
+_UNDONE = "undone, since the script seemed to call it after every step"
+_KEPT = "kept, since the script seemed to call it only now and then"
+
+log = logging.getLogger("everstep")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -55,14 +66,27 @@ class ScriptSchedulers:
         self._pace = _Pace()
         # The value of `schedulers.changes` that the pace was learned with.
         self._changes = 0
+        # The pace has decided about a call after an abort. The next commit shows if it was right.
+        self._must_check_pace = False
+        self._has_warned = False
 
     def before_step(self) -> None:
         """After a committed step, learn the pace. After an aborted one, undo `scheduler.step()`."""
         self.undo_aborted_step()
-        self._pace = self._observed_pace()
-        # The snapshot of a committed step serves only to learn the pace, so it is no longer needed.
         if self._snapshot is not None and self._snapshot.is_committed:
+            self._check_pace(self._snapshot)
+            self._pace = self._observed_pace()
             self._snapshot = None
+
+    def _check_pace(self, after_commit: _Snapshot) -> None:
+        """Warn if the script does not keep the pace by which an aborted step was handled."""
+        if self._must_check_pace and self._has_moved(after_commit) != self._pace.is_per_step:
+            self._has_warned = True
+            log.warning(_WRONG_PACE, _UNDONE if self._pace.is_per_step else _KEPT)
+        self._must_check_pace = False
+
+    def _has_moved(self, since: _Snapshot) -> bool:
+        return not are_equal(self._states(), since.states)
 
     def _follow_changes(self) -> None:
         """Forget what holds only for the schedulers that the script had before."""
@@ -71,24 +95,26 @@ class ScriptSchedulers:
             # A warm-up that is stepped after every step may leave one that is stepped per epoch.
             self._changes = self._schedulers.changes
             self._pace = _Pace(self._pace.is_per_step, is_guess=True)
+            self._must_check_pace = False
         if self._snapshot is not None and list(self._snapshot.states) != self._schedulers.followed:
             self._snapshot = None
 
     def _observed_pace(self) -> _Pace:
-        """Return the pace. If there is a snapshot of a committed step, learn the pace from it."""
-        if self._snapshot is None or not self._snapshot.is_committed:
+        """Return the pace. While it is a guess, learn it from the snapshot of a committed step."""
+        if self._snapshot is None or not self._snapshot.is_committed or not self._pace.is_guess:
             return self._pace
-        has_moved = not are_equal(self._states(), self._snapshot.states)
-        return _Pace(is_per_step=has_moved, is_guess=False)
+        return _Pace(is_per_step=self._has_moved(self._snapshot), is_guess=False)
 
     def undo_aborted_step(self) -> None:
         """If the pace is per step, undo the `scheduler.step()` that follows an aborted step."""
         self._follow_changes()
-        # At a slower pace, such as per epoch, `step_decided` takes no snapshot of an aborted step.
         if self._snapshot is None or self._snapshot.is_committed:
             return
         # If no scheduler has moved, a changed `lr` was set by the script directly, and must stay.
-        if are_equal(self._states(), self._snapshot.states):
+        if not self._has_moved(self._snapshot):
+            return
+        self._must_check_pace = not self._has_warned
+        if not self._pace.is_per_step:
             return
         for followed, state in self._snapshot.states.items():
             followed.scheduler.load_state_dict(copy.deepcopy(state))
@@ -102,9 +128,8 @@ class ScriptSchedulers:
     def step_decided(self, is_committed: bool) -> None:
         """Take a snapshot if `before_step` will need one."""
         self._snapshot = None
-        must_learn_pace = is_committed and self._pace.is_guess
-        may_have_to_undo = not is_committed and self._pace.is_per_step
-        if self._schedulers.followed and (must_learn_pace or may_have_to_undo):
+        is_needed = not is_committed or self._pace.is_guess or self._must_check_pace
+        if self._schedulers.followed and is_needed:
             settings = [_copy_of_settings(group) for group in self._optimizer.param_groups]
             tensors = [it for group in settings for it in group.values() if torch.is_tensor(it)]
             tensor_values = [(tensor, tensor.detach().clone()) for tensor in tensors]
@@ -124,6 +149,7 @@ class ScriptSchedulers:
         self._pace = _Pace(pace.is_per_step, is_guess=pace.is_guess or is_from_checkpoint)
         self._changes = self._schedulers.changes
         self._snapshot = None
+        self._must_check_pace = False
 
 
 def _copy_of_settings(group: dict[str, Any]) -> dict[str, Any]:
