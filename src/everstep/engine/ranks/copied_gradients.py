@@ -18,7 +18,7 @@ import torch
 from everstep.collectives.process_group import Work
 from everstep.collectives.torch_private.tensors import copy_each
 from everstep.engine.member.siblings import Siblings
-from everstep.engine.reductions.buckets import Bucket
+from everstep.engine.reductions.buckets import Bucket, views_like
 from everstep.engine.reductions.upload import upload
 
 # Indices into `_Rows._marks`, which says which parameters have a dense or a sparse gradient.
@@ -98,7 +98,7 @@ class _Rows:
         self._flat = flat
         self._gradients = flat[:numel]
         self._marks = flat[numel : numel + marks].view(2, -1)
-        self._views = _views_like(self._parameters, flat)
+        self._views = views_like(self._parameters, flat)
         rows = flat.view(group_size, row_length)
         # The collectives get this view of the rows, in which a complex number is two real ones.
         self.as_real = torch.view_as_real(rows) if rows.is_complex() else rows
@@ -175,14 +175,3 @@ class _Rows:
             else:
                 # Only the first dimension is sparse, as in the gradient of an embedding.
                 parameter.grad = view.to_sparse(1) if is_sparse else None
-
-
-def _views_like(parameters: Sequence[torch.Tensor], flat: torch.Tensor) -> list[torch.Tensor]:
-    """Return a piece of `flat` for each parameter, with the strides of its `.grad`."""
-    views = []
-    offset = 0
-    for parameter in parameters:
-        strides = torch.empty_like(parameter, device="meta").stride()
-        views.append(flat.as_strided(parameter.shape, strides, offset))
-        offset += parameter.numel()
-    return views

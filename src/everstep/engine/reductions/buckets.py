@@ -87,14 +87,7 @@ class _Buffer:
         self._end = 0
         self.gradients = self._flat[:numel]
         self.marks = self._flat[numel : self._header_offset]
-        self.views: list[torch.Tensor] = []
-        offset = 0
-        # Each view gets the strides that autograd gives the parameter's `.grad`. A copy between
-        # tensors with different strides takes ten times as long.
-        for part in parts:
-            strides = torch.empty_like(part, device="meta").stride()
-            self.views.append(self._flat.as_strided(part.shape, strides, offset))
-            offset += part.numel()
+        self.views = views_like(parts, self._flat)
         self.resize_header(header_numel)
 
     def fits(self, parameter: torch.nn.Parameter, header_numel: int) -> bool:
@@ -111,6 +104,20 @@ class _Buffer:
         self.header_room = self._flat[self._header_offset : end]
         in_use = self._flat[:end]
         self.reduced = torch.view_as_real(in_use) if in_use.is_complex() else in_use
+
+
+def views_like(parameters: Sequence[torch.Tensor], flat: torch.Tensor) -> list[torch.Tensor]:
+    """Return a piece of `flat` for each parameter, with the strides of its `.grad`.
+
+    A copy between tensors with different strides takes ten times as long.
+    """
+    views = []
+    offset = 0
+    for parameter in parameters:
+        strides = torch.empty_like(parameter, device="meta").stride()
+        views.append(flat.as_strided(parameter.shape, strides, offset))
+        offset += parameter.numel()
+    return views
 
 
 class GradientReduction:
