@@ -19,7 +19,13 @@ from typing import NoReturn
 from everstep import __version__
 from everstep.commands import orders, queries
 from everstep.commands.declaration import command, nonempty_path, option, print_line, seconds_option
-from everstep.commands.job_options import LIGHTHOUSE, TLS_CA, TOKEN_FILE, is_lighthouse_given
+from everstep.commands.job_options import (
+    JOB_OPTIONS,
+    LIGHTHOUSE,
+    TLS_CA,
+    TOKEN_FILE,
+    is_lighthouse_given,
+)
 from everstep.commands.lighthouse_options import LIGHTHOUSE_OPTIONS, lighthouse_settings
 from everstep.compat.releases import NO_CRASH_LOOPS, say_outdated
 from everstep.core.commands import everstep_command
@@ -34,7 +40,10 @@ FORMER_COMMANDS = ("admit",)
 HEADINGS = {
     "run": ("run", "demo", "campaign", "lighthouse", "doctor", "config", "help"),
     "look": ("status", "why", "top", "page", "jobs", "events", "report"),
-    "act": ("stop", "restart", "drain", "kill", "nodes", "keep", "new-history", "force-lead"),
+    "act": (
+        *("stop", "restart", "rollback", "drain", "kill"),
+        *("nodes", "keep", "new-history", "force-lead"),
+    ),
 }
 # The help texts of the commands that have their own parser.
 LAUNCHER_COMMAND_HELP = {
@@ -57,9 +66,10 @@ FOREIGN_PREFIXES = (
 )
 
 
-def main() -> None:
+def main(arguments: list[str] | None = None) -> None:
     """Run the command. Everstep's own errors are printed as one line, without a traceback."""
-    arguments = sys.argv[1:]
+    if arguments is None:
+        arguments = sys.argv[1:]
     try:
         # `run` and `config show` take torchrun's options, and have their own parser.
         if arguments[:1] == ["run"] or arguments[:2] == ["config", "show"]:
@@ -115,6 +125,24 @@ def _explain(arguments: list[str]) -> int:
         raise ConfigError("say which option: everstep config explain max-restarts")
     print_line(explanation(arguments[0]))
     return 0
+
+
+@command(
+    option("step", kind=spelling.COUNT, help="The step of the checkpoint to go on from."),
+    option(
+        "--folder",
+        kind=spelling.BARE,
+        metavar="PATH",
+        help="The Checkpointer's folder or URL. Default: the one that the job has named.",
+    ),
+    *JOB_OPTIONS,
+)
+def rollback(args: Namespace) -> None:
+    """Take a job back to a checkpoint, and set the later ones aside."""
+    from everstep.commands.rollback import roll_back
+    from everstep.train.checkpoints.rollback import CheckpointFolder
+
+    roll_back(args, CheckpointFolder.open)
 
 
 @command(*LIGHTHOUSE_OPTIONS)
@@ -275,6 +303,7 @@ COMMANDS = {
         orders.admit,
         orders.stop,
         orders.restart,
+        rollback,
         orders.kill,
         orders.keep,
         orders.force_lead,

@@ -248,6 +248,8 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     save_expected_s_ago: Seconds = 0.0
     # As `Hello.lends_at`, from a member that has allowed running along only after its first Hello.
     lends_at: tuple[str, ...] = ()
+    # The folder of the member's Checkpointer, for `everstep rollback`.
+    saves_to: str = ""
 
 
 class Drain(msgspec.Struct, frozen=True, tag="drain"):

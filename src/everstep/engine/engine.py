@@ -12,7 +12,7 @@ The wrappers in train/ call these as the script reaches them. All calls belong t
 thread, except `drain` and `report_error`.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -310,6 +310,19 @@ class Engine:
             participant.resume_at(newest)
         self.rescuing.start(participant.session.runtime, participant.main_rank, self.modules)
 
+    def prove_checkpoint(self, step: int, doubt: Callable[[Sequence[int]], None]) -> frozenset[int]:
+        """Call `Comparison.prove_checkpoint` for other groups and for copies, if there are any."""
+        comparisons = self.rank_layout.comparisons
+        if len(self.participant.main_rank.last_members) > 1:
+            comparisons.append(self._comparison)
+        return frozenset().union(*(each.prove_checkpoint(step, doubt) for each in comparisons))
+
+    def prove_last_checkpoint(self, step: int) -> None:
+        """Compare all weights shortly before `step`, with which the training ends."""
+        if self.live_state.has_checkpointer:
+            for comparison in (self._comparison, *self.rank_layout.comparisons):
+                comparison.ask_before_end(step)
+
     # ---- reductions
 
     def reduce(self, reduction: Reduction) -> None:
@@ -571,6 +584,7 @@ class Engine:
 
     def _load_state_dict(self, state: dict[str, Any]) -> None:
         self._comparison.load_state_dict(state["comparison"])
+        self._comparison.ask_at_next_vote()
         self.rank_layout.state_replaced()
         self._gate.optimizer_order.load_state_dict(state["turns"])
         if self.live_state.is_from_checkpoint:

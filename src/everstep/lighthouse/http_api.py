@@ -17,6 +17,7 @@ app.py adds these routes to the lighthouse's app. They are called by commands su
     /api/v1/keep          POST ?job=&group=: if groups' states have diverged, keep this group's
     /api/v1/admit-node    POST ?job=&node=: let an excluded node join again
     /api/v1/new-history   POST ?job=: give up the state that the job's members hold
+    /api/v1/rollback      POST ?job=: the same, and have the agents restart all groups for free
     /metrics              the jobs' figures for Prometheus
     /healthz              "ok" to anybody
 
@@ -62,7 +63,8 @@ class HttpApi:
         app.router.add_get("/api/v1/log", self._log)
         app.router.add_get("/api/v1/report", self._report)
         app.router.add_post(
-            "/api/v1/{request:drain|stop|restart|kill|keep|admit-node|new-history}", self._operate
+            "/api/v1/{request:drain|stop|restart|kill|keep|admit-node|new-history|rollback}",
+            self._operate,
         )
         app.router.add_post("/api/v1/alarms", self._alarms)
         app.router.add_post("/api/v1/admit", self._admit_group)

@@ -177,9 +177,7 @@ class Jobs:
         `name` is the group or node that the request is about. Raises LookupError if the request
         does not apply, and NotDurable if it was accepted but is not in the journal in time.
         """
-        job = self._jobs.get(job_id)
-        if job is None:
-            raise LookupError(f"no job {job_id!r} here; jobs: {', '.join(self._jobs) or 'none'}")
+        job = self._require_job(job_id)
         # These are the quorum's groups, and the groups outside it that may still hold state.
         members_and_absent = job.machine.members()
         orders = self.orders(job_id)
@@ -245,6 +243,8 @@ class Jobs:
                 answer = (
                     "the state is given up: groups that hold it end, those without it start over"
                 )
+            case "rollback":
+                answer = self._roll_back(job, has_members=bool(members_and_absent))
             case _:
                 raise LookupError(f"there is no request {request!r}")
         if not await job.wait_durable(DURABLE_TIMEOUT_S):
@@ -253,6 +253,24 @@ class Jobs:
                 "says why. Repeat the request once that is fixed"
             )
         return answer
+
+    def _require_job(self, job_id: str) -> LighthouseJob:
+        if job_id not in self._jobs:
+            raise LookupError(f"no job {job_id!r} here; jobs: {', '.join(self._jobs) or 'none'}")
+        return self._jobs[job_id]
+
+    def _roll_back(self, job: LighthouseJob, *, has_members: bool) -> str:
+        """Have all groups begin again from the checkpoint, and return the answer."""
+        # The orders go first, so that no agent takes the end of its workers for a failure.
+        restarted = self.orders(job.job_id).restart_all()
+        for group in restarted:
+            self.streams.note_restart(job.job_id, group)
+        job.receive(StartNewHistory())
+        if restarted:
+            return "all groups start again; this does not use up a restart"
+        if has_members:
+            return "all groups end: start them again, unless their launcher does"
+        return "start it with its usual command"
 
     # ---- links
 

@@ -28,6 +28,7 @@ Send = Callable[[Order, list[int]], None]
 
 STOPPED = "an operator has stopped the job"
 DRAINED = "an operator has drained it"
+ROLLED_BACK = "an operator takes the job back to a checkpoint"
 OUTLIVED = "the job has ended while this group hung in its first steps"
 
 # An outsider is killed after this share of `grace_s`, so that it is gone before `grace_s` is over.
@@ -196,6 +197,14 @@ class Orders:
             else:
                 order = Order(OrderKind.END, name, STOPPED, _outsider_grace_s(status, grace_s))
             self._send(order, self.book.links_of(name))
+
+    def restart_all(self) -> list[str]:
+        """Have all workers killed and started again, and return the groups. None of them saves."""
+        groups = [] if self.book.is_stopped else list(self.book.groups())
+        for name in groups:
+            order = Order(OrderKind.RESTART, name, ROLLED_BACK, within_s=0.0)
+            self._send(order, self.book.links_of(name))
+        return groups
 
     def job_ended(self, get_status: Callable[[], Status | None], grace_s: float) -> None:
         """Start a timer that ends the groups which are still computing but hold no state.

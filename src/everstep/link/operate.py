@@ -36,6 +36,7 @@ def ask(target: LinkTarget, request: str, **query: str) -> str:
     - `keep` with `group` keeps that group's state, when groups hold states that have diverged.
     - `force-lead` makes the addressed node run the lighthouse, although most voting nodes are gone.
     - `new-history` gives up the state that the job's members hold.
+    - `rollback` does that too, and has the agents restart all groups, which uses up no restart.
 
     Raises ConfigError if there is no such job, group or node, LighthouseRefused for a wrong token,
     and LighthouseUnreachable. The last may also mean that the request has arrived, and only its

@@ -9,6 +9,7 @@ before the next step. In an emergency, the rescue thread of any group may save a
 """
 
 import dataclasses
+import functools
 import logging
 import numbers
 import re
@@ -27,13 +28,14 @@ from everstep.engine.state.live_state import Checkpoints, Election, Reading
 from everstep.errors import ConfigError
 from everstep.monitor import saves
 from everstep.settings.checks import check_count
-from everstep.train.checkpoints import files, resuming
+from everstep.train.checkpoints import doubts, files, resuming
 from everstep.train.checkpoints.agent_reports import report_last_save
 from everstep.train.checkpoints.background import BackgroundSave
 from everstep.train.checkpoints.election import Elections
 from everstep.train.checkpoints.ownership import Ownership, format_time
 from everstep.train.checkpoints.probe import delete_probe, find_probe, write_probe
 from everstep.train.checkpoints.pruning import Pruner
+from everstep.train.checkpoints.reading import Checkpoint
 from everstep.train.checkpoints.saving import Writer
 from everstep.train.checkpoints.schedule import Schedule
 from everstep.train.checkpoints.storage import RETRY_S, Storage, StorageFailed
@@ -77,7 +79,10 @@ class Checkpointer(Checkpoints):
 
     `folder` is a path, or a URL that fsspec knows (`s3://...`). All groups need the same one.
     `every_steps` and `every_minutes` may both be given; the default is every 10 minutes. The
-    newest `keep` checkpoints are kept. A save that makes no progress for `timeout_s` is given up.
+    newest `keep` checkpoints are kept, and the last good one if those have NaN or wrong weights.
+    With `keep_every=N`, every Nth step is saved too, and is kept for good.
+
+    A save that makes no progress for `timeout_s` is given up.
     The default timeout is a minute, plus a second for each 10 MB of state. A call to the storage
     that fails is tried up to eight times within `retry_s`.
 
@@ -94,11 +99,14 @@ class Checkpointer(Checkpoints):
         every_steps: int | None = None,
         every_minutes: float | None = None,
         keep: int = 3,
+        keep_every: int | None = None,
         timeout_s: float | None = None,
         retry_s: float = RETRY_S,
     ) -> None:
         engine = engine_of(manager, "Checkpointer")
         check_count("keep", keep, 1, 1 << 20)
+        if keep_every is not None:
+            check_count("keep_every", keep_every, 1, 1 << 48)
         if every_steps is not None:
             check_count("every_steps", every_steps, 1, 1 << 48)
         elif every_minutes is None:
@@ -110,8 +118,9 @@ class Checkpointer(Checkpoints):
         self._engine = engine
         self._storage = Storage(folder, retry_s)
         every_s = None if every_minutes is None else 60 * every_minutes
-        self._schedule = Schedule(every_steps=every_steps, every_s=every_s)
+        self._schedule = Schedule(every_steps=every_steps, every_s=every_s, keep_every=keep_every)
         self._keep = keep
+        self._keep_every = keep_every
         self._timeout_s = timeout_s
         self._rank = 0
         self._ranks = 1
@@ -165,6 +174,7 @@ class Checkpointer(Checkpoints):
         if has_probe and rank == 0:
             delete_probe(self._storage, start_id)
         self.saves_to = self._storage.url
+        self._engine.participant.status.note_folder(_LOGIN.sub("", self.saves_to))
 
     def newest(self) -> int | None:
         return resuming.newest_step(self._storage)
@@ -184,16 +194,22 @@ class Checkpointer(Checkpoints):
             self._rank,
             all_gather=lambda name, value: self._all_gather(f"{ownership.history} {name}", value),
             script_state=own(),
+            registry=self._engine.registry,
             expected_step=lineage.step if is_expected else None,
         )
         if resumed is None:
             # `saved_job` is the job's name in its checkpoints. A job without a checkpoint is named
             # after this history. Later starts inherit the name from the checkpoint that they read.
             self.saved_job = ownership.history
-            self._warn_on_rank_0(
-                "the job begins at step %d: %s has no checkpoint", lineage.step, self._storage.url
-            )
-            self._claim_folder(ownership, lineage.step, is_resumed=False)
+            if is_expected:
+                self._warn_on_rank_0("the job begins anew: it has never had an earlier checkpoint")
+                # The checkpoints that were passed over are this job's, and are pruned in time.
+                passed_over = Checkpoint.at(self._storage, "", lineage.step)
+                self.saved_job = min(passed_over.jobs(), default=self.saved_job)
+            else:
+                text = "the job begins at step %d: %s has no checkpoint"
+                self._warn_on_rank_0(text, lineage.step, self._storage.url)
+            self._claim_folder(ownership, lineage.step, is_resumed=is_expected)
             return None
         # The proof holds the checkpoint's digests and the job's name. Earlier releases wrote none.
         proof = resumed.checkpoint.proof
@@ -257,11 +273,12 @@ class Checkpointer(Checkpoints):
             self._writer = Writer(
                 storage=self._storage,
                 ownership=ownership,
-                pruner=Pruner(self._storage, ownership, self._keep),
+                pruner=Pruner(self._storage, ownership, self._keep, self._keep_every),
                 # This goes into the names of the files that this start of the group writes.
                 name=files.digest_of((self._start_id + history_digest).encode()),
                 rank=self._rank,
                 ranks=self._ranks,
+                keep_every=self._keep_every,
             )
         return self._writer
 
@@ -304,7 +321,12 @@ class Checkpointer(Checkpoints):
     def save(self, state: Mapping[str, object]) -> None:
         self.is_asked_for = False
         if self._has_save_to_begin:
-            # A periodic save becomes due only after the previous save has completed or failed on
+            assert self._step_to_save is not None
+            if self._keep_every is not None and self._step_to_save % self._keep_every == 0:
+                # The previous save may still run, and two copies might not fit into memory.
+                with saves.not_a_hang():
+                    self.wait_for_save()
+            # Any other save becomes due only after the previous save has completed or failed on
             # rank 0. Another rank may still be writing its part of that save, for example to
             # storage that hangs. Nobody needs that part any more, so cancel the write.
             if self._latest_save is not None:
@@ -379,7 +401,7 @@ class Checkpointer(Checkpoints):
     def _begin_regular_save(self, state: Mapping[str, object], *, is_last: bool) -> None:
         assert self._step_to_save is not None
         assert self._writer is not None
-        copy = StateCopy(state, self._rank, is_last=is_last)
+        copy = StateCopy(state, self._engine.registry, self._rank, is_last=is_last)
         self._begin_save(self._writer, self._step_to_save, copy, is_last=is_last)
 
     def _begin_save(self, writer: Writer, step: int, copy: StateCopy, *, is_last: bool) -> None:
@@ -391,6 +413,13 @@ class Checkpointer(Checkpoints):
             previous = None
         default_s = TIMEOUT_BASE_S + copy.size / TIMEOUT_BYTES_PER_S
         default_s *= 2 ** min(self._timeouts_in_a_row, TIMEOUT_DOUBLINGS_MAX)
+        # No comparison follows the job's last checkpoint.
+        unproven: frozenset[int] = frozenset()
+        if not is_last:
+            doubt = functools.partial(doubts.doubt, self._storage, writer.ownership)
+            unproven = self._engine.prove_checkpoint(step, doubt)
+        if writer.pruner is not None:
+            writer.pruner.unproven = unproven
         self._last_save_begun_step = step
         self._latest_save = BackgroundSave(
             writer,
@@ -430,7 +459,7 @@ class Checkpointer(Checkpoints):
         writer = dataclasses.replace(self._writer, name=name, pruner=None)
         try:
             with reading as state:
-                copy = StateCopy(state, self._rank, is_last=False)
+                copy = StateCopy(state, self._engine.registry, self._rank, is_last=False)
             self._begin_save(writer, step, copy, is_last=False)
         except Exception as error:
             # The script's own `state_dict` functions run here, and may raise anything.

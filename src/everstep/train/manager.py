@@ -214,6 +214,7 @@ class Manager(FormerMethods):
         if self._engine.participant.is_running:
             # The lighthouse is told where the loop ends, only to show it in the job's status.
             self._engine.participant.status.note_final_step(count)
+            self._engine.prove_last_checkpoint(count)
         return Steps(count, self._engine.loop.begin_step_below, self._engine.loop.current_step)
 
     def start_step(self) -> None:

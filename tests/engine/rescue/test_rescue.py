@@ -103,7 +103,7 @@ def test_a_group_that_stands_still_saves_its_step_and_deletes_and_claims_nothing
     committed = survivor(tmp_path, watch)
     # BatchNorm's statistics have moved on in the pass that could not commit.
     assert_same_weights([committed, weights_in(tmp_path, 5)])
-    assert saved(tmp_path) == [4, 5]
+    assert saved(tmp_path) == [2, 4, 5]
     assert not [*tmp_path.glob(".owner-*"), *tmp_path.glob("*/*.rescue-*")]
 
 
@@ -144,7 +144,7 @@ def test_weights_that_the_script_has_changed_within_a_step_are_never_saved(
     tmp_path, change, caplog
 ):
     survivor(tmp_path, lambda manager: wait_until(lambda: waited_s(manager) > 1), change)
-    assert saved(tmp_path) == [4]
+    assert saved(tmp_path) == [2, 4]
     assert "the script has changed its weights since that step" in caplog.text
 
 

@@ -1,7 +1,9 @@
 import atexit
+from types import SimpleNamespace
 
 import pytest
 
+from everstep import cli
 from everstep.train.checkpoints import agent_reports
 from tests.train.checkpoints.faulty import FAULTS
 
@@ -18,3 +20,16 @@ def no_last_line():
     """A last checkpoint that a test lets fail is not reported again when pytest exits."""
     yield
     atexit.unregister(agent_reports._print_failure)
+
+
+@pytest.fixture
+def rollback(monkeypatch, capsys):
+    """Calls `everstep rollback`, and returns its exit code and what it has printed."""
+    monkeypatch.delenv("EVERSTEP_LIGHTHOUSE", raising=False)
+
+    def call(*arguments):
+        with pytest.raises(SystemExit) as ending:
+            cli.main(["rollback", *map(str, arguments)])
+        return SimpleNamespace(code=ending.value.code or 0, text="".join(capsys.readouterr()))
+
+    return call

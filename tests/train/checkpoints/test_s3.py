@@ -17,7 +17,14 @@ from everstep.train.checkpoints.storage import S3_ENTRIES_MAX
 from tests.kit.agents import ROOT
 from tests.train.checkpoints.faulty import hooked_s3
 from tests.train.checkpoints.starts import START_S, Starts
-from tests.train.checkpoints.training import Drifting, Training, make_net, same, wait_for_saves
+from tests.train.checkpoints.training import (
+    Drifting,
+    Training,
+    diverge,
+    make_net,
+    same,
+    wait_for_saves,
+)
 
 pytestmark = pytest.mark.extra
 
@@ -238,3 +245,16 @@ def test_without_the_right_to_abort_uploads_the_job_prunes_and_says_so_once(
     Drifting("s3://bucket/run", every_steps=1, keep=1).run(4, after_step=wait_for_saves)
     assert steps_in(s3, "bucket/run") == [4]
     assert caplog.text.count("AbortIncompleteMultipartUpload") == 1
+
+
+def test_a_job_on_s3_passes_over_nan_and_is_rolled_back(s3, rollback):
+    training = Drifting("s3://bucket/run", every_steps=2, keep=1, keep_every=4)
+    diverge(training, at=7, steps=10)
+    training.run(0)
+    assert training.began_at == 6
+    assert rollback(4, "--folder", "s3://bucket/run").code == 0
+    assert s3.glob("bucket/run/step-*") == ["bucket/run/step-4"]
+    aside = Drifting("s3://bucket/run/set-aside-1")
+    aside.run(0)
+    training.run(0)
+    assert (training.began_at, aside.began_at) == (4, 6)

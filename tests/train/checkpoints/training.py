@@ -90,6 +90,17 @@ def _join(thread: threading.Thread) -> None:
     thread.join()
 
 
+def diverge(training, at, steps, value=torch.nan, net=None):
+    net = net or torch.nn.Linear(4, 1)
+
+    def after_step(step):
+        wait_for_saves()
+        if step == at:
+            net.bias.data[0] = value
+
+    training.run(steps, net, after_step)
+
+
 def contents(folder: Path) -> dict[str, bytes]:
     files = (path for path in folder.rglob("*") if path.is_file())
     return {str(path.relative_to(folder)): path.read_bytes() for path in files}

@@ -143,6 +143,8 @@ class RestartBudget:
         self._forgiven_restarts = dict(self._restarts)
         self._quick_failures = 0
         self._futile_starts.pop(group, None)
+        # After a rollback, the job may take days to come as far again.
+        self._furthest_step.pop(group, None)
 
     def job_goes_on(self) -> None:
         """Note that other groups have trained on after a failure. A fixed budget ignores this."""

@@ -165,6 +165,7 @@ class Pace:
             "usual_steps_per_s": _rounded(self._usual_rate(graph)),
             "loss": _json_loss(self._loss.value) if self._loss is not None else None,
             "saved_s_ago": round(now - saved_at, 1) if saved_at is not None else None,
+            "saves_to": self._saves.folder,
             "save_failure": self._saves.failure(now),
             "time": msgspec.structs.asdict(self._job_time),
             "history": [

@@ -37,6 +37,7 @@ class Saves:
     def __init__(self) -> None:
         # When the newest complete checkpoint was begun.
         self.saved_at: float | None = None
+        self.folder = ""
         self._failure: _Failure | None = None
         self._longest_save_s = 0.0
         # Checkpoints that came due before the first heartbeat are not judged. Their writer may have
@@ -48,6 +49,7 @@ class Saves:
         """Keep the newest checkpoint and the newest failed save, whichever members report them."""
         if self._first_heard_at is None:
             self._first_heard_at = now
+        self.folder = beat.saves_to or self.folder
         # An age of 0 means that the member knows of none.
         if beat.saved_s_ago:
             self._note_saved(now - beat.saved_s_ago, now)

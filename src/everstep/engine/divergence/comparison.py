@@ -7,12 +7,16 @@ vote.
 If the digests differ, an investigation follows (findings.py). A harmless difference, such as one by
 rounding, is levelled.
 
+A checkpoint or a joiner cannot wait for 100 steps, so they ask for a full comparison. The member
+sends a random number in place of its digest. That needs no agreement beforehand, and members of
+every release react to it.
+
 copies.py uses the same class to compare the ranks of one replica group.
 """
 
 import secrets
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -27,6 +31,7 @@ from everstep.engine.divergence.findings import (
     real_difference,
     rounding_difference,
     when_last_equal,
+    witnesses_among,
 )
 from everstep.engine.divergence.first_difference import differing_columns, first_difference
 from everstep.engine.divergence.optimizer_settings import settings_of, take_over_settings
@@ -82,6 +87,15 @@ class Comparison:
         self._pending_digests: dict[int, Digest] = {}
         # If the members round differently, this is the step at which they were last made equal.
         self._levelled_at: int | None = None
+        # The latest step at which all of this member's weights were found right.
+        self._equal_at = _NO_STEP
+        # This member asks for a full comparison in each step, until `_equal_at` has come this far.
+        self._asks_until = _NO_STEP
+        # It also asks in these steps.
+        self._last_steps: tuple[int, ...] = ()
+        # The steps of this member's checkpoints that may be unproven, and what marks them as doubted.
+        self._saved_steps: list[int] = []
+        self._doubt: Callable[[Sequence[int]], None] = lambda _: None
 
     def with_same_settings(self, registry: Registry) -> "Comparison":
         """Return a comparison with the same settings, of the parameters in another registry."""
@@ -112,6 +126,65 @@ class Comparison:
     def parameters(self) -> list[Tensor]:
         return [watched.parameter for watched in self._parameters.look_again().watched]
 
+    # ---- weights that are handed on
+
+    def ask_at_next_vote(self) -> None:
+        self._asks_until = max(self._asks_until, self._equal_at + 1)
+
+    def ask_before_end(self, end: int) -> None:
+        """Ask in the last two steps of a training that ends after `end` steps.
+
+        If the main group is outvoted in the first of them, the second makes another the main one.
+        """
+        self._last_steps = (end - 2, end - 1)
+
+    def prove_checkpoint(self, step: int, doubt: Callable[[Sequence[int]], None]) -> list[int]:
+        """Have this member's checkpoint of `step` compared. Return the steps of all unproven ones.
+
+        `doubt` is called with such steps if this member's weights turn out to differ.
+        """
+        if not self._within_steps or not self.parameters_in(step):
+            return []
+        self._doubt = doubt
+        self._saved_steps = [*self._unproven(step), step]
+        # The vote of `step` compares the weights that are saved. A fault in the optimizer's state
+        # shows in the weights one step later.
+        self._asks_until = step + 1
+        return self._saved_steps
+
+    def doubt_checkpoints(self, step: int) -> None:
+        """Mark the checkpoints that may hold the difference which was found here in `step`."""
+        if unproven := self._unproven(step):
+            self._doubt(unproven)
+
+    def _unproven(self, step: int) -> list[int]:
+        equal_at = self._last_compared_step(step)
+        return [saved for saved in self._saved_steps if saved >= equal_at]
+
+    def is_worth_asking(self, step: int) -> bool:
+        """Return whether a full comparison would show more than this step's vote does anyway."""
+        if not self._within_steps or self._levelled_at is not None or self._equal_at == step:
+            return False
+        layout = self._parameters.layout(step)
+        return layout.parts > 1 or not layout.is_on_host
+
+    def compare_all(self, group: ProcessGroupWithVotes, step: int) -> bool:
+        """Return whether all weights are equal. All members call this, and wait for their devices.
+
+        Unlike `investigate`, it exchanges two numbers, however many members and weights there are.
+        """
+        layout = self._parameters.look_again()
+        pieces = (piece for index in range(len(layout.watched)) for piece in layout.whole(index))
+        digest = Digest(pieces, seed=layout.digest).value() if self._within_steps else NOTHING
+        if not are_equal(*group.least("all weights", extremes(digest))):
+            return False
+        self._end_levelling(step)
+        return True
+
+    def note_equal(self, step: int) -> None:
+        """Note that all weights with which this member began `step` are right, or are levelled."""
+        self._equal_at = step
+
     # ---- at each vote
 
     def digest(self, step: int) -> int:
@@ -127,15 +200,18 @@ class Comparison:
             # sends NOTHING until the next levelling is due, and then a random number. The random
             # numbers differ, which starts the investigation.
             is_due = step - self._levelled_at >= self._within_steps
-            return secrets.randbits(62) if is_due else NOTHING
+            return unequal_digest() if is_due else NOTHING
         if self._first_step is None or step < self._first_step:
             self._first_step = step
         layout = self._parameters.layout(step)
         if layout.is_on_host:
             # `layout.digest` covers the parameters' names and shapes. So the seed gives another
             # digest to a member that has other parameters, or is at another step.
-            return Digest(layout.pieces(step % layout.parts), seed=layout.digest + step).value()
-        return self._digest_on_device(step)
+            digest = Digest(layout.pieces(step % layout.parts), seed=layout.digest + step).value()
+        else:
+            digest = self._digest_on_device(step)
+        asks = self._equal_at < self._asks_until or step in self._last_steps
+        return unequal_digest() if asks and self.is_worth_asking(step) else digest
 
     def _digest_on_device(self, step: int) -> int:
         # An aborted step is made again with the same weights, and keeps its digest.
@@ -163,28 +239,39 @@ class Comparison:
         own = torch.tensor(settings_of(optimizers), dtype=torch.float64, device="cpu")
         return take_over_settings(optimizers, group.allgather(own)[rank].tolist())
 
-    def investigate(self, group: ProcessGroupWithVotes, step: int, names: Sequence[str]) -> Finding:
+    def investigate(
+        self,
+        group: ProcessGroupWithVotes,
+        step: int,
+        names: Sequence[str],
+        *,
+        counts_witnesses: bool = True,
+    ) -> Finding:
         """Find out why the digests differ. `names` has the members' names, in rank order.
 
         This reads all weights, and exchanges those that differ. Call it before the optimizer steps,
         since the step's gradients help to tell rounding from a real difference (rounding.py). If a
         peer is gone it raises StepInterrupted or PeerLost, and nothing has changed here.
+
+        Without `counts_witnesses` every member has a vote, as in release 0.3.
         """
         layout = self._parameters.look_again()
         # For weights on a device, the vote has carried the digest of the previous step.
         digest_step = step if layout.is_on_host else step - 1
-        last_compared_step = self._last_compared_step(digest_step, layout.parts)
-        steps = [self._first_step, last_compared_step, self._levelled_at]
+        steps = [self._first_step, self._last_compared_step(step), self._levelled_at]
         # The shift makes the unsigned 64-bit digest fit into an int64.
         own = [layout.digest >> 1, *(_NO_STEP if at is None else at for at in steps)]
         gathered = group.allgather(torch.tensor(own, device="cpu"))
         layout_digests, first_steps, last_compared_steps, levelled_steps = gathered.T.tolist()
         # `when` is a phrase for messages, such as "since a step between 400 and 500".
         equal_at, when = when_last_equal(step, first_steps, last_compared_steps, levelled_steps)
+        witnesses: Sequence[int] = range(len(names))
+        if counts_witnesses:
+            witnesses = witnesses_among(first_steps, last_compared_steps)
         if len(set(layout_digests)) > 1:
             # The members do not even have the same parameters.
             rows, what = first_difference(group, layout.texts, names)
-            return real_difference(rows, names, f"{what}, {when}")
+            return real_difference(rows, names, f"{what}, {when}", witnesses)
 
         # Compare a digest of each whole parameter. A row is a member, and a column is a parameter.
         count = len(layout.watched)
@@ -194,11 +281,7 @@ class Comparison:
         differing = differing_columns(digest_rows)
         self._pending_digests.clear()
         if not differing:
-            if self._levelled_at is not None:
-                # The weights have stayed equal since they were levelled. Either the member whose
-                # hardware rounds differently has left, or a flipped bit was mistaken for rounding.
-                self._levelled_at = None
-                self._first_step = step
+            self._end_levelling(step)
             return Finding(Verdict.EQUAL)
 
         # The message names the first parameter that differs by more than rounding. Begin with the
@@ -208,21 +291,31 @@ class Comparison:
         for watched in (layout.watched[index] for index in differing):
             if not differs_by_rounding(group, watched.parameter, step - equal_at):
                 what = f"{watched.name} differs, {when}"
-                return real_difference(list(map(tuple, digest_rows)), names, what)
+                return real_difference(list(map(tuple, digest_rows)), names, what, witnesses)
         # Rounding explains every difference. The caller levels the weights next.
         name = layout.watched[differing[0]].name
         finding = rounding_difference(name, when, names[0], is_new=self._levelled_at is None)
         self._levelled_at = step
         return finding
 
-    def _last_compared_step(self, digest_step: int, parts: int) -> int | None:
-        """Return the last step before `digest_step` that compared the same part of the weights.
+    def _end_levelling(self, step: int) -> None:
+        if self._levelled_at is not None:
+            # The weights have stayed equal since they were levelled. Either the member whose
+            # hardware rounds differently has left, or a flipped bit was mistaken for rounding.
+            self._levelled_at = None
+            self._first_step = step
 
-        The part was still equal then. Return None if this member was not yet comparing.
+    def _last_compared_step(self, step: int) -> int:
+        """Return the latest step since which each weight was found equal, before the vote of `step`.
+
+        Return _NO_STEP if some of this member's weights have never been compared.
         """
-        earlier_step = digest_step - parts
-        was_comparing = self._first_step is not None and self._first_step <= earlier_step
-        return earlier_step if was_comparing else None
+        if self._first_step is None or self._levelled_at is not None:
+            return self._equal_at
+        layout = self._parameters.layout(step)
+        # This earlier step has compared the same part as the vote of `step` does.
+        earlier_step = step - layout.parts - (0 if layout.is_on_host else 1)
+        return max(self._equal_at, earlier_step if self._first_step <= earlier_step else _NO_STEP)
 
     def find_odd_scripts(
         self, group: ProcessGroupWithVotes, members: Sequence[MemberId], operation: str
@@ -278,7 +371,15 @@ class Comparison:
         """Load this state, and forget earlier comparisons, since the weights are replaced too."""
         self._levelled_at = state_dict["levelled_at"]
         self._first_step = None
+        self._equal_at = _NO_STEP
+        self._asks_until = _NO_STEP
+        self._saved_steps = []
         self._pending_digests.clear()
+
+
+def unequal_digest() -> int:
+    """Return a number that differs from every other member's digest."""
+    return secrets.randbits(62)
 
 
 def extremes(digest: int | None) -> tuple[int, int]:

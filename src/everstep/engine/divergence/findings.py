@@ -6,8 +6,9 @@ only compute from what the members have exchanged, so every member arrives at th
 
 import dataclasses
 import enum
-from collections import Counter
-from collections.abc import Hashable, Sequence
+from collections.abc import Collection, Hashable, Sequence
+
+from everstep.core.witnesses import outvoted
 
 _NO_MAJORITY = (
     "the replica groups {} train different models: {}. If a group has just returned, the script "
@@ -62,15 +63,15 @@ class Finding:
     what: str = dataclasses.field(default="", compare=False)
 
 
-def real_difference(rows: Sequence[Hashable], names: Sequence[str], what: str) -> Finding:
+def real_difference(
+    rows: Sequence[Hashable], names: Sequence[str], what: str, witnesses: Collection[int]
+) -> Finding:
     """Return the Finding for a difference beyond rounding. `rows` has each member's digests."""
-    common, count = Counter(rows).most_common(1)[0]
-    has_majority = 2 * count > len(rows)
-    if not has_majority:
+    differing = outvoted(rows, witnesses)
+    if differing is None:
         return Finding(
             Verdict.NO_MAJORITY, text=_NO_MAJORITY.format(_join_names(names), what), what=what
         )
-    differing = tuple(rank for rank, row in enumerate(rows) if row != common)
     return Finding(
         Verdict.SOME_DIFFER,
         differing,
@@ -109,6 +110,14 @@ def when_last_equal(
     # assume that the part was equal when the members began to compare.
     equal_at = min((at for at in first_steps if at >= 0), default=step)
     return equal_at, f"at step {step}, when it was first compared"
+
+
+def witnesses_among(first_steps: list[int], last_compared_steps: list[int]) -> list[int]:
+    """Return the ranks of the witnesses (core/witnesses.py). The lists are `when_last_equal`'s."""
+    compared = [rank for rank, step in enumerate(last_compared_steps) if step >= 0]
+    # If nobody has been compared yet, the members that have been here for longest count.
+    earliest = min(first_steps)
+    return compared or [rank for rank, step in enumerate(first_steps) if step == earliest]
 
 
 def _join_names(names: Sequence[str]) -> str:

@@ -84,6 +84,9 @@ class HeldState:
             if state is not None:
                 self._state.load(state, is_from_checkpoint=True)
             self.is_torn = False
+        elif is_expected:
+            # The job's only checkpoints were passed over.
+            self._checkpoint_step = self._scripts_step
 
     def confirm_start_step(self, lineage: Lineage) -> bool:
         """Return whether `lineage` is at the loaded checkpoint's step. If not, tell the machine.

@@ -30,6 +30,8 @@ class RankClaim(msgspec.Struct, frozen=True, array_like=True):
     warms_up: bool = False
     # The same for `confirm_results`, which release 0.3 lacks.
     confirms_results: bool = False
+    # The same for `Comparison.compare_all`, and for a majority of witnesses (core/witnesses.py).
+    compares_fully: bool = False
 
 
 pack_claim = msgspec.msgpack.Encoder().encode

@@ -58,6 +58,8 @@ class Recovery:
         self._is_state_checked = False
         # The steps that this rank has seen commit. All ranks of a group count alike.
         self.steps_committed = 0
+        # Whether every member of the quorum has `RankClaim.compares_fully`.
+        self.do_all_compare_fully = False
         state.rank_exchange = RankExchange(runtime)
 
     @property
@@ -137,12 +139,14 @@ class Recovery:
             saved_job=self.checkpoints.saved_job,
             warms_up=True,
             confirms_results=True,
+            compares_fully=True,
         )
         with runtime.parking, _building():
             claims = tuple(map(unpack_claim, group.configure(membership, pack_claim(own))))
         check_same_setup(claims, quorum_rank)
         self._tell_checkpoints(quorum, claims)
         self.transfers.enter(quorum, quorum_rank, claims)
+        self.do_all_compare_fully = all(each.compares_fully for each in claims)
         # All members must make these two calls together, so each is skipped if a member runs a
         # release that lacks it.
         with _building():

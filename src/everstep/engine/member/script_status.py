@@ -17,6 +17,7 @@ class ScriptStatus:
 
     def __init__(self) -> None:
         self._final_step = 0
+        self._saves_to = ""
         self._loss: tuple[int, float] | None = None
         self._saved_at: float | None = None
         self._failed_save: tuple[float, str] | None = None
@@ -40,6 +41,9 @@ class ScriptStatus:
         self._failed_save = failed_save
         self._expects_save_since = expects_save_since
 
+    def note_folder(self, saves_to: str) -> None:
+        self._saves_to = saves_to
+
     def note_rescue(self, saved_at: float) -> None:
         self._saved_at = saved_at
 
@@ -55,6 +59,7 @@ class ScriptStatus:
             last_step=self._final_step,
             place=script_line(threading.main_thread()) if is_lingering else "",
             loss=self._loss,
+            saves_to=self._saves_to,
             saved_s_ago=_age(self._saved_at, now),
             save_expected_s_ago=_age(self._expects_save_since, now),
             failed_save=failed_save,

@@ -44,7 +44,7 @@ class Copies:
         """The ranks compare their copies with the settings of the groups' `comparison`."""
         self.siblings = siblings
         self._copied = Registry()
-        self._comparison = comparison.with_same_settings(self._copied)
+        self.comparison = comparison.with_same_settings(self._copied)
         self._has_warned = False
 
     @property
@@ -104,12 +104,13 @@ class Copies:
         are wrong, the vote may replace them with another group's. Before the vote, this method
         would raise an error for that rank, and so prevent the repair.
         """
-        if self._are_equal("the copies' weights", self._comparison.digest(step)):
+        if self._are_equal("the copies' weights", self.comparison.digest(step)):
             return
         names = [f"rank {rank}" for rank in range(self.siblings.size)]
         with self.siblings.collectives() as group:
-            finding = self._comparison.investigate(group.on_cpu, step, names)
+            finding = self.comparison.investigate(group.on_cpu, step, names)
         if finding.verdict is Verdict.EQUAL:
+            self.comparison.note_equal(step)
             return
         # `differing` has the ranks that differ from the majority, if there is a majority.
         odd_ranks = ", ".join(names[rank] for rank in finding.differing)
@@ -117,20 +118,22 @@ class Copies:
         # `levels_without_majority` is True if the Manager has `on_difference="level"`. Among copies
         # that setting allows overwriting, whether or not there is a majority.
         may_overwrite = (
-            finding.verdict is Verdict.ROUNDING or self._comparison.levels_without_majority
+            finding.verdict is Verdict.ROUNDING or self.comparison.levels_without_majority
         )
         if not may_overwrite:
+            self.comparison.doubt_checkpoints(step)
             raise ReplicasDiffer(_COPIES_DIFFER.format(what))
         if self.siblings.rank == 0 and not self._has_warned:
             self._has_warned = True
             log.warning(_COPIES_OVERWRITTEN, what)
-        self.share(self._comparison.parameters())
+        self.share(self.comparison.parameters())
+        self.comparison.note_equal(step)
 
     def state_replaced(self) -> None:
         """Forget what was compared: the weights have come from a checkpoint or another group."""
         # Loading a state makes the Comparison forget its earlier comparisons. `levelled_at` is the
         # most recent step at which a difference by rounding was evened out, and None means never.
-        self._comparison.load_state_dict({"levelled_at": None})
+        self.comparison.load_state_dict({"levelled_at": None})
 
     def _are_equal(self, what: str, digest: int) -> bool:
         """Return whether all ranks have the same `digest`, a checksum of weights."""

@@ -200,6 +200,11 @@ class RankLayout:
         if self._copies is not None:
             self._copies.state_replaced()
 
+    @property
+    def comparisons(self) -> list[Comparison]:
+        """The comparison between this group's ranks, if it has several. It covers only copies."""
+        return [] if self._copies is None else [self._copies.comparison]
+
     def step_committed(self, step: int) -> None:
         """Compare the ranks' weights. Raises ReplicasDiffer where copies differ."""
         if self._copies is None:

@@ -52,7 +52,7 @@ from everstep.engine.step.differing_scripts import agree_to_give_up_optional, bl
 from everstep.engine.step.running_along import RunningAlong
 from everstep.engine.step.unequal_digests import UnequalDigests
 from everstep.engine.step.voter import AttemptRecord, Voter
-from everstep.errors import GroupDrained, OperationsDiffer, StepInterrupted
+from everstep.errors import GroupDrained, OperationsDiffer, ReplicasDiffer, StepInterrupted
 
 # After a wait of this length, the log says what the script waits for.
 LOG_WAIT_AFTER_S = 1.0
@@ -100,8 +100,8 @@ class Stepper:
         self._comparison = comparison
         self._contribution = contribution
         self.along = RunningAlong(runtime, recovery)
-        self._voter = Voter(runtime, self.along, comparison, recovery.server, ends_iteration)
-        self._unequal_digests = UnequalDigests(runtime, self.along, comparison)
+        self._voter = Voter(runtime, self.along, comparison, recovery, ends_iteration)
+        self._unequal_digests = UnequalDigests(runtime, self.along, comparison, recovery)
 
         # These belong to the current attempt. `_begun` is None between two attempts.
         self._begun: Beginning | None = None
@@ -563,6 +563,8 @@ class Stepper:
     def _end_attempt(self) -> StepResult:
         """End the decided attempt, and return the result that all ranks of this group return."""
         assert self._begun is not None
+        if self._unequal_digests.why_all_stop:
+            raise ReplicasDiffer(self._unequal_digests.why_all_stop)
         begun = self._begun
         attempt_id = begun.attempt_id
         with self._runtime.changed:

@@ -3,7 +3,8 @@
 Each vote compares a digest of the optimizers' settings, and one of a part of the weights. If they
 differ, the state machine asks for the move Compare, and the Stepper calls `resolve` on every
 member. The members first take over the settings of the oldest group. If the weights differ too,
-comparison.py finds out which members differ, and this file acts on its verdict.
+comparison.py finds out which members differ, and this file acts on its verdict. A vote that
+only asks for a full comparison takes the same way.
 
 A learner runs this code too, and gets the result of every collective. But its own settings and
 weights are not compared: the process group that is used here ignores its inputs (full_members.py).
@@ -11,10 +12,12 @@ weights are not compared: the process group that is used here ignores its inputs
 
 from collections.abc import Callable
 
+from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.member.replica_events import Compared, Difference
 from everstep.core.types import MemberId, Quorum
 from everstep.engine.divergence.comparison import Comparison, are_equal, extremes
 from everstep.engine.divergence.findings import Verdict
+from everstep.engine.joining.recovering import Recovery
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.step.running_along import RunningAlong
 
@@ -29,13 +32,22 @@ _OVERRULED = (
 class UnequalDigests:
     """Resolves differences for one rank. Only the training thread calls it."""
 
-    def __init__(self, runtime: MemberRuntime, along: RunningAlong, comparison: Comparison) -> None:
+    def __init__(
+        self,
+        runtime: MemberRuntime,
+        along: RunningAlong,
+        comparison: Comparison,
+        recovery: Recovery,
+    ) -> None:
+        self._recovery = recovery
         self._runtime = runtime
         self._along = along
         self._comparison = comparison
         # The group whose settings have most recently replaced this group's own. It is remembered so
         # that the warning `_OVERRULED` is not repeated for the same group.
         self._overruled_by: MemberId | None = None
+        # The verdict that there is no majority, or "". It holds even if a failure round overtakes it.
+        self.why_all_stop = ""
 
     def resolve(self, quorum: Quorum, weights_digest: Callable[[], int | None]) -> None:
         """Find out which settings or weights differ, and tell the machine.
@@ -45,17 +57,16 @@ class UnequalDigests:
         """
         process_group, full_members = self._along.without_learners(quorum)
         members = full_members.member_ids
-        self._take_over_settings(quorum)
-        # Perhaps only the settings differed. So compare again, this time only the weights.
-        # `extremes` returns the pair (digest, -digest), and `least` is an allreduce with MIN. The
-        # result thus shows both the lowest and the highest digest of all members.
-        own_extremes = extremes(weights_digest())
-        extremes_of_all = process_group.least("the weights", own_extremes)
-        if are_equal(*extremes_of_all):
+        step = self._runtime.view().step
+        if self._level_settings_and_compare(quorum, step, weights_digest):
             self._runtime.feed(Compared(quorum.id, Difference.NONE, ""))
             return
+        # A failure round may overtake the verdict, as when another odd group reports first.
+        self._comparison.ask_at_next_vote()
         names = [member.replica_id for member in members]
-        finding = self._comparison.investigate(process_group, self._runtime.view().step, names)
+        finding = self._comparison.investigate(
+            process_group, step, names, counts_witnesses=self._recovery.do_all_compare_fully
+        )
         if finding.text:
             self._runtime.log.warning("%s", finding.text)
         has_no_majority = finding.verdict is Verdict.NO_MAJORITY
@@ -71,14 +82,58 @@ class UnequalDigests:
             # This member's weights differ from the majority's. A learner is excluded above,
             # since it has no rank of its own: its `process_group.rank` is another member's rank.
             difference = Difference.HERE
+        if difference is Difference.NONE:
+            self._note_equal(step)
+        else:
+            # This comes before the machine is told, which may end this process.
+            self._comparison.doubt_checkpoints(step)
         # If some groups differ from a majority, only the differing groups report to the lighthouse.
         # A group of the majority gives its machine an empty text, which means "report nothing".
         is_in_majority = finding.verdict is Verdict.SOME_DIFFER and difference is Difference.NONE
-        self._runtime.feed(Compared(quorum.id, difference, "" if is_in_majority else finding.text))
+        compared = Compared(quorum.id, difference, "" if is_in_majority else finding.text)
         if difference is Difference.NO_MAJORITY:
-            # All groups must end now. If one left before a slower member had the verdict, that
-            # member would see an ordinary departure, and train on. So this collective is a barrier.
+            self._stop_together(process_group, compared)
+        else:
+            self._runtime.feed(compared)
+
+    def _stop_together(self, process_group: ProcessGroupWithVotes, compared: Compared) -> None:
+        """Tell the machine that all groups must end, and wait until all members know that.
+
+        If a group left before a slower member had the verdict, that member would see an ordinary
+        departure, and train on.
+        """
+        self.why_all_stop = compared.detail
+        # A group's other ranks are not held by this barrier. They leave once the machine is told.
+        has_other_ranks = self._runtime.group_size > 1
+        if not has_other_ranks:
+            self._runtime.feed(compared)
+        try:
             process_group.least("that all stop", [0])
+        finally:
+            if has_other_ranks:
+                self._runtime.feed(compared)
+
+    def _level_settings_and_compare(
+        self, quorum: Quorum, step: int, weights_digest: Callable[[], int | None]
+    ) -> bool:
+        """Make the settings equal, and return whether the weights need no investigation."""
+        process_group, _ = self._along.without_learners(quorum)
+        if self._recovery.do_all_compare_fully:
+            settings = process_group.least("the settings", extremes(self._comparison.settings()))
+            if are_equal(*settings):
+                # So the vote was about the weights, perhaps about those of another rank.
+                are_weights_equal = self._comparison.compare_all(process_group, step)
+                if are_weights_equal:
+                    self._note_equal(step)
+                return are_weights_equal
+        self._take_over_settings(quorum)
+        # Perhaps only the settings differed. That may be so in every step, so only this step's part
+        # of the weights is compared again.
+        return are_equal(*process_group.least("the weights", extremes(weights_digest())))
+
+    def _note_equal(self, step: int) -> None:
+        if not self._along.is_learner:
+            self._comparison.note_equal(step)
 
     def _take_over_settings(self, quorum: Quorum) -> None:
         """Take over the optimizers' settings of the group that has been in the job for longest."""

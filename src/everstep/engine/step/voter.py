@@ -8,12 +8,14 @@ rank hands its ballot to the member's machine, and the group's vote travels as a
 import dataclasses
 from collections.abc import Callable
 
+import msgspec
+
 from everstep.core.member.attempts import Beginning
 from everstep.core.member.learners import CatchUpStage
-from everstep.core.member.moves import Ballot
-from everstep.core.types import Quorum
-from everstep.engine.divergence.comparison import NOTHING, Comparison
-from everstep.engine.joining.serving import StateServer
+from everstep.core.member.moves import Ballot, VoteCast
+from everstep.core.types import Quorum, QuorumId
+from everstep.engine.divergence.comparison import NOTHING, Comparison, unequal_digest
+from everstep.engine.joining.recovering import Recovery
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.reductions.header import StepHeader, merge_headers
 from everstep.engine.reductions.reduction_log import ReductionLog
@@ -40,22 +42,24 @@ class AttemptRecord:
 
 
 class Voter:
-    """Votes for one rank. It keeps nothing from one vote to the next."""
+    """Votes for one rank."""
 
     def __init__(
         self,
         runtime: MemberRuntime,
         along: RunningAlong,
         comparison: Comparison,
-        server: StateServer,
+        recovery: Recovery,
         ends_iteration: Callable[[], bool],
     ) -> None:
         """`ends_iteration` returns whether the step ends an iteration of the script's loop."""
         self._runtime = runtime
         self._along = along
         self._comparison = comparison
-        self._server = server
+        self._recovery = recovery
         self._ends_iteration = ends_iteration
+        # The latest proposal for which `_before_members_change` has asked for a full comparison.
+        self._compared_for: QuorumId | None = None
 
     def vote(
         self,
@@ -84,6 +88,8 @@ class Voter:
         )
         if vote is None:
             return
+        if vote.proposal not in (quorum.id, self._compared_for) and begun is not None:
+            vote = self._before_members_change(vote, begun.attempt_id.step)
         self._runtime.timekeeper.wait_for_vote()
         numbers = encode_vote(vote, self._comparison.settings())
         process_group = self._runtime.process_group
@@ -95,6 +101,17 @@ class Voter:
             minimum, stages = process_group.least_and_each(END_OF_STEP, numbers, vote.stage)
             ended = decode_vote(quorum.id, minimum, stages)
         self._runtime.feed(ended)
+
+    def _before_members_change(self, vote: VoteCast, step: int) -> VoteCast:
+        """Let the vote ask for a full comparison, if the job has checkpoints.
+
+        The proposal may end the job, or leave one member. Nobody could check the next checkpoint.
+        """
+        may_ask = vote.weights is not None and bool(self._recovery.checkpoints.saves_to)
+        if not may_ask or not self._comparison.is_worth_asking(step):
+            return vote
+        self._compared_for = vote.proposal
+        return msgspec.structs.replace(vote, weights=unequal_digest())
 
     def _ballot(
         self,
@@ -125,7 +142,7 @@ class Voter:
             shares=contributions.shares() if self._runtime.group_size > 1 else b"",
             ends_iteration=self._ends_iteration(),
             stage=stage,
-            is_asked=self._server.is_state_requested,
+            is_asked=self._recovery.server.is_state_requested,
         )
 
     def weights_digest(self, begun: Beginning | None) -> int | None:

@@ -15,7 +15,6 @@ only costs bandwidth: no writer overwrites another's files (files.py).
 import contextlib
 import logging
 import time
-from collections.abc import Callable
 
 from everstep.engine.state.live_state import Election
 from everstep.errors import ConfigError
@@ -23,7 +22,7 @@ from everstep.train.checkpoints import files
 from everstep.train.checkpoints.ownership import Ownership
 from everstep.train.checkpoints.reading import Checkpoint
 from everstep.train.checkpoints.storage import Storage, StorageFailed
-from everstep.train.checkpoints.time_limit import Progress, TimedWork
+from everstep.train.checkpoints.time_limit import call_with_timeout
 
 # A group looks this much later for each doubling of its position: after 2 s with 1,000 groups.
 STAGGER_S = 0.2
@@ -61,14 +60,14 @@ class Elections:
                 # Nobody is known to save the step, so this group tries, and reports what fails.
                 results.append(Election.WON)
 
-        _call_with_timeout(elect)
+        call_with_timeout(elect, TIMEOUT_S)
         if not results:
             log.error("step %d is not saved: %s does not answer", step, self._storage.url)
         return results[0] if results else Election.BUSY
 
     def withdraw(self) -> None:
         """Delete this group's application, if it has one."""
-        _call_with_timeout(self._withdraw)
+        call_with_timeout(self._withdraw, TIMEOUT_S)
 
     def _elect(self, step: int, position: int) -> Election:
         time.sleep(STAGGER_S * position.bit_length())
@@ -101,6 +100,9 @@ class Elections:
         if not checkpoint.is_complete:
             return False
         try:
+            if checkpoint.rollback is not None:
+                # The job has resumed from it, and has made no step since.
+                return True
             proof = checkpoint.proof
         except files.Damaged:
             return False
@@ -120,10 +122,3 @@ class Elections:
         by_path = {f"{checkpoint.folder}/{name}": place for name, place in positions.items()}
         ignored = {*self._abandoned, self._application}
         return {path: place for path, place in by_path.items() if path not in ignored}
-
-
-def _call_with_timeout(call: Callable[[], None]) -> None:
-    """Call on another thread, and return when the call has ended, or after TIMEOUT_S."""
-    work = TimedWork(call, Progress(), TIMEOUT_S, on_late=lambda: None, on_timeout=lambda: None)
-    work.start()
-    work.is_over.wait()

@@ -9,6 +9,8 @@
         everstep-WRITER.replaced-metadata
                                     the index of an earlier save of this step; no code reads it
         everstep-HISTORY.rescue-3   a group applies to save this step in an emergency (election.py)
+        everstep-HISTORY.doubted    what that history has saved here may hold wrong weights
+        rollback.json               the Rollback: an operator has chosen this checkpoint
         damaged.txt                 left by a job that found this checkpoint damaged
 
 Three ids say who has written a checkpoint, from the longest-lived to the shortest:
@@ -36,6 +38,7 @@ VERSION = 1
 
 METADATA = ".metadata"
 DAMAGE_NOTE = "damaged.txt"
+ROLLBACK = "rollback.json"
 # Earlier releases write no Proof, so their checkpoints name no job. They count as having this job
 # name, and a job that resumes from one inherits it.
 EARLIER_RELEASE = "earlier-release"
@@ -48,6 +51,7 @@ _CHECKPOINT_FILE = re.compile(
     r"(__\d+_\d+(\.[0-9a-f]+)?\.distcp"
     r"|\.metadata"
     r"|everstep-[0-9a-f]+(\.json|\.begun\.json|\.rank\d+\.json|\.replaced-metadata|\.rescue-\d+)"
+    r"|everstep-[0-9a-f]+\.doubted"
     r")(\.tmp)?"
 )
 
@@ -101,6 +105,7 @@ class Receipt(msgspec.Struct, frozen=True):
     file: str = ""
     entries: tuple[Entry, ...] = ()
     error: str = ""
+    nonfinite: tuple[str, ...] = ()
 
 
 class Proof(msgspec.Struct, frozen=True):
@@ -117,13 +122,26 @@ class Proof(msgspec.Struct, frozen=True):
     saved_at: float
     metadata: str
     files: dict[str, tuple[Part, ...]]
+    # The paths of the weights that are not finite (finite.py). Release 0.3.0 did not look.
+    nonfinite: tuple[str, ...] | None = None
+    # The folder had no earlier checkpoint when this one was saved.
+    is_first: bool = False
+    # The step is a multiple of `keep_every`. So it is kept, even by a script without that argument.
+    is_kept: bool = False
+
+
+class Rollback(msgspec.Struct, frozen=True):
+    """An operator has taken the job back to the checkpoint whose `.metadata` has this digest."""
+
+    version: int
+    metadata: str
 
 
 class _Versioned(msgspec.Struct):
     version: int
 
 
-_File = TypeVar("_File", Intent, Receipt, Proof)
+_File = TypeVar("_File", Intent, Receipt, Proof, Rollback)
 
 
 def decode(data: bytes, kind: type[_File], url: str) -> _File:
@@ -186,6 +204,10 @@ def receipt_name(writer: str, rank: int) -> str:
 def replaced_metadata_name(writer: str) -> str:
     """Name the backup that a writer makes of an existing `.metadata` before it replaces it."""
     return f"everstep-{writer}.replaced-metadata"
+
+
+def doubt_name(history: str) -> str:
+    return f"everstep-{history}.doubted"
 
 
 def application_name(history: str, position: int) -> str:

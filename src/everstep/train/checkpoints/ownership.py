@@ -48,6 +48,11 @@ def _claims_among(names: Iterable[str]) -> list[_Claim]:
     return sorted(_Claim(int(match[1]), match[2], int(match[3])) for match in matches)
 
 
+def claimants_among(names: Iterable[str]) -> list[str]:
+    """Return the histories that have claimed the folder. The last one owns it."""
+    return [claim.history for claim in _claims_among(names)]
+
+
 def subfolders_among(names: Iterable[str]) -> list[str]:
     """Return the `job-HISTORY` subfolders, into which the folder's former owners save."""
     return sorted(filter(_SUBFOLDER.fullmatch, names))

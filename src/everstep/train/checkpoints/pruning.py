@@ -2,6 +2,9 @@
 
 - A complete checkpoint is deleted only if this job wrote it, in this start or an earlier one. It
   stays if it is damaged, of a newer version, or of unknown origin.
+- So does one that is kept for good, by `keep_every` or as the target of a rollback.
+- So do the *fallbacks*: the checkpoint that a resume would choose now, and the one that it would
+  choose if the unproven ones were doubted (engine/divergence/).
 - An unfinished save is deleted if it is this job's. Any other unfinished save is deleted only if
   this job has `keep` complete checkpoints of later steps.
 - A file that a user has added is never deleted.
@@ -14,14 +17,15 @@ argument `job` is the job's name, which it writes into each of its checkpoints (
 """
 
 import enum
+import functools
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from everstep.errors import ConfigError
 from everstep.train.checkpoints import files
 from everstep.train.checkpoints.files import METADATA, Damaged, Proof
 from everstep.train.checkpoints.ownership import Ownership
-from everstep.train.checkpoints.reading import Checkpoint
+from everstep.train.checkpoints.reading import Checkpoint, Standing, best_of
 from everstep.train.checkpoints.storage import Storage, StorageFailed, Upload
 
 log = logging.getLogger("everstep")
@@ -43,10 +47,19 @@ class _Kind(enum.Enum):
 class Pruner:
     """Deletes one job's old checkpoints. `on_progress` is called between calls to the storage."""
 
-    def __init__(self, storage: Storage, ownership: Ownership, keep: int) -> None:
+    def __init__(
+        self, storage: Storage, ownership: Ownership, keep: int, keep_every: int | None
+    ) -> None:
         self._storage = storage
         self._ownership = ownership
         self._keep = keep
+        self._keep_every = keep_every
+        # The steps of the unproven checkpoints. The Checkpointer replaces this before each save.
+        self.unproven: frozenset[int] = frozenset()
+        # The folders that `make_room` has found damaged. A full disk may take no note of that.
+        self._damaged: set[str] = set()
+        # A cache of the folders that are kept for good, of which a long job has thousands.
+        self._kept_for_good: set[str] = set()
         # A cache of the folders of this job's complete checkpoints, for speed with a large `keep`.
         self._own_folders: set[str] = set()
         # `warn_of_other_jobs` has examined these steps already, and does not warn of them again.
@@ -60,26 +73,55 @@ class Pruner:
         # A writer announces its save before it uploads. So the uploads are listed first, and the
         # Intent of each one's writer is found afterwards.
         uploads = self._uploads_by_step(subfolder, up_to=newest)
-        for step in sorted({*self._steps(subfolder, up_to=newest), *uploads}, reverse=True):
+        steps = self._steps(subfolder, up_to=newest)
+        fallbacks = self._fallbacks(subfolder, steps, on_progress)
+        for step in sorted({*steps, *uploads}, reverse=True):
             on_progress()
-            is_known_as_own = files.step_folder(subfolder, step) in self._own_folders
-            if kept < self._keep and is_known_as_own and step not in uploads:
+            folder = files.step_folder(subfolder, step)
+            is_wanted = kept < self._keep or step in fallbacks or folder in self._kept_for_good
+            if is_wanted and folder in self._own_folders and step not in uploads:
                 kept += 1
                 continue
             checkpoint = Checkpoint.at(self._storage, subfolder, step)
             kind = _kind_of(checkpoint, job)
-            if kind is _Kind.OWN and kept < self._keep:
+            if kind is _Kind.OWN and (is_wanted or self._is_kept_for_good(step, checkpoint)):
                 kept += 1
                 self._own_folders.add(checkpoint.folder)
                 if step in uploads and self._are_saves_needless(checkpoint, job, step == newest):
                     self._abort(subfolder, uploads[step], on_progress)
                 continue
-            is_older_than_all_kept = kept == self._keep
+            is_older_than_all_kept = kept >= self._keep
             is_needless = kind is _Kind.OWN_UNFINISHED or is_older_than_all_kept
             if is_needless and kind is not _Kind.PROTECTED:
                 if not self._delete(subfolder, checkpoint, on_progress):
                     return
                 self._abort(subfolder, uploads.get(step, ()), on_progress)
+
+    def _fallbacks(
+        self, subfolder: str, steps: Sequence[int], on_progress: Callable[[], None]
+    ) -> set[int]:
+        """Return the fallbacks among `steps`, which come newest first."""
+
+        @functools.cache
+        def standing_at(step: int) -> Standing | None:
+            on_progress()
+            return _standing_of(Checkpoint.at(self._storage, subfolder, step))
+
+        def best(among: Iterable[int]) -> int | None:
+            return best_of((step, it) for step in among if (it := standing_at(step)) is not None)
+
+        unproven = self.unproven
+        proven = (step for step in steps if step not in unproven)
+        # A proof may take longer than `keep` checkpoints. One of them must live to get it.
+        next_to_be_proven = min(unproven.intersection(steps), default=None)
+        return {step for step in (best(steps), best(proven), next_to_be_proven) if step is not None}
+
+    def _is_kept_for_good(self, step: int, checkpoint: Checkpoint) -> bool:
+        is_multiple = self._keep_every is not None and step % self._keep_every == 0
+        standing = _standing_of(checkpoint)
+        if is_multiple or standing is None or standing.is_kept:
+            self._kept_for_good.add(checkpoint.folder)
+        return checkpoint.folder in self._kept_for_good
 
     def warn_of_other_jobs(self, subfolder: str, newest: int) -> None:
         """Warn of a later checkpoint that another job has written without claiming the folder."""
@@ -90,6 +132,10 @@ class Pruner:
             if not checkpoint.is_complete or checkpoint.is_noted_as_damaged:
                 continue
             self._checked_later_steps.add(step)
+            standing = _standing_of(checkpoint)
+            if standing is not None and (standing.is_doubted or standing.nonfinite):
+                # The job has passed over this one, and would do so again.
+                continue
             proof = _proof_of(checkpoint)
             if proof is not None and proof.history == self._ownership.history:
                 continue
@@ -106,12 +152,14 @@ class Pruner:
         """Delete one of this job's checkpoints before `step`. Return whether one was deleted.
 
         This is called when the storage is full. An unfinished save goes first. After that comes the
-        oldest complete checkpoint, but never the last undamaged one.
+        oldest complete checkpoint, but never the last undamaged one, nor one that has to stay.
         """
-        checkpoints = [
-            Checkpoint.at(self._storage, subfolder, older)
+        steps = [
+            older
             for older in self._steps(subfolder, up_to=step - 1)
+            if files.step_folder(subfolder, older) not in self._damaged
         ]
+        checkpoints = {Checkpoint.at(self._storage, subfolder, older): older for older in steps}
         kinds = [(checkpoint, _kind_of(checkpoint, job)) for checkpoint in checkpoints]
         unfinished = [
             checkpoint
@@ -122,12 +170,21 @@ class Pruner:
         # Both lists have the newest checkpoint first.
         if unfinished:
             return self._delete(subfolder, unfinished[-1], on_progress)
-        if not complete:
+        fallbacks = self._fallbacks(subfolder, steps, on_progress)
+        spare = [
+            checkpoint
+            for checkpoint in complete
+            if checkpoints[checkpoint] not in fallbacks
+            and not self._is_kept_for_good(checkpoints[checkpoint], checkpoint)
+        ]
+        if not spare:
             return False
-        *newer, oldest = complete
-        # Delete the oldest checkpoint only after a newer one was read and found undamaged.
-        if not any(_verify(checkpoint, on_progress) for checkpoint in newer):
-            return False
+        oldest = spare[-1]
+        # Delete it only after the fallbacks were read and found undamaged.
+        for checkpoint, older in checkpoints.items():
+            if older in fallbacks and not _verify(checkpoint, on_progress):
+                self._damaged.add(checkpoint.folder)
+                return self.make_room(subfolder, step, job, on_progress)
         log.warning("the storage is full: %s is deleted to make room", oldest.url)
         return self._delete(subfolder, oldest, on_progress)
 
@@ -241,6 +298,18 @@ def _proof_of(checkpoint: Checkpoint) -> Proof | None:
     """Return the checkpoint's Proof, or None if it has none that this version can verify."""
     try:
         return checkpoint.proof
+    except StorageFailed:
+        raise
+    except (Damaged, ConfigError):
+        return None
+
+
+def _standing_of(checkpoint: Checkpoint) -> Standing | None:
+    """Return the checkpoint's Standing, or None if this version cannot resume from it."""
+    if not checkpoint.is_complete or checkpoint.is_noted_as_damaged:
+        return None
+    try:
+        return checkpoint.standing
     except StorageFailed:
         raise
     except (Damaged, ConfigError):

@@ -13,7 +13,7 @@ Three kinds of errors are kept strictly apart:
 
 import contextlib
 import functools
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeVar
 
 from torch.distributed.checkpoint.metadata import BytesStorageMetadata, Metadata, MetadataIndex
@@ -21,7 +21,7 @@ from torch.distributed.checkpoint.metadata import BytesStorageMetadata, Metadata
 from everstep.errors import ConfigError
 from everstep.recovery.manifest import Manifest
 from everstep.train.checkpoints import dcp_format, files, tree
-from everstep.train.checkpoints.files import METADATA, Damaged, Intent, Proof
+from everstep.train.checkpoints.files import METADATA, Damaged, Intent, Proof, Rollback
 from everstep.train.checkpoints.storage import GivenUp, Storage, StorageFailed
 
 # Parts that lie side by side are read in one request, up to this size.
@@ -36,6 +36,35 @@ class _Index(NamedTuple):
     # The parsed `.metadata`. Its `storage_data` says where each part is.
     metadata: Metadata
     proof: Proof | None
+
+
+class Standing(NamedTuple):
+    """What decides whether a job resumes from a checkpoint, and keeps it. See `files.Proof`."""
+
+    nonfinite: tuple[str, ...] | None = None
+    is_doubted: bool = False
+    is_first: bool = False
+    is_kept: bool = False
+    # An operator has rolled back to it. So it is not doubted, and no older one is preferred.
+    is_chosen: bool = False
+
+
+def best_of(standings: Iterable[tuple[int, Standing]]) -> int | None:
+    """Return the step to resume from, among steps that come newest first. None if all are doubted.
+
+    That is the newest finite one. A model may have weights that never were finite, so in general
+    it is the newest of those with the fewest such weights. No more steps are read than needed.
+    """
+    counts: dict[int, int] = {}
+    for step, standing in standings:
+        if standing.is_doubted:
+            continue
+        if not standing.nonfinite:
+            return step
+        counts[step] = len(standing.nonfinite)
+        if standing.is_chosen:
+            break
+    return min(counts, key=counts.__getitem__, default=None)
 
 
 class Checkpoint:
@@ -108,6 +137,33 @@ class Checkpoint:
         """The Proof that matches `.metadata`, or None for a checkpoint of an earlier release."""
         return self._index.proof
 
+    @property
+    def index_digest(self) -> str:
+        """The digest of `.metadata`, which tells this save from any other of the same step."""
+        return self.proof.metadata if self.proof else files.digest_of(self._read(METADATA))
+
+    @functools.cached_property
+    def rollback(self) -> Rollback | None:
+        """What an operator has asked for who chose this checkpoint, or None if nobody has."""
+        if files.ROLLBACK not in self.size_by_file:
+            return None
+        url = f"{self.url}/{files.ROLLBACK}"
+        rollback = _retrying(lambda: files.decode(self._read(files.ROLLBACK), Rollback, url))
+        return rollback if rollback.metadata == self.index_digest else None
+
+    @functools.cached_property
+    def standing(self) -> Standing:
+        """What the small files say for or against this checkpoint. Raises Damaged."""
+        proofs = _retrying(self._proofs)
+        # The index of a large model takes seconds to parse, and is needed only to choose a Proof.
+        proof = self.proof if len(proofs) > 1 else next(iter(proofs), None)
+        if self.rollback is not None:
+            return Standing(proof.nonfinite if proof else None, is_kept=True, is_chosen=True)
+        if proof is None:
+            return Standing()
+        is_doubted = files.doubt_name(proof.history) in self.size_by_file
+        return Standing(proof.nonfinite, is_doubted, proof.is_first, proof.is_kept)
+
     def load(self, rank: int, script_state: Mapping[str, object]) -> dict[str, object]:
         """Read this rank's state. Raises ConfigError unless it fits `script_state`."""
         manifest = _retrying(lambda: self._manifest(rank))
@@ -131,6 +187,12 @@ class Checkpoint:
                 with self._parsing(index.fqn):
                     loader.fill(index, data)
         return state
+
+    def check_sizes(self) -> None:
+        """Raise Damaged if the index is corrupt, or a data file is missing or cut short."""
+        for place in self._index.metadata.storage_data.values():
+            if self.size_by_file.get(place.relative_path, 0) < place.offset + place.length:
+                raise Damaged(f"{place.relative_path} is missing or cut short")
 
     def check(self, on_progress: Callable[[], None]) -> None:
         """Read the whole checkpoint, and raise Damaged if any part is missing or corrupt."""

@@ -1,18 +1,31 @@
-"""Finds the checkpoint that a job resumes from: the newest that is undamaged on every rank."""
+"""Finds the checkpoint that a job resumes from.
+
+That is the newest one that is undamaged on every rank, finite, and not doubted. Rank 0 proposes one
+after the other, and all ranks read each. A checkpoint that is passed over stays where it is.
+"""
 
 import dataclasses
+import itertools
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 
+import msgspec
+
+from everstep.core.commands import everstep_command
+from everstep.engine.state.registry import Registry
 from everstep.errors import ConfigError, RecoveryFailed
+from everstep.recovery.layout import flatten
 from everstep.train.checkpoints import files
 from everstep.train.checkpoints.files import Damaged
+from everstep.train.checkpoints.finite import describe_nonfinite, is_finite, weights_among
 from everstep.train.checkpoints.ownership import subfolders_among
-from everstep.train.checkpoints.reading import Checkpoint
+from everstep.train.checkpoints.reading import Checkpoint, Standing, best_of
 from everstep.train.checkpoints.storage import Storage
 
 # Each rank of a group passes a name and a value, and gets the values of all ranks.
 AllGather = Callable[[str, bytes], list[bytes]]
+
+_DOUBTED = "it may hold weights that were found to differ, or that were rolled back"
 
 log = logging.getLogger("everstep")
 
@@ -22,6 +35,22 @@ class Resumed:
     step: int
     checkpoint: Checkpoint
     state: dict[str, object]
+
+
+class _Proposal(msgspec.Struct, frozen=True):
+    """Rank 0 names the step to read. Without one, `error` says why the job cannot begin, if so."""
+
+    step: int | None = None
+    # The checkpoint does not say whether it is finite, so the ranks have to look.
+    is_unjudged: bool = False
+    error: str = ""
+
+
+class _Findings(msgspec.Struct, frozen=True):
+    """What one rank has found in its part of a checkpoint."""
+
+    damage: str = ""
+    nonfinite: tuple[str, ...] = ()
 
 
 def newest_step(storage: Storage, subfolder: str = "") -> int | None:
@@ -37,47 +66,113 @@ def resume(
     rank: int,
     all_gather: AllGather,
     script_state: Mapping[str, object],
+    registry: Registry,
     expected_step: int | None,
 ) -> Resumed | None:
-    """Read this rank's state, or return None if there is no checkpoint. All ranks must call this.
+    """Read this rank's state, or return None if the job begins without. All ranks call this.
 
     If `expected_step` is given, a checkpoint of that step or a later one must exist, or
     RecoveryFailed is raised. Raises ConfigError if the checkpoint does not fit `script_state`, or
     if all checkpoints are damaged.
     """
-    candidates = _candidates(storage, expected_step) if rank == 0 else iter(())
-    damaged: list[str] = []
-    while True:
-        # No two calls of `all_gather` may use the same name, so the names include this number.
-        tries = len(damaged)
-        # Rank 0 tells all ranks which step to try next. It sends b"" when no candidate is left.
-        proposal = str(next(candidates, "")).encode()
-        leader_proposal = all_gather(f"step {tries}", proposal)[0]
-        if not leader_proposal:
+    choice = _Choice(storage, _candidates(storage, expected_step)) if rank == 0 else None
+    # No two calls of `all_gather` may use the same name, so the names are numbered.
+    for tries in itertools.count():
+        own_proposal = msgspec.msgpack.encode(choice.propose()) if choice else b""
+        leaders = all_gather(f"step {tries}", own_proposal)[0]
+        proposal = msgspec.msgpack.decode(leaders, type=_Proposal)
+        if proposal.error:
+            raise ConfigError(proposal.error)
+        if proposal.step is None:
             break
-        step = int(leader_proposal)
-        checkpoint = Checkpoint.at(storage, subfolder="", step=step)
-        state, own_damage = _load(checkpoint, rank, script_state)
-        # All ranks adopt the first error that any rank reports, so they all decide alike.
-        damage = next(filter(None, all_gather(f"damage {tries}", own_damage)), b"")
-        if not damage:
-            if rank == 0:
+        checkpoint = Checkpoint.at(storage, subfolder="", step=proposal.step)
+        weights = weights_among(flatten(script_state)[1], registry) if proposal.is_unjudged else ()
+        state, own = _load(checkpoint, rank, script_state, weights)
+        gathered = all_gather(f"findings {tries}", msgspec.msgpack.encode(own))
+        findings = [msgspec.msgpack.decode(each, type=_Findings) for each in gathered]
+        if all(each == _Findings() for each in findings):
+            if choice:
+                choice.explain(proposal.step)
                 # An earlier job may have marked this checkpoint as damaged. It has just been read
                 # without an error, so somebody has repaired it.
                 checkpoint.forget_damage()
-            return Resumed(step, checkpoint, state)
+            return Resumed(proposal.step, checkpoint, state)
         # Free this state's memory before the next checkpoint is loaded.
         del state
-        damaged.append(f"{checkpoint.url} is damaged: {damage.decode()}")
-        if rank == 0:
-            log.error("%s. It is left where it is, and the one before is tried", damaged[-1])
-            checkpoint.note_damage(damage.decode())
-    if damaged:
-        raise ConfigError(
-            f"{damaged[0]}, and no older checkpoint is whole. Restore one, or use another folder "
-            "to begin at step 0"
-        )
+        if choice:
+            choice.note(proposal.step, findings)
     return None
+
+
+class _Choice:
+    """What rank 0 has learned about the checkpoints so far."""
+
+    def __init__(self, storage: Storage, steps: Iterator[int]) -> None:
+        self._storage = storage
+        self._unseen = steps
+        # The checkpoints that were looked at and are not known to be damaged, the newest first.
+        self._seen: dict[int, Standing] = {}
+        self._damages: list[str] = []
+
+    def propose(self) -> _Proposal:
+        step = best_of(self._standings())
+        if step is not None:
+            return _Proposal(step, is_unjudged=self._seen[step].nonfinite is None)
+        if self._damages:
+            return _Proposal(
+                error=f"{self._damages[0]}, and no older checkpoint is whole. Restore one, or use "
+                "another folder to begin at step 0"
+            )
+        # All that are left are doubted. The job begins anew only if it never had another one.
+        if self._seen and not self._seen[oldest := min(self._seen)].is_first:
+            return _Proposal(
+                error=f"{self._url(oldest)} is the oldest checkpoint, but {_DOUBTED}. Restore an "
+                f"older one, or accept this one: {self._command(oldest)}"
+            )
+        self.explain(chosen=-1)
+        return _Proposal()
+
+    def note(self, step: int, findings: list[_Findings]) -> None:
+        """Take note of what the ranks hold against the checkpoint that they have read."""
+        if damage := next((each.damage for each in findings if each.damage), ""):
+            del self._seen[step]
+            self._note_damage(step, damage)
+        else:
+            paths = {path for each in findings for path in each.nonfinite}
+            self._seen[step] = self._seen[step]._replace(nonfinite=tuple(paths))
+
+    def explain(self, chosen: int) -> None:
+        """Log why the job does not go on from the later checkpoints."""
+        later = {step: standing for step, standing in self._seen.items() if step > chosen}
+        for step, standing in later.items():
+            why = _DOUBTED if standing.is_doubted else describe_nonfinite(standing.nonfinite or ())
+            log.warning("%s is passed over: %s", self._url(step), why)
+        if later:
+            log.warning("to go on from the newest all the same: %s", self._command(max(later)))
+        if nonfinite := self._seen.get(chosen, Standing()).nonfinite:
+            text = "%s in %s, and the job goes on from it all the same"
+            log.warning(text, describe_nonfinite(nonfinite), self._url(chosen))
+
+    def _standings(self) -> Iterator[tuple[int, Standing]]:
+        yield from self._seen.items()
+        for step in self._unseen:
+            try:
+                self._seen[step] = Checkpoint.at(self._storage, "", step).standing
+            except Damaged as damage:
+                self._note_damage(step, str(damage))
+                continue
+            yield step, self._seen[step]
+
+    def _note_damage(self, step: int, damage: str) -> None:
+        self._damages.append(f"{self._url(step)} is damaged: {damage}")
+        log.error("%s. It is left where it is, and the one before is tried", self._damages[-1])
+        Checkpoint.at(self._storage, "", step).note_damage(damage)
+
+    def _url(self, step: int) -> str:
+        return self._storage.url_of(files.step_folder("", step))
+
+    def _command(self, step: int) -> str:
+        return everstep_command("rollback", step, folder=self._storage.url)
 
 
 def _candidates(storage: Storage, expected_step: int | None) -> Iterator[int]:
@@ -100,13 +195,16 @@ def _candidates(storage: Storage, expected_step: int | None) -> Iterator[int]:
 
 
 def _load(
-    checkpoint: Checkpoint, rank: int, script_state: Mapping[str, object]
-) -> tuple[dict[str, object], bytes]:
-    """Return (state, b""), or ({}, the error message) if the checkpoint is damaged."""
+    checkpoint: Checkpoint, rank: int, script_state: Mapping[str, object], weights: Collection[str]
+) -> tuple[dict[str, object], _Findings]:
+    """Read this rank's state, and look whether the tensors at the paths `weights` are finite."""
     try:
-        return checkpoint.load(rank, script_state), b""
+        state = checkpoint.load(rank, script_state)
     except Damaged as damage:
-        return {}, str(damage).encode(errors="replace")
+        return {}, _Findings(damage=str(damage).encode(errors="replace").decode())
+    tensors = flatten(state)[1] if weights else {}
+    nonfinite = (path for path, it in tensors.items() if path in weights and not is_finite(it))
+    return state, _Findings(nonfinite=tuple(nonfinite))
 
 
 def warn_of_later_checkpoints(storage: Storage, step: int) -> None:

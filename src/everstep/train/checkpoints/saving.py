@@ -11,6 +11,7 @@ does not count as a checkpoint.
 
 import contextlib
 import dataclasses
+import logging
 import time
 from collections.abc import Callable
 from typing import BinaryIO, TypeVar
@@ -20,8 +21,10 @@ import msgspec
 from everstep.errors import EverstepError
 from everstep.train.checkpoints import dcp_format, files
 from everstep.train.checkpoints.files import METADATA, Entry, Intent, Proof, Receipt
+from everstep.train.checkpoints.finite import describe_nonfinite
 from everstep.train.checkpoints.ownership import Ownership
 from everstep.train.checkpoints.pruning import Pruner
+from everstep.train.checkpoints.reading import Checkpoint
 from everstep.train.checkpoints.storage import Storage, StorageFailed
 from everstep.train.checkpoints.time_limit import Progress
 from everstep.train.checkpoints.tree import StateCopy
@@ -32,6 +35,8 @@ _POLL_MIN_S = 0.005
 _POLL_MAX_S = 0.5
 
 _Found = TypeVar("_Found")
+
+log = logging.getLogger("everstep")
 
 
 class NotWritten(EverstepError):
@@ -52,6 +57,7 @@ class Writer:
     name: str
     rank: int
     ranks: int
+    keep_every: int | None
 
 
 class Saving:
@@ -177,6 +183,11 @@ class Saving:
             # that save's data files would be useless.
             backup = f"{self._folder}/{files.replaced_metadata_name(name)}"
             self._storage.put(backup, self._read(METADATA), self._make_room)
+        nonfinite = sorted({path for receipt in receipts for path in receipt.nonfinite})
+        if nonfinite:
+            text = "%s in %s. It displaces no finite checkpoint"
+            log.warning(text, describe_nonfinite(nonfinite), self.url)
+        keep_every = self._writer.keep_every
         proof = Proof(
             version=files.VERSION,
             job=self._job,
@@ -184,9 +195,19 @@ class Saving:
             saved_at=time.time(),
             metadata=files.digest_of(metadata),
             files=parts,
+            nonfinite=tuple(nonfinite),
+            is_first=not self._has_earlier_checkpoint(),
+            is_kept=keep_every is not None and self._step % keep_every == 0,
         )
         self._written.append(files.proof_name(name))
         self._put(files.proof_name(name), proof)
+
+    def _has_earlier_checkpoint(self) -> bool:
+        # A job that saves into a subfolder may have earlier ones in the folder itself.
+        return bool(self._subfolder) or any(
+            step < self._step and Checkpoint.at(self._storage, "", step).was_completed
+            for step in files.steps_among(self._storage.list())
+        )
 
     def _delete_written(self) -> None:
         """Delete the files of a failed save. Any that stay are deleted after a later checkpoint."""
@@ -252,7 +273,7 @@ class Saving:
         # This raises GivenUp if the save was given up meanwhile. Giving up frees the tensors, so
         # the file may be incomplete.
         self._progress.record()
-        return Receipt(files.VERSION, name, entries)
+        return Receipt(files.VERSION, name, entries, nonfinite=tuple(self._copy.nonfinite))
 
     def _unused_data_name(self) -> str:
         """Return torch's usual data file name, or a unique name if another writer used the folder.

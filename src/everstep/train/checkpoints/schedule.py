@@ -15,7 +15,10 @@ WARN_OVERDUE_S = 10.0
 class Schedule:
     """A checkpoint is due every `every_steps` steps and every `every_s` seconds, where given."""
 
-    def __init__(self, *, every_steps: int | None, every_s: float | None) -> None:
+    def __init__(
+        self, *, every_steps: int | None, every_s: float | None, keep_every: int | None
+    ) -> None:
+        self._keep_every = keep_every
         self._every_steps = every_steps
         self._every_s = every_s
         # When the last scheduled checkpoint was taken, by whichever group.
@@ -40,13 +43,15 @@ class Schedule:
         """Return whether a save should begin after this committed step."""
         by_steps = self._every_steps is not None and step % self._every_steps == 0
         by_time = self._every_s is not None and self.since_due_s >= self._every_s
-        if self._overdue_since is None and (by_steps or by_time):
+        is_kept = self._keep_every is not None and step % self._keep_every == 0
+        if self._overdue_since is None and (by_steps or by_time or is_kept):
             self._overdue_since = time.monotonic()
             self.expects_save_since = self._interval_began_at
         if self._overdue_since is None:
             return False
         # A checkpoint is due. But while the previous save runs, it is put off to a later step.
-        if latest_save is None or latest_save.is_over:
+        # No later step can stand in for one that is kept for good.
+        if is_kept or latest_save is None or latest_save.is_over:
             return True
         if time.monotonic() - self._overdue_since >= WARN_OVERDUE_S:
             latest_save.warn_late("the next one is due, and waits for it")

@@ -100,6 +100,11 @@ class Storage:
         """Return the names in a folder with their sizes, or {} if the folder does not exist."""
         return self._retry("listed", folder, lambda: self._list(folder))
 
+    def list_without_making(self) -> dict[str, int]:
+        """Return `list()`, but raise StorageFailed in place of making a folder that is missing."""
+        listing = self._list_on_s3 if "s3" in self._protocols else self._ls
+        return self._retry("listed", "", lambda: listing(""))
+
     def read(self, name: str, start: int | None = None, end: int | None = None) -> bytes | None:
         """Return a file's bytes, or a range of them. None means that the file is not there."""
 
@@ -216,6 +221,22 @@ class Storage:
                     raise
 
         self._retry("moved", name, move)
+
+    def rename_folder(self, folder: str, new_folder: str) -> bool:
+        """Rename a folder at one stroke. Return False if this storage cannot do that."""
+        if type(self._fs) is not LocalFileSystem:
+            return False
+        self.move(folder, new_folder)
+        return True
+
+    def copy(self, name: str, new_name: str) -> None:
+        """Copy a file. An object store does that by itself, without a download."""
+
+        def copy() -> None:
+            self._make_folder_of(new_name)
+            self._fs.cp_file(self._path(name), self._path(new_name))
+
+        self._retry("copied", name, copy)
 
     def sync(self, file: BinaryIO) -> None:
         """Make what was written to this file so far survive a loss of power."""

@@ -112,3 +112,10 @@ class TimedWork:
             if self._progress.stalled_s >= seconds:
                 return True
         return False
+
+
+def call_with_timeout(call: Callable[[], None], timeout_s: float) -> None:
+    """Call on another thread, and return when the call has ended, or after `timeout_s`."""
+    work = TimedWork(call, Progress(), timeout_s, on_late=lambda: None, on_timeout=lambda: None)
+    work.start()
+    work.is_over.wait()

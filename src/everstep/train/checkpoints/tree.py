@@ -22,6 +22,7 @@ import msgspec
 import torch
 import xxhash
 
+from everstep.engine.state.registry import Registry
 from everstep.errors import ConfigError
 from everstep.recovery import manifest as manifests
 from everstep.recovery.fit import SAME_KEYS_UNDER, misfits
@@ -40,6 +41,7 @@ from everstep.recovery.sharded import Meshes, is_sharded, local_of
 from everstep.recovery.snapshot import memory_of
 from everstep.train.checkpoints import dcp_format
 from everstep.train.checkpoints.files import Shard, newer_version
+from everstep.train.checkpoints.finite import is_finite, weights_among
 from everstep.train.checkpoints.storage import GivenUp
 
 # The version of the trees on disk. Raise it only together with code that reads the older versions.
@@ -75,11 +77,16 @@ class StateCopy:
     each is copied only when it is written. Raises ConfigError for a value that cannot be saved.
     """
 
-    def __init__(self, state: Mapping[str, object], rank: int, *, is_last: bool) -> None:
+    def __init__(
+        self, state: Mapping[str, object], registry: Registry, rank: int, *, is_last: bool
+    ) -> None:
         self._rank = rank
         self._copies_at_once = not is_last
         self._tree, tensors = flatten(state)
         self._tensors = {path: self._hold(tensor) for path, tensor in tensors.items()}
+        self._weights = weights_among(tensors, registry)
+        # The paths of the weights that `contents` has yielded, and that are not finite.
+        self.nonfinite: set[str] = set()
         # A tensor's *path* is its place in the state, such as "model.weight". It is stored under
         # that name, unless `rename_for_rank` gives it another.
         self._names = {path: path for path in tensors}
@@ -134,7 +141,10 @@ class StateCopy:
                 yield name, None, dcp_format.serialized_leaf(value)
         for path, local in self._tensors.items():
             if local.values is not None:
-                yield self._names[path], local.shard, self._host_copy(local.values)
+                values = self._host_copy(local.values)
+                if path in self._weights and not is_finite(values):
+                    self.nonfinite.add(path)
+                yield self._names[path], local.shard, values
 
     def release(self) -> None:
         """Free the tensors, from any thread. A file that is being written may then lack some."""

@@ -1,0 +1,94 @@
+"""The course of `everstep rollback`: find the job, change its checkpoints, and restart it.
+
+The folder alone decides where a job resumes, so the job may be running, ended or out of reach. The
+work in the folder needs torch, and cli.py hands it in (train/checkpoints/rollback.py).
+"""
+
+from argparse import Namespace
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from everstep.commands.declaration import print_line
+from everstep.commands.job_options import is_lighthouse_given, target_of
+from everstep.errors import ConfigError, EverstepError, LighthouseUnreachable
+from everstep.link import local_jobs
+from everstep.link.discovery import local_lighthouses
+from everstep.link.operate import ask, lighthouse_status
+from everstep.settings.config import named_job
+
+_GIVE_FOLDER = "give the folder of its es.Checkpointer with --folder"
+
+
+class Folder(Protocol):
+    url: str
+
+    def was_claimed_by(self, history: str) -> bool: ...
+
+    def roll_back(self, step: int, say: Callable[[str], None]) -> None: ...
+
+
+def roll_back(args: Namespace, open_folder: Callable[[str], Folder]) -> None:
+    if args.folder == "":
+        raise ConfigError("--folder is empty: give its path, or leave the option out")
+    status = _status_of_job(args)
+    folder = open_folder(args.folder or _folder_of_job(args, status))
+    can_restart = status is not None and _is_folder_of(status, folder, args)
+    folder.roll_back(args.step, print_line)
+    print_line(f"the job will go on from step {args.step} in {folder.url}")
+    if not can_restart:
+        print_line("start it with its usual command. If it still runs, stop it first")
+        return
+    try:
+        print_line(ask(target_of(args), "rollback"))
+    except EverstepError:
+        print_line("but its groups may not have been restarted: repeat this command")
+        raise
+
+
+def _status_of_job(args: Namespace) -> dict[str, Any] | None:
+    """Return what the job's lighthouse knows of it, or None if the command goes on without."""
+    if not is_lighthouse_given(args) and not local_lighthouses.running(named_job(args.job)):
+        return None
+    target = target_of(args)
+    try:
+        jobs: dict[str, dict[str, Any]] = lighthouse_status(target)["jobs"]
+    except LighthouseUnreachable as error:
+        why = str(error)
+    else:
+        if target.credentials.job_id in jobs:
+            return jobs[target.credentials.job_id]
+        known = ", ".join(jobs) or "none"
+        why = f"no job {target.credentials.job_id} at {target.url}; its jobs: {known}"
+    if args.folder is None:
+        raise ConfigError(f"{why}. If the job has ended, {_GIVE_FOLDER}")
+    print_line(why)
+    return None
+
+
+def _folder_of_job(args: Namespace, status: dict[str, Any] | None) -> str:
+    try:
+        summary = status["summary"] if status else local_jobs.last_ended(named_job(args.job))
+    except ConfigError as error:
+        raise ConfigError(
+            f"{error}. Name a running job with --lighthouse, or {_GIVE_FOLDER}"
+        ) from error
+    if not summary.get("saves_to"):
+        raise ConfigError(f"job {summary['job']} has not said where it saves: {_GIVE_FOLDER}")
+    return str(summary["saves_to"])
+
+
+def _is_folder_of(status: dict[str, Any], folder: Folder, args: Namespace) -> bool:
+    """Return whether the job is known to resume from this folder, and so may lose its state."""
+    # Lighthouses and workers of release 0.3 name no folder.
+    saves_to = status["summary"].get("saves_to")
+    if not saves_to:
+        return False
+    # Another machine may see the folder under another path.
+    if saves_to == folder.url or folder.was_claimed_by(status["history"]):
+        return True
+    if args.job or args.lighthouse:
+        raise ConfigError(
+            f"job {status['summary']['job']} saves to {saves_to}, and not to {folder.url}. Leave "
+            "out --folder, or the options that name the job"
+        )
+    return False

@@ -1,0 +1,46 @@
+"""Marks checkpoints as doubted, after their writer's weights were found to differ.
+
+The mark is an empty file, which fits on a full disk. It names the history, so it also holds for a
+save that is still under way, and not for a later history's save of the same step.
+"""
+
+import contextlib
+import logging
+from collections.abc import Sequence
+
+from everstep.errors import ConfigError
+from everstep.train.checkpoints import files
+from everstep.train.checkpoints.ownership import Ownership
+from everstep.train.checkpoints.storage import Storage
+from everstep.train.checkpoints.time_limit import call_with_timeout
+
+# The other groups wait meanwhile. The time is for a few empty files, whatever the job's size.
+TIMEOUT_S = 30.0
+
+log = logging.getLogger("everstep")
+
+
+def doubt(storage: Storage, ownership: Ownership, steps: Sequence[int]) -> None:
+    """Mark this history's checkpoints of these steps. Any rank may, and a failure is logged."""
+    marked: list[int] = []
+
+    def mark() -> None:
+        with contextlib.suppress(ConfigError):
+            subfolder = ownership.current_subfolder(may_claim=False)
+            for step in steps:
+                folder = files.step_folder(subfolder, step)
+                storage.write(f"{folder}/{files.doubt_name(ownership.history)}", lambda _: None)
+                marked.append(step)
+
+    call_with_timeout(mark, TIMEOUT_S)
+    for step in steps:
+        what = f"the checkpoint of step {step} may hold the weights that differ"
+        if step in marked:
+            log.warning("%s, so no job will resume from it", what)
+        else:
+            log.error(
+                "%s, but %s takes no note of that. If the job ends before its next checkpoint, "
+                "use `everstep rollback` to go on from an earlier one",
+                what,
+                storage.url,
+            )

@@ -1,0 +1,142 @@
+"""Changes a folder of checkpoints so that its job resumes from an earlier one.
+
+The job may be saving meanwhile, and some of its groups may be out of reach. So the order matters:
+
+1. The chosen checkpoint gets a Rollback (files.py). From then on no job deletes it.
+2. The rollback takes the folder over, as a new job would (ownership.py). Whatever the job saves
+   after that goes into a subfolder.
+3. The later checkpoints move into `set-aside-N`, which is a folder of checkpoints like any other.
+
+A rollback that is broken off loses nothing, and the same command completes it.
+"""
+
+import itertools
+import secrets
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+import msgspec
+
+from everstep.errors import ConfigError
+from everstep.train.checkpoints import files
+from everstep.train.checkpoints.files import METADATA, Damaged, Rollback
+from everstep.train.checkpoints.ownership import Ownership, claimants_among
+from everstep.train.checkpoints.reading import Checkpoint
+from everstep.train.checkpoints.storage import RETRY_S, Storage, StorageFailed
+
+# An object store copies this many files at once. A checkpoint has one for each rank of a group.
+COPIES_MAX = 32
+# A job that starts during a rollback takes the folder back. The rollback tries this often.
+TRIES_MAX = 3
+# An error names at most this many of the steps that have a checkpoint.
+_STEPS_SHOWN_MAX = 10
+
+
+class CheckpointFolder:
+    """A job's checkpoints, as `everstep rollback` sees them. Every method may raise ConfigError."""
+
+    def __init__(self, storage: Storage) -> None:
+        self._storage = storage
+        self.url = storage.url
+
+    @classmethod
+    def open(cls, url: str) -> "CheckpointFolder":
+        storage = Storage(url, RETRY_S)
+        storage.open()
+        try:
+            storage.list_without_making()
+        except StorageFailed as error:
+            raise ConfigError(
+                f"{error}. Run this on a machine that sees the job's checkpoints, or give their "
+                "path on this one with --folder"
+            ) from error
+        return cls(storage)
+
+    def was_claimed_by(self, history: str) -> bool:
+        return files.digest_of(history.encode()) in claimants_among(self._storage.list())
+
+    def roll_back(self, step: int, say: Callable[[str], None]) -> None:
+        """Make the checkpoint of `step` the newest. `say` gets a line for each one that moves."""
+        storage = self._storage
+        chosen = self._usable_checkpoint(step)
+        rollback = Rollback(files.VERSION, chosen.index_digest)
+        storage.put(f"{chosen.folder}/{files.ROLLBACK}", msgspec.json.encode(rollback))
+        # The job may have been deleting it at that moment.
+        self._usable_checkpoint(step)
+        for _ in range(TRIES_MAX):
+            ownership = Ownership(storage, secrets.token_hex(8), is_first_rank=True)
+            ownership.claim(is_resumed=True)
+            self._set_aside_after(step, say)
+            if claimants_among(storage.list())[-1:] == [ownership.history]:
+                return
+        raise ConfigError(
+            f"a job keeps starting from {self.url}, so the rollback is not complete. Stop that "
+            "job, and repeat this command"
+        )
+
+    def _usable_checkpoint(self, step: int) -> Checkpoint:
+        checkpoint = Checkpoint.at(self._storage, "", step)
+        if not checkpoint.is_complete:
+            raise ConfigError(f"{self.url} has no checkpoint of step {step}. {self._others(step)}")
+        try:
+            checkpoint.check_sizes()
+            # Reading terabytes takes too long, unless there is a reason.
+            if checkpoint.is_noted_as_damaged:
+                checkpoint.check(on_progress=lambda: None)
+        except Damaged as damage:
+            raise ConfigError(
+                f"{checkpoint.url} is damaged: {damage}. {self._others(step)}"
+            ) from None
+        return checkpoint
+
+    def _others(self, step: int) -> str:
+        """Return a sentence that names the checkpoints around this step."""
+        others = set(files.steps_among(self._storage.list())) - {step}
+        nearest_first = sorted(others, key=lambda other: abs(other - step))
+        complete = (it for it in nearest_first if Checkpoint.at(self._storage, "", it).is_complete)
+        shown = sorted(itertools.islice(complete, _STEPS_SHOWN_MAX))
+        if not shown:
+            return (
+                "It has no other either: --folder takes the folder that es.Checkpointer was given"
+            )
+        return f"The nearest are of the steps {', '.join(map(str, shown))}"
+
+    def _set_aside_after(self, step: int, say: Callable[[str], None]) -> None:
+        storage = self._storage
+        names = storage.list()
+        aside = next(it for n in itertools.count(1) if (it := f"set-aside-{n}") not in names)
+        # The newest goes last, so that a job which starts meanwhile resumes from none in between.
+        for later in sorted(it for it in files.steps_among(names) if it > step):
+            checkpoint = Checkpoint.at(storage, "", later)
+            if checkpoint.was_completed:
+                new_folder = files.step_folder(aside, later)
+                self._move(checkpoint, new_folder)
+                say(f"step {later} is set aside, in {storage.url_of(new_folder)}")
+            elif files.intents_among(checkpoint.size_by_file):
+                # A save that is about to end may not notice the new owner any more.
+                for history in claimants_among(names)[:-1]:
+                    storage.write(
+                        f"{checkpoint.folder}/{files.doubt_name(history)}", lambda _: None
+                    )
+
+    def _move(self, checkpoint: Checkpoint, new_folder: str) -> None:
+        """Move a checkpoint so that it is whole in one of the two places at every moment."""
+        storage = self._storage
+        if storage.rename_folder(checkpoint.folder, new_folder):
+            return
+
+        def copy(name: str) -> None:
+            storage.copy(f"{checkpoint.folder}/{name}", f"{new_folder}/{name}")
+
+        notes = (files.ROLLBACK, files.DAMAGE_NOTE)
+        names = [
+            it for it in checkpoint.size_by_file if files.is_checkpoint_file(it) or it in notes
+        ]
+        with ThreadPoolExecutor(COPIES_MAX) as threads:
+            list(threads.map(copy, set(names) - {METADATA}))
+        if checkpoint.is_complete:
+            copy(METADATA)
+        # Without its index and its Proofs, what remains is an unfinished save.
+        for name in sorted(names, key=lambda name: (name != METADATA, not name.endswith(".json"))):
+            storage.delete(f"{checkpoint.folder}/{name}")
+        storage.delete_if_empty(checkpoint.folder)
