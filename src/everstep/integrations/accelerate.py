@@ -24,10 +24,13 @@ import torch
 
 from everstep.errors import ConfigError
 from everstep.integrations.trainer import (
+    NOT_FINITE,
+    FiniteWeights,
     ReplicaGroupLoader,
     announced_workers,
     make_manager,
     override_methods,
+    warn_of_diverged,
 )
 from everstep.train.ddp import DistributedDataParallel, reducer_of
 from everstep.train.manager import Manager, engine_of
@@ -73,6 +76,7 @@ class Accelerated:
         self._accelerator = accelerator
         # Each trained model has a wrapper that averages its gradients.
         self._wrappers: dict[torch.nn.Module, DistributedDataParallel] = {}
+        self._finite = FiniteWeights()
         self.is_main = False
         # accelerate sees LOCAL_RANK, so it would average gradients and divide the samples among
         # this group's ranks by itself. Its `DistributedType.NO` switches that off.
@@ -122,6 +126,7 @@ class Accelerated:
             # script calls only the model, so have them synchronised at that call.
             reducer_of(wrapper).is_wrapper_hidden = True
             self._wrappers[model] = wrapper
+            self._finite.watch(model)
         return model
 
     def prepare_optimizer(
@@ -217,13 +222,30 @@ class _ReplicaGroup(Accelerated):
             return None
         assert self._loader is not None
         with self.manager.section("checkpoint"):
-            folder = original(*args, **kwargs)
+            folder = self._write_state(original, *args, **kwargs)
             position = self.manager.state_dict() | {
                 "samples": self._loader.position(),
                 "saves": self._project.iteration,
             }
             Path(folder, POSITION_FILE).write_text(json.dumps(position))
         return folder
+
+    def _write_state(
+        self, original: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Save the state. If it has diverged, save it where it replaces no other checkpoint."""
+        diverged = self._finite.diverged()
+        if not diverged:
+            return original(output_dir, *args, **kwargs)
+        project = self._project
+        is_automatic = project.automatic_checkpoint_naming
+        folder = str(Path(project.project_dir if is_automatic else output_dir, NOT_FINITE))
+        warn_of_diverged(diverged, folder)
+        project.automatic_checkpoint_naming = False
+        try:
+            return original(folder, *args, **kwargs)
+        finally:
+            project.automatic_checkpoint_naming = is_automatic
 
     def _load_position(self, _: object, folder: str) -> None:
         """Restore the job's step and its position in the data, if the checkpoint has them."""

@@ -34,10 +34,12 @@ from everstep.integrations.huggingface_progress import (
     read_step_and_position,
 )
 from everstep.integrations.trainer import (
+    NOT_FINITE,
     ReplicaGroupLoader,
     announced_workers,
     make_manager,
     override_methods,
+    warn_of_diverged,
     write_on_main,
 )
 from everstep.train.manager import Manager, engine_of
@@ -90,6 +92,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._has_opened_loggers = False
         # The step at which `_save_checkpoint` has last run, whichever group wrote the files.
         self._saved_step = 0
+        # The step of the latest checkpoint that this process has written into NOT_FINITE.
+        self._diverged_step: int | None = None
         # The batches that the trainer has been given in its current epoch.
         self._batches_in_epoch = 0
         # Whether this process is rank 0 of its replica group.
@@ -116,6 +120,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             self.on_optimizer_step,
             self.on_step_end,
             self.on_log,
+            self.on_save,
         )
         engine_of(manager).set_checkpoints(self)
         manager.register_state_dict_fn(
@@ -264,25 +269,48 @@ class _ReplicaGroup(Accelerated, Checkpoints):
                 output.metrics[name] = type(number)(first_value)
         return output
 
-    def _save_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+    def _save_checkpoint(self, _: object, *args: Any, **kwargs: Any) -> None:
         """Have the first group write the checkpoint, and wait. If it dies, the next one writes."""
         trainer = self._trainer
         state = self._trainer.state
 
         def write() -> None:
-            original(*args, **kwargs)
+            self._write_checkpoint(*args, **kwargs)
             # The engine reads `saved_at` to report the age of the newest checkpoint.
             self.saved_at = time.monotonic()
 
         write_on_main(self.manager, self._set_trainer_main, write)
-        # `original` also sets `best_model_checkpoint`, but it has run only in the main process.
+        # The trainer also sets `best_model_checkpoint`, but it has saved only in the main process.
         if not self.is_main and state.best_global_step:
             state.best_model_checkpoint = str(
                 Path(trainer.args.output_dir, f"checkpoint-{state.best_global_step}")
             )
         self._saved_step = state.global_step
 
+    def _write_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        """Let the trainer save. If it has diverged, it saves and rotates in a subfolder."""
+        settings = self._trainer.args
+        usual = settings.output_dir, settings.push_to_hub
+        if diverged := self._finite.diverged():
+            self._diverged_step = self._trainer.state.global_step
+            settings.output_dir = str(Path(settings.output_dir, NOT_FINITE))
+            settings.push_to_hub = False
+            warn_of_diverged(diverged, settings.output_dir)
+        try:
+            self._original_save_checkpoint(*args, **kwargs)
+        finally:
+            settings.output_dir, settings.push_to_hub = usual
+
     # ---- replacements of the callback handler's methods
+
+    def on_save(
+        self, original: Callable[..., Any], args: Any, state: Any, control: Any, **kwargs: Any
+    ) -> Any:
+        """Tell no callback of a checkpoint that has diverged. It is not where they would look."""
+        if state.global_step != self._diverged_step:
+            return original(args, state, control, **kwargs)
+        control.should_save = False
+        return control
 
     def on_train_begin(
         self, original: Callable[..., Any], args: Any, state: Any, control: Any
@@ -403,4 +431,4 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             # `state()` undoes that as a side effect. Its result is not needed.
             state()
             hyperparameter_trial = None
-            self._original_save_checkpoint(self._trainer.model, hyperparameter_trial)
+            self._write_checkpoint(self._trainer.model, hyperparameter_trial)

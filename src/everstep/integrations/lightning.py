@@ -36,9 +36,13 @@ from everstep.integrations.lightning_progress import (
     update_epoch_length,
 )
 from everstep.integrations.trainer import (
+    NOT_FINITE,
+    FiniteWeights,
     ReplicaGroupLoader,
     is_position,
     make_manager,
+    override_methods,
+    warn_of_diverged,
     write_on_main,
 )
 from everstep.settings.worker_environment import Grouping, grouping, local_rank
@@ -72,6 +76,10 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         self._manager: Manager | None = None
         self._trainer: Any = None
         self._module: DistributedDataParallel | None = None
+        self._finite = FiniteWeights()
+        self._guarded_callbacks: list[Any] = []
+        # The step of the latest checkpoint that was written as NOT_FINITE.
+        self._diverged_step: int | None = None
         self._loader: ReplicaGroupLoader | None = None
         # The checkpoint that the job resumes from, until the loader's position is restored from it.
         self._checkpoint: dict[str, Any] = {}
@@ -179,6 +187,10 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         if self._manager is None or self._trainer.state.fn != "fit":
             return model
         self._module = DistributedDataParallel(self._manager, model, ranks="copies")
+        self._finite.watch(model)
+        for callback in self._trainer.checkpoint_callbacks:
+            if isinstance(callback, import_lightning("callbacks").ModelCheckpoint):
+                self._keep_finite_checkpoints(callback)
         return self._module
 
     def setup_optimizers(self, trainer: Any) -> None:
@@ -323,6 +335,30 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         # This call notes the time of the checkpoint, so that the lighthouse can show its age.
         manager.state_dict()
 
+    def _keep_finite_checkpoints(self, callback: Any) -> None:
+        """Keep this ModelCheckpoint from overwriting or deleting a file for diverged weights."""
+
+        def _save_topk_checkpoint(original: Callable[..., None], *args: Any) -> None:
+            if not self._save_if_diverged(callback):
+                original(*args)
+
+        def _save_last_checkpoint(original: Callable[..., None], *args: Any) -> None:
+            _save_topk_checkpoint(original, *args)
+
+        override_methods(callback, _save_topk_checkpoint, _save_last_checkpoint)
+        self._guarded_callbacks.append(callback)
+
+    def _save_if_diverged(self, callback: Any) -> bool:
+        """Return whether the weights have diverged, and if so save them as NOT_FINITE."""
+        diverged = self._finite.diverged()
+        if diverged and self._diverged_step != self._trainer.global_step:
+            self._diverged_step = self._trainer.global_step
+            path = os.path.join(callback.dirpath, f"{NOT_FINITE}.ckpt")
+            if self.is_global_zero:
+                warn_of_diverged(diverged, path)
+            self._trainer.save_checkpoint(path)
+        return bool(diverged)
+
     # ---- the methods of Checkpoints, which the engine calls
 
     def open(self, rank: int, ranks: int) -> None:  # noqa: ARG002
@@ -349,6 +385,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             # This is called for its side effect: if the last step has aborted, it undoes the
             # `scheduler.step()` that followed.
             state()
+            if self._save_if_diverged(callback):
+                return
             self._trainer.save_checkpoint(
                 os.path.join(callback.dirpath, f"{callback.CHECKPOINT_NAME_LAST}.ckpt")
             )
@@ -362,6 +400,10 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         manager = self._manager
         self._manager = None
         self._has_joined = False
+        # The callbacks may serve another Trainer, or be pickled.
+        while self._guarded_callbacks:
+            callback = self._guarded_callbacks.pop()
+            del callback._save_topk_checkpoint, callback._save_last_checkpoint
         if manager is not None:
             manager.__exit__(None, self._error, None)
         super().teardown()

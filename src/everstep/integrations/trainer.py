@@ -5,6 +5,7 @@ replica group's batches, and a way to let one group write checkpoints for all.
 """
 
 import functools
+import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -17,11 +18,16 @@ from everstep.engine.evaluation.loader_batches import loader_like
 from everstep.engine.ranks.regrouping import start_again_as_groups
 from everstep.errors import ConfigError
 from everstep.train import formats
+from everstep.train.checkpoints.finite import describe_nonfinite, is_finite
 from everstep.train.manager import Manager, engine_of
 from everstep.train.sampler import DistributedSampler
 
 # The trainer decides when the training ends, so the sampler must never run out of epochs.
 _ENDLESS_EPOCHS = 1 << 40
+# Weights that have diverged are saved under this name, where no trainer looks for a checkpoint.
+NOT_FINITE = "not-finite"
+
+log = logging.getLogger("everstep")
 
 
 def override_methods(owner: Any, *methods: Callable[..., Any]) -> None:
@@ -107,6 +113,33 @@ def write_on_main(
     # `manager.is_main` in that group.
     if not is_written and manager.is_main:
         write_if(is_main=True)
+
+
+class FiniteWeights:
+    """Tells whether a checkpoint may go among those that the trainer rotates and resumes from."""
+
+    def __init__(self) -> None:
+        # Each model has the names of the weights that were not finite to begin with.
+        self._exempt: dict[torch.nn.Module, set[str]] = {}
+
+    def watch(self, model: torch.nn.Module) -> None:
+        self._exempt[model] = _nonfinite_in(model)
+
+    def diverged(self) -> set[str]:
+        """Return the names of the weights that are no longer finite. This waits for the device."""
+        return {name for it, exempt in self._exempt.items() for name in _nonfinite_in(it) - exempt}
+
+
+def _nonfinite_in(model: torch.nn.Module) -> set[str]:
+    return {name for name, weight in model.named_parameters() if not is_finite(weight)}
+
+
+def warn_of_diverged(weights: set[str], path: object) -> None:
+    log.warning(
+        "%s, so this checkpoint goes to %s. The job would resume from the last finite one",
+        describe_nonfinite(weights),
+        path,
+    )
 
 
 class ReplicaGroupLoader:
