@@ -130,6 +130,13 @@ def _explain(arguments: list[str]) -> int:
 @command(
     option("step", kind=spelling.COUNT, help="The step of the checkpoint to go on from."),
     option(
+        "--skip-steps",
+        kind=spelling.COUNT,
+        default=0,
+        metavar="K",
+        help="Leave out the data that the next K steps would draw.",
+    ),
+    option(
         "--folder",
         kind=spelling.BARE,
         metavar="PATH",

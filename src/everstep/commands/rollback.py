@@ -14,8 +14,10 @@ from everstep.errors import ConfigError, EverstepError, LighthouseUnreachable
 from everstep.link import local_jobs
 from everstep.link.discovery import local_lighthouses
 from everstep.link.operate import ask, lighthouse_status
+from everstep.settings.checks import check_count
 from everstep.settings.config import named_job
 
+SKIP_STEPS_MAX = 1_000_000_000
 _GIVE_FOLDER = "give the folder of its es.Checkpointer with --folder"
 
 
@@ -24,17 +26,19 @@ class Folder(Protocol):
 
     def was_claimed_by(self, history: str) -> bool: ...
 
-    def roll_back(self, step: int, say: Callable[[str], None]) -> None: ...
+    def roll_back(self, step: int, skip_steps: int, say: Callable[[str], None]) -> None: ...
 
 
 def roll_back(args: Namespace, open_folder: Callable[[str], Folder]) -> None:
     if args.folder == "":
         raise ConfigError("--folder is empty: give its path, or leave the option out")
+    check_count("--skip-steps", args.skip_steps, 0, SKIP_STEPS_MAX)
     status = _status_of_job(args)
     folder = open_folder(args.folder or _folder_of_job(args, status))
     can_restart = status is not None and _is_folder_of(status, folder, args)
-    folder.roll_back(args.step, print_line)
-    print_line(f"the job will go on from step {args.step} in {folder.url}")
+    folder.roll_back(args.step, args.skip_steps, print_line)
+    without = f", without the data of {args.skip_steps} steps" if args.skip_steps else ""
+    print_line(f"the job will go on from step {args.step} in {folder.url}{without}")
     if not can_restart:
         print_line("start it with its usual command. If it still runs, stop it first")
         return

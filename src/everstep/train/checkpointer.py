@@ -36,6 +36,7 @@ from everstep.train.checkpoints.ownership import Ownership, format_time
 from everstep.train.checkpoints.probe import delete_probe, find_probe, write_probe
 from everstep.train.checkpoints.pruning import Pruner
 from everstep.train.checkpoints.reading import Checkpoint
+from everstep.train.checkpoints.rollback import leave_out_data
 from everstep.train.checkpoints.saving import Writer
 from everstep.train.checkpoints.schedule import Schedule
 from everstep.train.checkpoints.storage import RETRY_S, Storage, StorageFailed
@@ -138,6 +139,8 @@ class Checkpointer(Checkpoints):
         self._failure: str | None = None
         self._elections: Elections | None = None
         self._rescues_begun = 0
+        # The data of this many steps are left out once the checkpoint that was read is loaded.
+        self._skip_steps = 0
         self.rescuer = self
         engine.set_checkpoints(self)
 
@@ -227,7 +230,18 @@ class Checkpointer(Checkpoints):
             detail,
         )
         self._claim_folder(ownership, resumed.step, is_resumed=True)
+        rollback = resumed.checkpoint.rollback
+        self._skip_steps = 0 if rollback is None else rollback.skip_steps
         return resumed.step, resumed.state
+
+    def checkpoint_loaded(self) -> None:
+        step = self._last_save_begun_step
+        assert step is not None
+        if self._skip_steps:
+            sources = self._engine.samples
+            leave_out_data(
+                self._storage, sources, step, self._skip_steps, is_first_rank=self._rank == 0
+            )
 
     def _claim_folder(self, ownership: Ownership, step: int, *, is_resumed: bool) -> None:
         """Become the folder's owner. Warn if a former owner has saved a later step."""

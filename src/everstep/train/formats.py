@@ -73,13 +73,14 @@ SAMPLER = Format(
     described_as="a DistributedSampler",
     version=3,
     required=("seed", "cursor"),
-    defaults={"holes": [], "contributors": [], "owed": 0, "length": None},
+    defaults={"holes": [], "contributors": [], "owed": 0, "length": None, "recent_sizes": []},
 )
 SHARDED_LOADER = Format(
     described_as="a ShardedLoader",
     version=3,
     # All keys are required: if one were missing, samples would be skipped or repeated.
     required=("next", "begun", "readers", "history", "states"),
+    defaults={"recent_sizes": []},
 )
 RNG = Format(
     described_as="an RngState",

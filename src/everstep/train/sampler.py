@@ -13,6 +13,7 @@ Two epochs must be told apart. The *job's epoch* is the one that the committed s
 The *loop's epoch* is the one that the script is in, and its loop over batches ends with that epoch.
 """
 
+import collections
 import logging
 from collections.abc import Generator, Iterator, Sized
 from typing import Any
@@ -20,11 +21,13 @@ from typing import Any
 import torch
 
 from everstep.engine.reductions.header import Contribution, Contributions
+from everstep.engine.reductions.sample_sources import LeftOut
 from everstep.engine.reductions.step_result import StepResult
 from everstep.errors import ConfigError
 from everstep.settings.checks import check_count, check_flag
 from everstep.train import formats
 from everstep.train.batch_sources import add_source, check_not_replaced, in_steps
+from everstep.train.data.leaving_out import RECENT_STEPS, leave_out_samples
 from everstep.train.data.rank_blocks import RankBlocks
 from everstep.train.data.sample_order import SampleOrder
 from everstep.train.data.sample_stream import find_overlap
@@ -123,6 +126,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         )
         # `_blocks.used` lists the uncommitted blocks whose batches the script has been given.
         self._blocks = RankBlocks(engine, self._progress, shard)
+        # How many samples each of the latest steps has committed.
+        self._recent_sizes: collections.deque[int] = collections.deque(maxlen=RECENT_STEPS)
 
         # The loop's epoch. `batches()` ends when this epoch does.
         self._loop_epoch = 0
@@ -358,7 +363,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     # ---- the state that joiners and checkpoints get
 
     def state_dict(self) -> dict[str, object]:
-        return formats.SAMPLER.write({"seed": self._seed, **self._progress.state_dict()})
+        own = {"seed": self._seed, "recent_sizes": list(self._recent_sizes)}
+        return formats.SAMPLER.write(own | self._progress.state_dict())
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         state = formats.SAMPLER.read(state)
@@ -369,6 +375,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             )
         is_from_checkpoint = self._engine.live_state.is_from_checkpoint
         self._progress.load_state_dict(state, is_from_checkpoint=is_from_checkpoint)
+        self._recent_sizes = collections.deque(state["recent_sizes"], RECENT_STEPS)
         length = self._progress.length
         if state["length"] not in (None, length):
             log.warning(_OTHER_LENGTH_WARNING, length, state["length"], self._progress.epoch)
@@ -434,6 +441,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             if block_numbers and self._progress.global_batch_size is None:
                 self._warn_if_groups_are_absent(decision.contributions)
             self._progress.commit(block_numbers, decision.contributions, share)
+            self._recent_sizes.append(len(block_numbers) * self._progress.batch_size)
         elif self._progress.may_be_last_step(self._epoch_count):
             # The step has aborted, and it may be the job's final step. Its retry must deal all
             # blocks to living members, because `check` refuses a final step that lacks blocks.
@@ -443,6 +451,13 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             # does the same, so all still agree on the slots.
             self._progress.contributors = []
         self._blocks.step_decided(self._loop_epoch, is_left_out=decision.is_left_out)
+
+    def leave_out(self, steps: int, *, at_step: int) -> LeftOut:
+        # Release 0.3.0 has saved no sizes, so the job's average stands in.
+        sizes = self._recent_sizes or [round(self._progress.stream.cursor / max(1, at_step))]
+        left_out = leave_out_samples(self._progress, self._order, steps, sizes)
+        self._blocks.progress_replaced()
+        return left_out
 
     def _warn_if_groups_are_absent(self, contributions: Contributions) -> None:
         """Warn once that the epochs take more steps, if not all groups have made this step."""

@@ -7,16 +7,20 @@ the other groups what this group has read.
 data/__init__.py explains slots, paths and batch sets.
 """
 
+import collections
 import functools
+import operator
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
 from everstep.engine.reductions.header import Contribution
+from everstep.engine.reductions.sample_sources import LeftOut
 from everstep.engine.reductions.step_result import StepResult
 from everstep.errors import ConfigError
 from everstep.settings.checks import check_count
 from everstep.train import formats
 from everstep.train.batch_sources import add_source, check_not_replaced, in_steps
+from everstep.train.data.leaving_out import RECENT_STEPS, leave_out_batches
 from everstep.train.data.loader_states import LoaderStates
 from everstep.train.data.open_shard import LoaderState, OpenShard
 from everstep.train.data.sample_stream import find_overlap, slots_of
@@ -83,8 +87,10 @@ class ShardedLoader(Generic[Shard]):
         self._make_loader = open_shard
         self._batches_per_step = batches_per_step
 
-        # The next three fields are the job's state, and are equal on every member.
+        # The next four fields are the job's state, and are equal on every member.
         self._queue = ShardQueue(len(shards))
+        # How many batch sets each of the latest steps has committed.
+        self._recent_sizes: collections.deque[int] = collections.deque(maxlen=RECENT_STEPS)
         # The id of the job's history. It is kept in order to notice that the job has resumed from a
         # checkpoint, which begins a history with a new id.
         self._history = ""
@@ -143,6 +149,7 @@ class ShardedLoader(Generic[Shard]):
     def state_dict(self) -> dict[str, object]:
         state = {
             "next": self._queue.next,
+            "recent_sizes": list(self._recent_sizes),
             "begun": [[*item] for item in self._queue.begun.items()],
             "readers": [[*item] for item in self._queue.readers.items()],
             "history": self._history,
@@ -152,6 +159,7 @@ class ShardedLoader(Generic[Shard]):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         state = formats.SHARDED_LOADER.read(state)
+        self._recent_sizes = collections.deque(state["recent_sizes"], RECENT_STEPS)
         self._queue.next = state["next"]
         self._queue.begun = dict(state["begun"])
         self._queue.readers = dict(state["readers"])
@@ -368,6 +376,8 @@ class ShardedLoader(Generic[Shard]):
             for member, contribution in decision.contributions.items()
             if contribution.slots
         }
+        if decision.committed:
+            self._recent_sizes.append(sum(map(operator.attrgetter("draws"), drawing.values())))
         # Update the queue for all members that have drawn, even if this group is not among them.
         if drawing:
             self._drop_readers_after_resume()
@@ -381,6 +391,15 @@ class ShardedLoader(Generic[Shard]):
         self._rewind()
         if prefetched:
             self._count_for_next_step(prefetched)
+
+    def leave_out(self, steps: int, *, at_step: int) -> LeftOut:  # noqa: ARG002
+        ranks = self._reading_ranks()
+        # Release 0.3.0 has saved no sizes, so those of a plain loop stand in.
+        usual_size = (self._batches_per_step or 0) // ranks or len(self._queue.readers)
+        sizes = self._recent_sizes or [usual_size]
+        return leave_out_batches(
+            self._queue, lambda shard: self._make_loader(self._shards[shard]), steps, sizes, ranks
+        )
 
     def _count_for_next_step(self, prefetched: int) -> None:
         """Make the batches that the script has drawn ahead count for the next step, if possible.

@@ -208,6 +208,8 @@ class Comparison:
             # `layout.digest` covers the parameters' names and shapes. So the seed gives another
             # digest to a member that has other parameters, or is at another step.
             digest = Digest(layout.pieces(step % layout.parts), seed=layout.digest + step).value()
+            if layout.parts == 1:
+                return digest
         else:
             digest = self._digest_on_device(step)
         asks = self._equal_at < self._asks_until or step in self._last_steps

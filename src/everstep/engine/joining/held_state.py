@@ -83,6 +83,7 @@ class HeldState:
             # `state` is None if `checkpoints` has already loaded it in place.
             if state is not None:
                 self._state.load(state, is_from_checkpoint=True)
+            self._state.checkpoints.checkpoint_loaded()
             self.is_torn = False
         elif is_expected:
             # The job's only checkpoints were passed over.

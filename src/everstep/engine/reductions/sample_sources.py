@@ -14,7 +14,7 @@ import collections
 import dataclasses
 import functools
 import operator
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import torch
 
@@ -28,6 +28,13 @@ from everstep.engine.reductions.header import (
     merge_headers,
 )
 from everstep.engine.reductions.step_result import StepResult
+
+
+class LeftOut(NamedTuple):
+    """What a source has left out for a rollback: a phrase for the log, and lines for a file."""
+
+    summary: str
+    details: list[str]
 
 
 class Samples(Protocol):
@@ -48,6 +55,9 @@ class Samples(Protocol):
 
     def step_decided(self, decision: StepResult) -> None:
         """Move on past the samples that have committed."""
+
+    def leave_out(self, steps: int, *, at_step: int) -> LeftOut:
+        """Move on past the data of this many steps. The checkpoint of `at_step` was just loaded."""
 
 
 class SourceHeaders:
@@ -174,6 +184,9 @@ class SampleSources:
             for name, source in self._sources.items():
                 source.step_decided(self._decision_for(name, decision))
         self._headers.clear()
+
+    def leave_out(self, steps: int, *, at_step: int) -> dict[str, LeftOut]:
+        return {name: it.leave_out(steps, at_step=at_step) for name, it in self._sources.items()}
 
     def _decision_for(self, name: str, decision: StepResult) -> StepResult:
         """Return the decision for the source `name`, with only that source's `contributions`."""

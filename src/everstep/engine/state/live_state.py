@@ -134,6 +134,9 @@ class Checkpoints:
             )
         return lineage.step, self.load(lineage.step, own())
 
+    def checkpoint_loaded(self) -> None:
+        """Note that the script has the state that `begin_history` has read, and no other group yet."""
+
     def meet_groups(self, history: str, saved_job: str, folders: Mapping[str, str]) -> None:
         """Take note of the checkpoint settings of the members of a new quorum.
 

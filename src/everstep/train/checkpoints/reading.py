@@ -188,6 +188,10 @@ class Checkpoint:
                     loader.fill(index, data)
         return state
 
+    @property
+    def value_names(self) -> Collection[str]:
+        return self._index.metadata.state_dict_metadata.keys()
+
     def check_sizes(self) -> None:
         """Raise Damaged if the index is corrupt, or a data file is missing or cut short."""
         for place in self._index.metadata.storage_data.values():

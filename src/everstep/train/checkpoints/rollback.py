@@ -11,12 +11,14 @@ A rollback that is broken off loses nothing, and the same command completes it.
 """
 
 import itertools
+import logging
 import secrets
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 
+from everstep.engine.reductions.sample_sources import SampleSources
 from everstep.errors import ConfigError
 from everstep.train.checkpoints import files
 from everstep.train.checkpoints.files import METADATA, Damaged, Rollback
@@ -30,6 +32,10 @@ COPIES_MAX = 32
 TRIES_MAX = 3
 # An error names at most this many of the steps that have a checkpoint.
 _STEPS_SHOWN_MAX = 10
+# The states of a DistributedSampler and of a ShardedLoader have these keys, in every release.
+_KEYS_OF_SOURCES = (("cursor", "seed", "holes"), ("next", "begun", "readers"))
+
+log = logging.getLogger("everstep")
 
 
 class CheckpointFolder:
@@ -55,11 +61,18 @@ class CheckpointFolder:
     def was_claimed_by(self, history: str) -> bool:
         return files.digest_of(history.encode()) in claimants_among(self._storage.list())
 
-    def roll_back(self, step: int, say: Callable[[str], None]) -> None:
+    def roll_back(self, step: int, skip_steps: int, say: Callable[[str], None]) -> None:
         """Make the checkpoint of `step` the newest. `say` gets a line for each one that moves."""
         storage = self._storage
         chosen = self._usable_checkpoint(step)
-        rollback = Rollback(files.VERSION, chosen.index_digest)
+        if skip_steps and not _has_position_in_data(chosen):
+            raise ConfigError(
+                f"{chosen.url} has no es.DistributedSampler or es.ShardedLoader, and Everstep "
+                "cannot skip the data of a loader of the script's own. Leave out --skip-steps, and "
+                "let the script pass over those batches"
+            )
+        storage.delete(f"{chosen.folder}/{files.LEFT_OUT}")
+        rollback = Rollback(files.VERSION, chosen.index_digest, skip_steps)
         storage.put(f"{chosen.folder}/{files.ROLLBACK}", msgspec.json.encode(rollback))
         # The job may have been deleting it at that moment.
         self._usable_checkpoint(step)
@@ -128,7 +141,7 @@ class CheckpointFolder:
         def copy(name: str) -> None:
             storage.copy(f"{checkpoint.folder}/{name}", f"{new_folder}/{name}")
 
-        notes = (files.ROLLBACK, files.DAMAGE_NOTE)
+        notes = (files.ROLLBACK, files.LEFT_OUT, files.DAMAGE_NOTE)
         names = [
             it for it in checkpoint.size_by_file if files.is_checkpoint_file(it) or it in notes
         ]
@@ -140,3 +153,35 @@ class CheckpointFolder:
         for name in sorted(names, key=lambda name: (name != METADATA, not name.endswith(".json"))):
             storage.delete(f"{checkpoint.folder}/{name}")
         storage.delete_if_empty(checkpoint.folder)
+
+
+def _has_position_in_data(checkpoint: Checkpoint) -> bool:
+    names = checkpoint.value_names
+    parts = {name.rpartition(".")[0] for name in names}
+    return any(
+        all(f"{part}.{key}" in names for key in keys) for part in parts for keys in _KEYS_OF_SOURCES
+    )
+
+
+def leave_out_data(
+    storage: Storage, sources: SampleSources, step: int, skip_steps: int, *, is_first_rank: bool
+) -> None:
+    """Do what `--skip-steps` asks of a rank that has just loaded the checkpoint of `step`."""
+    by_source = sources.leave_out(skip_steps, at_step=step)
+    if not by_source:
+        raise ConfigError(
+            "`everstep rollback --skip-steps` needs an es.DistributedSampler or es.ShardedLoader "
+            "that is made before the first step. Make it earlier, or roll back without that option"
+        )
+    if not is_first_rank:
+        return
+    file = f"{files.step_folder('', step)}/{files.LEFT_OUT}"
+    lines = []
+    for name, left_out in by_source.items():
+        text = f"for --skip-steps {skip_steps}, {name!r} leaves out {left_out.summary}"
+        log.warning("%s (listed in %s)", text, storage.url_of(file))
+        lines += [f"# {text}", *left_out.details]
+    try:
+        storage.put(file, "".join(f"{line}\n" for line in lines).encode())
+    except StorageFailed as error:
+        log.warning("%s; the data are left out all the same", error)
