@@ -77,7 +77,9 @@ def test_a_job_does_not_begin_anew_because_its_good_checkpoint_is_missing(tmp_pa
         run_groups(1, train, tmp_path)
 
 
-@pytest.mark.parametrize(("odd", "resumes_at"), [(0, 5), (1, 10)])
+@pytest.mark.parametrize(
+    ("odd", "resumes_at"), [(0, 5), pytest.param(1, 10, marks=pytest.mark.soak)]
+)
 def test_with_a_majority_only_the_odd_groups_checkpoint_is_passed_over(tmp_path, odd, resumes_at):
     def script(manager, group):
         net = large_net()
@@ -161,5 +163,6 @@ def test_a_donor_and_its_joiner_do_not_outvote_the_healthy_group():
         run_groups(3, return_to_a_flipped_donor, 3, [])
 
 
+@pytest.mark.soak
 def test_two_healthy_groups_outvote_a_donor_and_its_joiner():
     assert run_groups(4, return_to_a_flipped_donor, 4, []) == [1.0] * 4
