@@ -42,6 +42,7 @@ nav:
       - docs/observability.md
   - When something fails:
       - docs/failures.md
+      - docs/bad-data.md
       - docs/hangs.md
       - docs/campaign.md
       - docs/troubleshooting.md

@@ -32,7 +32,7 @@ def main(folder: Path) -> None:
         model = es.DistributedDataParallel(manager, net)
         sgd = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
         scheduler = torch.optim.lr_scheduler.ExponentialLR(sgd, gamma=0.9995)
-        optimizer = es.Optimizer(manager, sgd)
+        optimizer = es.Optimizer(manager, sgd, skip_nonfinite=True)
         sampler = es.DistributedSampler(manager, dataset, batch_size=8)
         batches = sampler.batches(DataLoader(dataset, batch_sampler=sampler), endless=True)
         es.Checkpointer(manager, folder / "checkpoints")

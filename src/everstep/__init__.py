@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from everstep.core.events import EventKind as EventKind
     from everstep.core.events import JobEvent as JobEvent
     from everstep.engine.reductions.step_result import StepResult as StepResult
+    from everstep.errors import CannotTrain as CannotTrain
     from everstep.errors import ConfigError as ConfigError
     from everstep.errors import EverstepError as EverstepError
     from everstep.errors import GroupDrained as GroupDrained
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from everstep.errors import LighthouseUnreachable as LighthouseUnreachable
     from everstep.errors import NotRestarted as NotRestarted
     from everstep.errors import ReplicasDiffer as ReplicasDiffer
+    from everstep.errors import SuspectMachine as SuspectMachine
     from everstep.inprocess.restartable import Attempt as Attempt
     from everstep.inprocess.restartable import restartable as restartable
     from everstep.lighthouse.app import Lighthouse as Lighthouse
@@ -54,8 +56,8 @@ if TYPE_CHECKING:
 _NAMES = {
     "core.events": "EventKind JobEvent",
     "errors": (
-        "ConfigError EverstepError GroupDrained GroupFailed LighthouseRefused "
-        "LighthouseUnreachable NotRestarted ReplicasDiffer"
+        "CannotTrain ConfigError EverstepError GroupDrained GroupFailed LighthouseRefused "
+        "LighthouseUnreachable NotRestarted ReplicasDiffer SuspectMachine"
     ),
     "inprocess.restartable": "Attempt restartable",
     "lighthouse.app": "Lighthouse",

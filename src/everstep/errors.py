@@ -3,9 +3,9 @@
 Errors that the operator or the script must handle come first. Errors that the job's processes
 handle among themselves follow.
 
-Two exceptions derive from SystemExit. ReplicasDiffer means that the replica groups train different
-models, which a restart would not repair. GroupDrained ends the script with exit code 0, once its
-group has left the job on request.
+Three exceptions derive from SystemExit. ReplicasDiffer means that the replica groups train
+different models, which a restart would not repair. CannotTrain ends a job that gets no further.
+GroupDrained ends the script with exit code 0, once its group has left the job on request.
 
 LocalProtocolError (a bug of ours) and RemoteProtocolError (illegal bytes from the other side) are
 not EverstepErrors. The two names follow the HTTP library h11.
@@ -61,6 +61,13 @@ class GroupFailed(EverstepError):
     """Another rank of this replica group ended, so the whole group has failed.
 
     Its agent starts it again.
+    """
+
+
+class SuspectMachine(EverstepError):
+    """This replica group keeps failing where the others do not, so they go on without it.
+
+    Its agent starts it again, as after any failure of a worker.
     """
 
 
@@ -157,6 +164,18 @@ class ReplicasDiffer(EverstepError, SystemExit):
         self.code = ExitCode.DO_NOT_RESTART
 
 
+class CannotTrain(EverstepError, SystemExit):
+    """The job may skip no further batch, or too many attempts in a row have aborted.
+
+    All groups end, and the last committed step is saved. If this is not caught, the process ends
+    with an exit code that tells its agent not to start it again.
+    """
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+        self.code = ExitCode.DO_NOT_RESTART
+
+
 class GroupDrained(SystemExit):
     """This group has left the job.
 
@@ -176,4 +195,9 @@ class GroupDrained(SystemExit):
 
 def first_line(error: BaseException) -> str:
     """Return the beginning of an error's text, short enough to send to the lighthouse."""
-    return str(error).partition("\n")[0][:_FIRST_LINE_CHARS_MAX]
+    return sendable_text(str(error))
+
+
+def sendable_text(text: str) -> str:
+    """Return the beginning of a script's text as one line that any message can hold."""
+    return text.partition("\n")[0][:_FIRST_LINE_CHARS_MAX].encode(errors="replace").decode()

@@ -122,6 +122,7 @@ class Conductor(Engine):
             host=None,
             drain_on_sigterm=False,
             join_mode=JoinMode.WAIT,
+            max_skips=0,
         )
         # There is no job to join. Whether all draw the same batches is asked in the job itself.
         self.loop.begin_step_for_forward = self.loop.note_forward = lambda: None

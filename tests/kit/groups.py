@@ -20,8 +20,11 @@ DEADLINE_S = 120.0
 PATIENT = {"heartbeat_timeout_s": 30.0, "join_timeout_s": DEADLINE_S}
 
 
-class Crash(Exception):
-    """A script raises this to die where it stands. Its group is then started again."""
+class Crash(es.EverstepError):
+    """A script raises this to die where it stands. Its group is then started again.
+
+    It stands for a kill. Unlike an exception of the script's own, it makes no batch suspect.
+    """
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

@@ -200,6 +200,12 @@ def test_comparison_times_digests_of_small_and_large_models(run: Run) -> None:
 
 
 @pytest.mark.soak
+def test_probes_times_the_watch_for_nan_within_real_steps(run: Run) -> None:
+    found = run("bench/probes.py", "--sizes", "0.1", "--steps", "5")
+    assert [0 < percent < 100 for percent in found["0.1"].values()] == [True] * 3
+
+
+@pytest.mark.soak
 def test_a_steady_step_makes_no_more_calls_than_in_the_third_release(run: Run) -> None:
     found = run("bench/step_calls.py", "--against", "a7400edd")
     assert 0 < found["this tree"]["calls"] <= found["a7400edd"]["calls"]

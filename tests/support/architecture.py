@@ -48,7 +48,8 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
 # import all its rooms, and no room imports the top.
 ROOMS: dict[str, dict[str, tuple[str, ...]]] = {
     "engine": {
-        "step": ("joining", "loop", "divergence", "reductions", "member"),
+        "suspects": ("step", "state", "divergence", "reductions", "member"),
+        "step": ("joining", "divergence", "reductions", "member"),
         "joining": ("state", "divergence", "reductions", "member"),
         "evaluation": ("ranks", "state", "divergence", "reductions", "member"),
         "rescue": ("state", "divergence", "member"),

@@ -88,7 +88,7 @@ class Ledger(msgspec.Struct):
         self._balance = _Balance(tuple(changed), current, now)
 
     def spent(self, now: float) -> Spent:
-        return Spent(*(round(seconds * 1e3) for seconds in self._totals_at(now)))
+        return Spent(*[round(seconds * 1e3) for seconds in self._totals_at(now)])
 
     def _totals_at(self, now: float) -> tuple[float, ...]:
         totals, current, began_at = self._balance

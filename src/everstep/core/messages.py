@@ -20,6 +20,8 @@ import enum
 
 import msgspec
 
+from everstep.core.batches.evidence import Death
+from everstep.core.batches.troubles import Troubles
 from everstep.core.branches import Branch, Gap
 from everstep.core.events import Publish
 from everstep.core.full_pace import FullPace
@@ -141,6 +143,8 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     # For each rank, the address at which it serves its state while it trains. A new group reads the
     # state there before joining (see AskDonor). This is empty if the member does not offer that.
     lends_at: tuple[str, ...] = ()
+    # The member knows the message Death, which release 0.3 lacks.
+    hears_deaths: bool = False
 
 
 class AskDonor(msgspec.Struct, frozen=True, tag="ask-donor"):
@@ -250,6 +254,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     lends_at: tuple[str, ...] = ()
     # The folder of the member's Checkpointer, for `everstep rollback`.
     saves_to: str = ""
+    troubles: Troubles = Troubles()
 
 
 class Drain(msgspec.Struct, frozen=True, tag="drain"):
@@ -271,6 +276,8 @@ class Goodbye(msgspec.Struct, frozen=True, tag="goodbye"):
     is_failure: bool = False
     # The script has come to the end of its `with` block, and nobody has asked it to leave.
     has_finished: bool = False
+    # With `is_failure`: what the script held, unless the exception says nothing against that.
+    death: Death | None = None
 
 
 # ---- lighthouse to member
@@ -367,7 +374,7 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
 
 
 ToLighthouse = Hello | Ready | Adopted | Failed | Diverged | Heartbeat | Drain | Goodbye | AskDonor
-ToMember = Welcome | Waiting | Proposal | Switch | Notice | Grant | Probe | Refused | Donor
+ToMember = Welcome | Waiting | Proposal | Switch | Notice | Grant | Probe | Refused | Donor | Death
 
 
 # ---- between state machines and their shells

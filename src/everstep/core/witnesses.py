@@ -1,4 +1,4 @@
-"""Decides whose weights are right when the members' weights differ (rule T4b of docs/protocol.md).
+"""Decides whose weights are right when the members' weights differ (rule T4c of docs/protocol.md).
 
 A member is a *witness* once its weights have been found equal to the others'. Until then it only
 repeats what its donor had, and the donor may be the one that is wrong.

@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 
 from everstep.collectives.torch_private.patches import Undo
+from everstep.core.batches.evidence import Objection
 from everstep.engine.advice import Advice
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.evaluation.evaluator import Evaluator
@@ -44,7 +45,9 @@ from everstep.engine.state.registry import Part, Registry, WrappedOptimizer
 from everstep.engine.state.wrapped_modules import WrappedModules
 from everstep.engine.step.script_reductions import AllReduce, checked_reduce_op
 from everstep.engine.step.stepper import Stepper
-from everstep.errors import ConfigError, GroupDrained
+from everstep.engine.suspects.divergence_watch import DivergenceWatch
+from everstep.engine.suspects.inquest import NO_COMPLAINT, Complaint, Inquest
+from everstep.errors import CannotTrain, ConfigError, GroupDrained
 from everstep.inprocess.interrupt import at_early_end
 from everstep.settings.config import JoinMode, manager_settings
 from everstep.settings.worker_environment import has_lighthouse
@@ -74,6 +77,7 @@ class Engine:
         host: str | None,
         drain_on_sigterm: bool,
         join_mode: JoinMode,
+        max_skips: int,
     ) -> None:
         """`arguments` are those of `manager_settings`. The others are the Manager's."""
         self._arguments = arguments
@@ -93,6 +97,7 @@ class Engine:
         self.rank_layout = RankLayout(self.registry, comparison)
         self.samples = SampleSources()
         self.rescuing = Rescuing(self.live_state, comparison, self._poll_signals)
+        self.inquest = Inquest(self.live_state, max_skips, self.participant.is_main)
 
         # These follow the script's loop.
         self.loop = ScriptLoop(
@@ -101,6 +106,7 @@ class Engine:
             self.modules,
             self.rank_layout,
             self.rescuing,
+            self.inquest,
             join_mode=join_mode,
             decide=self.decide,
         )
@@ -137,9 +143,16 @@ class Engine:
         )
         recovery = Recovery(runtime, self.live_state, self._comparison)
         stepper = Stepper(
-            runtime, recovery, self._comparison, self._contribution, self._gate.ends_iteration
+            runtime,
+            recovery,
+            self._comparison,
+            self._contribution,
+            self._gate.ends_iteration,
+            self.inquest,
         )
-        session = Session(settings, runtime, recovery, stepper)
+        divergence = DivergenceWatch(runtime, self._comparison, participant.is_main)
+        session = Session(settings, runtime, recovery, stepper, divergence)
+        self.inquest.manager_starts()
         participant.session_begins(session)
         self.rank_layout.start(runtime.siblings, is_placed_by_launcher=is_placed_by_launcher)
         if settings.lighthouse is not None:
@@ -179,7 +192,11 @@ class Engine:
         """
         if not self.participant.is_running:
             return
+        session = self.participant.session
         try:
+            self.inquest.script_ends(error, session.runtime, self.loop.step_so_far.current_batch)
+            if error is None:
+                session.divergence.judge_latest_step()
             self.rescuing.script_ends(error)
         finally:
             self._leave(error, has_finished=has_finished)
@@ -195,7 +212,8 @@ class Engine:
             session.recovery.catch_up.close()
             runtime.has_finished = has_finished
             # A group that must leave may be anywhere in its next step.
-            is_amid_step = runtime.view().is_departing and committed.step is not None
+            must_leave = runtime.view().is_departing or isinstance(error, CannotTrain)
+            is_amid_step = must_leave and committed.step is not None
             checkpoint = LastCheckpoint(
                 self.participant.known_step(),
                 runtime,
@@ -212,7 +230,7 @@ class Engine:
                 runtime.__exit__(None, error, None)
             # A script that has failed writes no last checkpoint: its weights may be half updated.
             is_clean_exit = isinstance(error, SystemExit) and not error.code
-            if error is None or is_clean_exit:
+            if error is None or is_clean_exit or isinstance(error, CannotTrain):
                 self._warn_if_without_step(runtime)
                 checkpoint.write_after_leaving(committed.read if is_amid_step else None)
         finally:
@@ -407,10 +425,13 @@ class Engine:
 
     # ---- a step is decided
 
-    def report_error(self, error: Exception) -> None:
+    def report_error(self, error: Exception, objection: Objection = Objection.OTHER) -> None:
         """Vote no on the current step. Any thread may call this, and the first error counts."""
-        if self.loop.step_so_far.error is None:
-            self.loop.step_so_far.error = error
+        so_far = self.loop.step_so_far
+        if so_far.error is None:
+            so_far.error = error
+            why = f"{type(error).__name__}: {error}"
+            so_far.complaint = Complaint(objection, why, so_far.current_batch)
 
     def decide(self, objection: str = "", turn: str = BY_SCRIPT) -> StepResult:
         """End the step: vote, handle any failure, and return the outcome, which all members share.
@@ -422,14 +443,13 @@ class Engine:
 
         `turn` names the optimizer whose step it is, as `add_optimizer` has returned it.
         """
-        stepper = self.participant.session.stepper
+        session = self.participant.session
         self._prepare_vote(turn)
         if self._gate.sits_out:
             decision = self._gate.sit_step_out(self.participant.known_step())
+            self.inquest.probes.end_attempt()
         else:
-            decision = stepper.decide(lambda: objection or self._find_objection())
-            if decision.is_left_out:
-                self._gate.left_out_in_vote()
+            decision = self._vote(session, objection)
         self._gate.step_decided(decision)
         self.participant.step_decided(decision)
         if decision.committed:
@@ -439,7 +459,7 @@ class Engine:
         self.advice.step_decided(
             decision,
             has_script_reduction=self.loop.step_so_far.has_script_reduction,
-            join=stepper.along.mode,
+            join=session.stepper.along.mode,
         )
 
         # The script itself may skip an update, as a GradScaler does. The samplers then do not go
@@ -474,11 +494,29 @@ class Engine:
         self.modules.flush()
         self.samples.before_vote()
 
-    def _find_objection(self) -> str:
-        error = self.loop.step_so_far.error
-        if error is not None:
-            return f"{type(error).__name__}: {error}"
-        return self.samples.check(self.participant.session.stepper.contributions)
+    def _vote(self, session: Session, objection: str) -> StepResult:
+        """Have the step decided, and keep what tells who is to blame if it has gone wrong."""
+        complaint = NO_COMPLAINT
+
+        def find_objection() -> str:
+            nonlocal complaint
+            if objection:
+                complaint = Complaint(Objection.NO_STEP, objection)
+            elif self.loop.step_so_far.complaint.why:
+                complaint = self.loop.step_so_far.complaint
+            elif why := self.samples.check(session.stepper.contributions):
+                complaint = Complaint(Objection.OTHER, why)
+            return complaint.why
+
+        decision, attempt = session.stepper.decide(find_objection)
+        probes = self.inquest.probes.end_attempt()
+        if decision.is_left_out:
+            self._gate.left_out_in_vote()
+            return decision
+        self.inquest.step_decided(decision, attempt, complaint, probes)
+        if decision.committed and not decision.ran_along:
+            session.divergence.step_committed(decision.step, probes)
+        return decision
 
     def _note_commit(self, decision: StepResult) -> None:
         main_rank = self.participant.main_rank
@@ -573,6 +611,7 @@ class Engine:
             "batches_committed": self.participant.batches_committed,
             "comparison": self._comparison.state_dict(),
             "since_checkpoint_s": self.live_state.checkpoints.since_due_s,
+            "inquest": self.inquest.state(),
             "turns": self._gate.optimizer_order.state_dict(),
             "entrances": self._gate.iteration_starts.state_dict(),
             "time": self.participant.times.state_dict(),
@@ -586,6 +625,7 @@ class Engine:
         self._comparison.load_state_dict(state["comparison"])
         self._comparison.ask_at_next_vote()
         self.rank_layout.state_replaced()
+        self.inquest.load_state(state.get("inquest"))
         self._gate.optimizer_order.load_state_dict(state["turns"])
         if self.live_state.is_from_checkpoint:
             # A checkpoint begins a new history, so two of the saved values are ignored:

@@ -29,6 +29,7 @@ from everstep.engine.session import Session
 from everstep.engine.state.live_state import LiveState
 from everstep.engine.state.wrapped_modules import WrappedModules
 from everstep.engine.step.stepper import Stepper
+from everstep.engine.suspects.inquest import NO_COMPLAINT, Complaint, Inquest
 from everstep.settings.config import JoinMode
 
 _LET_IN_MID_ITERATION = "the others have let it in before the end of an iteration"
@@ -46,9 +47,15 @@ class StepSoFar:
     has_script_reduction: bool = False
     # The first error that the script has reported. This group then votes no.
     error: Exception | None = None
+    complaint: Complaint = NO_COMPLAINT
     # How many batches `sampler.steps()` has handed out in this step, and whether more follow.
     batches_handed_out: int = 0
     has_more_batches: bool = False
+
+    @property
+    def current_batch(self) -> tuple[int, ...]:
+        """The index of the batch that the script is busy with. After the last it may mean all."""
+        return (self.batches_handed_out - 1,) if self.has_more_batches else ()
 
 
 class ScriptLoop:
@@ -61,6 +68,7 @@ class ScriptLoop:
         modules: WrappedModules,
         rank_layout: RankLayout,
         rescuing: Rescuing,
+        inquest: Inquest,
         *,
         join_mode: JoinMode,
         decide: Callable[..., StepResult],
@@ -72,6 +80,7 @@ class ScriptLoop:
         self._modules = modules
         self._rank_layout = rank_layout
         self._rescuing = rescuing
+        self._inquest = inquest
         self._join_mode = join_mode
         self._decide = decide
         self.step_so_far = StepSoFar()
@@ -112,6 +121,8 @@ class ScriptLoop:
             self.gate.iteration_starts.note_start()
         self.save_after_epoch()
         self.be_in_step()
+        if self._inquest.has_work and not self.gate.sits_out:
+            self._participant.session.stepper.get_ready()
         self._rescuing.give_way()
 
     def current_step(self) -> int:

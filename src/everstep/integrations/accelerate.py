@@ -42,14 +42,15 @@ POSITION_FILE = "everstep.json"
 log = logging.getLogger("everstep")
 
 
-def prepare(accelerator: Any, **manager: Any) -> Manager:
+def prepare(accelerator: Any, *, skip_nonfinite: bool = False, **manager: Any) -> Manager:
     """Let this `accelerate.Accelerator` train as one replica group of the job.
 
     Call this before `accelerator.prepare(...)`. The first loader that the accelerator prepares is
     the training data. Each group reads all other loaders in full.
 
-    `manager` holds arguments of `es.Manager`. The Manager that is returned joins the job when
-    `loader.epochs(n)` begins, and leaves it when the script ends.
+    `skip_nonfinite` is that of `es.Optimizer`, and `manager` holds arguments of `es.Manager`. The
+    Manager that is returned joins the job when `loader.epochs(n)` begins, and leaves it when the
+    script ends.
 
     Raises ConfigError for FSDP, DeepSpeed and `split_batches`.
     """
@@ -61,7 +62,8 @@ def prepare(accelerator: Any, **manager: Any) -> Manager:
         )
     if accelerator._models or accelerator._dataloaders:
         raise ConfigError("call everstep's prepare(accelerator) before accelerator.prepare(...)")
-    return _ReplicaGroup(accelerator, make_manager(accelerator.device, manager)).manager
+    own_manager = make_manager(accelerator.device, manager)
+    return _ReplicaGroup(accelerator, own_manager, skip_nonfinite=skip_nonfinite).manager
 
 
 class Accelerated:
@@ -71,8 +73,9 @@ class Accelerated:
     Hugging Face's Trainer has an Accelerator too, so huggingface.py also builds on this.
     """
 
-    def __init__(self, accelerator: Any, manager: Manager) -> None:
+    def __init__(self, accelerator: Any, manager: Manager, *, skip_nonfinite: bool) -> None:
         self.manager = manager
+        self._skip_nonfinite = skip_nonfinite
         self._accelerator = accelerator
         # Each trained model has a wrapper that averages its gradients.
         self._wrappers: dict[torch.nn.Module, DistributedDataParallel] = {}
@@ -133,7 +136,8 @@ class Accelerated:
         self, original: Callable[..., Any], optimizer: torch.optim.Optimizer, **kwargs: Any
     ) -> Any:
         name = f"optimizer.{len(self._accelerator._optimizers)}"
-        return original(Optimizer(self.manager, optimizer, name=name), **kwargs)
+        wrapper = Optimizer(self.manager, optimizer, skip_nonfinite=self._skip_nonfinite, name=name)
+        return original(wrapper, **kwargs)
 
     def no_sync(self, original: Callable[..., Any], model: Any) -> Any:
         return self._wrappers[model].no_sync() if model in self._wrappers else original(model)
@@ -149,8 +153,8 @@ class Accelerated:
 class _ReplicaGroup(Accelerated):
     """Adds what a script's own loop needs: the training loader, checkpoints and trackers."""
 
-    def __init__(self, accelerator: Any, manager: Manager) -> None:
-        super().__init__(accelerator, manager)
+    def __init__(self, accelerator: Any, manager: Manager, *, skip_nonfinite: bool) -> None:
+        super().__init__(accelerator, manager, skip_nonfinite=skip_nonfinite)
         self._loader: _TrainingLoader | None = None
         # The script's call of `init_trackers`, deferred until this is the main process.
         self._open_trackers: Callable[[], object] | None = None

@@ -45,11 +45,11 @@ from everstep.integrations.trainer import (
 from everstep.train.manager import Manager, engine_of
 
 
-def prepare(trainer: Any, **manager: Any) -> None:
+def prepare(trainer: Any, *, skip_nonfinite: bool = False, **manager: Any) -> None:
     """Let this `transformers.Trainer`, or a subclass, train as one replica group of the job.
 
-    Call this before `trainer.train()`. `manager` holds arguments of `es.Manager`. The default
-    backend is the one that the trainer's device needs.
+    Call this before `trainer.train()`. `skip_nonfinite` is that of `es.Optimizer`, and `manager`
+    holds arguments of `es.Manager`. The default backend is the one that the trainer's device needs.
 
     Raises ConfigError for several GPUs in one process, FSDP, DeepSpeed and `auto_find_batch_size`.
     Later, `trainer.train()` raises it for a dataset without a length, or a sampler of your own.
@@ -72,7 +72,7 @@ def prepare(trainer: Any, **manager: Any) -> None:
                 f"everstep.integrations.huggingface does not work with {name}: switch it off"
             )
     # The _ReplicaGroup installs its methods in the trainer, so no other reference is needed.
-    _ReplicaGroup(trainer, make_manager(args.device, manager))
+    _ReplicaGroup(trainer, make_manager(args.device, manager), skip_nonfinite=skip_nonfinite)
 
 
 class _ReplicaGroup(Accelerated, Checkpoints):
@@ -83,8 +83,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     `Checkpoints`, to say which group is the first, and when this group leaves the job.
     """
 
-    def __init__(self, trainer: Any, manager: Manager) -> None:
-        super().__init__(trainer.accelerator, manager)
+    def __init__(self, trainer: Any, manager: Manager, *, skip_nonfinite: bool) -> None:
+        super().__init__(trainer.accelerator, manager, skip_nonfinite=skip_nonfinite)
         self._trainer = trainer
         self._loader: ReplicaGroupLoader | None = None
         # The position in the data, from the checkpoint that the job resumes from.

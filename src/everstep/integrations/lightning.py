@@ -59,8 +59,8 @@ _SingleDeviceStrategy: Any = import_lightning("strategies").SingleDeviceStrategy
 class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc]  # untyped base
     """Makes this process a rank of a replica group. Only `fit` joins the job, and only once.
 
-    `manager` holds arguments of `es.Manager`. `seed` shuffles the training data, and must be the
-    same in every group.
+    `skip_nonfinite` is that of `es.Optimizer`, and `manager` holds arguments of `es.Manager`.
+    `seed` shuffles the training data, and must be the same in every group.
 
     `fit` raises ConfigError for several devices in one process, for several training loaders, and
     for a training loader with a sampler of your own or a dataset without a length.
@@ -68,10 +68,11 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
 
     optimizers: list[torch.optim.Optimizer]
 
-    def __init__(self, *, seed: int = 0, **manager: Any) -> None:
+    def __init__(self, *, seed: int = 0, skip_nonfinite: bool = False, **manager: Any) -> None:
         super().__init__()
         self.parallel_devices: list[torch.device] = []  # the Trainer fills it
         self._seed = seed
+        self._skip_nonfinite = skip_nonfinite
         self._manager_arguments = manager
         self._manager: Manager | None = None
         self._trainer: Any = None
@@ -197,7 +198,12 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         assert self._manager is not None
         super().setup_optimizers(trainer)
         self.optimizers = [
-            Optimizer(self._manager, optimizer, name=f"optimizer.{number}")
+            Optimizer(
+                self._manager,
+                optimizer,
+                skip_nonfinite=self._skip_nonfinite,
+                name=f"optimizer.{number}",
+            )
             for number, optimizer in enumerate(self.optimizers)
         ]
 

@@ -242,7 +242,7 @@ class ReplicaGroupLoader:
     def samples_left(self, epochs: float) -> int:
         """Return the number of samples from the first unused one to the end of `epochs` epochs."""
         position = self.position()
-        first_unused = int(min([position["cursor"], *position["holes"]]))
+        first_unused = int(max(position["floor"], min([position["cursor"], *position["holes"]])))
         return max(0, math.ceil(epochs * len(self.dataset)) - first_unused)
 
     @property

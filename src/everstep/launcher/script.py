@@ -36,9 +36,9 @@ import threading
 import types
 
 from everstep.core.commands import shell_command
-from everstep.launcher.lost_peer import line_for_lost_peer
 from everstep.monitor.agent_notes import was_shown_before
 from everstep.monitor.error_file import write_error
+from everstep.monitor.lost_peer import line_for_lost_peer
 from everstep.monitor.page import show_stacks_on_request
 from everstep.monitor.step_hook import count_steps
 

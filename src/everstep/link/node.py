@@ -308,11 +308,14 @@ class NodeClient:
                 self._local_names[name] = worker
             self._send(self._machine.worker_started(name))
 
-    def worker_ended(self, worker: str, detail: str, *, is_clean: bool = False) -> None:
+    def worker_ended(
+        self, worker: str, detail: str, *, is_clean: bool = False, may_be_of_batch: bool = False
+    ) -> None:
         """Report that a worker has ended for certain. Any thread may call this; it never blocks.
 
         `detail` says how it ended, such as "SIGKILL", "exit code 1" or "out of memory". `is_clean`
-        means that it exited with 0.
+        means that it exited with 0, and `may_be_of_batch` that it hung, crashed or ran out of
+        memory.
 
         Call this as early as possible, since the other members go on without the worker from then
         on. The report is repeated after every reconnect. Nothing is reported about a worker that
@@ -325,7 +328,9 @@ class NodeClient:
                 worker,
             )
             self._local_names.pop(name, None)
-            self._send(self._machine.worker_ended(WorkerEnded(name, detail, is_clean)))
+            self._send(
+                self._machine.worker_ended(WorkerEnded(name, detail, is_clean, may_be_of_batch))
+            )
 
     def report(self, report: Report) -> bool:
         """Send a report for the job's event log and the logs of its nodes.

@@ -85,6 +85,7 @@ class RankTerminator:
             names={number: rank.name for number, rank in ranks.items()},
         )
         watched.process.why_ended = event.cause
+        watched.process.has_hung = True
         if watched.log_fd is not None:
             with contextlib.suppress(OSError):
                 self._unwritten_reports.append(_Report(os.dup(watched.log_fd), event.report()))
@@ -130,6 +131,7 @@ class RankTerminator:
             del self._pending_kills[rank]
             if kill.watched.reader.has_aborted_function:
                 kill.watched.process.why_ended = ""
+                kill.watched.process.has_hung = False
                 spared.append(rank)
             else:
                 _send_signal(kill.watched, signal.SIGKILL)
@@ -142,6 +144,7 @@ class RankTerminator:
         if kill is not None and kill.watched.reader.has_aborted_function:
             # The rank had aborted its restartable function as asked, so something else ended it.
             kill.watched.process.why_ended = ""
+            kill.watched.process.has_hung = False
 
     def write_reports(self) -> None:
         """Write the reports into the ranks' logs.

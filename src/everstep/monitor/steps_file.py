@@ -69,6 +69,15 @@ class StepsFile:
         self._steps += 1
         self._write(_FIELDS.pack(self._steps, step, False), offset=0)
 
+    def disown_steps(self, step: int) -> None:
+        """Let this start count as one without progress, since its machine is suspect.
+
+        Otherwise the steps that it has only run along in would buy it a restart each time. `step`
+        is the job's step number.
+        """
+        self._steps = 0
+        self._write(_FIELDS.pack(0, step, False), offset=0)
+
     def finish(self) -> None:
         """Note that the training is done: the script's Manager has ended without an error."""
         self._write(b"\1", _DONE_OFFSET)

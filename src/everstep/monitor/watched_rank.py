@@ -16,6 +16,7 @@ class Watched(Protocol):
 
     # Before the monitor ends the process, it stores the reason here.
     why_ended: str
+    has_hung: bool
 
     @property
     def pid(self) -> int: ...

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from everstep.compat.releases import NO_CRASH_LOOPS, say_outdated
+from everstep.core.batches.casebook import SKIPS_MAX
 from everstep.core.types import REPLICA_ID_CHARS_MAX
 from everstep.errors import ConfigError
 from everstep.settings import addresses, spelling
@@ -315,6 +316,16 @@ def join_mode(join: str | None) -> JoinMode:
     if join not in ("run_along", "wait"):
         raise ConfigError(f"{name}={join!r} is unknown; use 'run_along' or 'wait'")
     return JoinMode(join)
+
+
+def skips_max(max_skips: int | None) -> int:
+    """Return `max_skips`, or else EVERSTEP_MAX_SKIPS, or else the default. Raises ConfigError."""
+    name = "max_skips" if max_skips is not None else "EVERSTEP_MAX_SKIPS"
+    if max_skips is None:
+        is_set = spelling.unquoted(os.environ.get("EVERSTEP_MAX_SKIPS", ""))
+        max_skips = count_in(os.environ, name) if is_set else SKIPS_MAX
+    check_count(name, max_skips, 0, 1 << 31)
+    return max_skips
 
 
 def own_group(

@@ -10,6 +10,7 @@ from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 from everstep.engine.engine import Engine
+from everstep.engine.reductions.header import Contributions
 from everstep.engine.reductions.sample_sources import Samples
 from everstep.engine.state.registry import Part
 from everstep.errors import ConfigError
@@ -67,3 +68,15 @@ def _one_step(
         if not engine.loop.step_so_far.has_more_batches:
             engine.loop.end_batches()
             return
+
+
+def find_overlap(contributions: Contributions) -> str:
+    """Return why the samples of these contributions may overlap, or "" if they do not."""
+    # Each member reports its own `slot`, and how many `slots` it has counted. That count is 0 if
+    # the member uses none of Everstep's samplers.
+    drawing = [contribution for contribution in contributions.values() if contribution.slots]
+    disagree_on_slots = len({contribution.slots for contribution in drawing}) > 1
+    share_a_slot = len({contribution.slot for contribution in drawing}) < len(drawing)
+    if disagree_on_slots or share_a_slot:
+        return "members drew overlapping samples while the quorum changed; they draw again"
+    return ""

@@ -264,7 +264,7 @@ class _Fragment:
             for local, agreed in zip(self._local, self._agreed, strict=True):
                 agreed.grad = agreed - local
         for bucket in self._buckets:
-            engine.reduce(GradientReduction(bucket))
+            engine.reduce(GradientReduction(bucket, engine.inquest.probes))
 
     def update_local(self, alpha: float) -> None:
         """Set the group's own weights to `alpha * local + (1 - alpha) * agreed`."""

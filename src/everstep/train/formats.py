@@ -73,14 +73,23 @@ SAMPLER = Format(
     described_as="a DistributedSampler",
     version=3,
     required=("seed", "cursor"),
-    defaults={"holes": [], "contributors": [], "owed": 0, "length": None, "recent_sizes": []},
+    defaults={
+        "holes": [],
+        "contributors": [],
+        "owed": 0,
+        "length": None,
+        "recent_sizes": [],
+        "aside": [],
+        "floor": 0,
+        "skipped": [],
+    },
 )
 SHARDED_LOADER = Format(
     described_as="a ShardedLoader",
     version=3,
-    # All keys are required: if one were missing, samples would be skipped or repeated.
+    # If one of these were missing, samples would be skipped or repeated.
     required=("next", "begun", "readers", "history", "states"),
-    defaults={"recent_sizes": []},
+    defaults={"recent_sizes": [], "aside": [], "skipped": []},
 )
 RNG = Format(
     described_as="an RngState",

@@ -16,6 +16,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from everstep.compat.former_methods import FormerMethods
+from everstep.core.batches.evidence import Objection
 from everstep.engine.divergence.comparison import WITHIN_STEPS
 from everstep.engine.engine import Engine
 from everstep.engine.reductions.step_result import StepResult as StepResult
@@ -25,7 +26,7 @@ from everstep.engine.step.script_reductions import AllReduce as AllReduce
 from everstep.errors import ConfigError
 from everstep.recovery import RecoveryTransport
 from everstep.settings.checks import check_count, check_flag
-from everstep.settings.config import join_mode
+from everstep.settings.config import join_mode, skips_max
 from everstep.train import formats
 from everstep.train.members_group import MembersGroup
 from everstep.train.optim.registered_optimizer import register_optimizer
@@ -88,6 +89,8 @@ class Manager(FormerMethods):
       them within this many steps. 0 turns the comparison off.
     - `on_difference`: what happens if the weights differ, and no majority of groups agrees. "stop"
       raises ReplicasDiffer in all groups. "level" logs it, and all take the first group's weights.
+    - `max_skips` (EVERSTEP_MAX_SKIPS): how often the job may skip a batch that has failed twice, by
+      default 100 times. Beyond that it saves, and all groups raise CannotTrain. 0 skips nothing.
     - `drain_on_sigterm`: SIGTERM calls `drain()`, and another one ends the process, unless it is
       the agent's or comes within a second. It works only if the Manager starts on the main thread,
       and the script has no handler of its own.
@@ -122,6 +125,7 @@ class Manager(FormerMethods):
         drain_grace_s: float = 20.0,
         group_rank: int | None = None,
         group_size: int | None = None,
+        max_skips: int | None = None,
     ) -> None:
         check_flag("init_sync", init_sync)
         check_flag("drain_on_sigterm", drain_on_sigterm)
@@ -156,6 +160,7 @@ class Manager(FormerMethods):
             host=host,
             drain_on_sigterm=drain_on_sigterm,
             join_mode=join_mode(join),
+            max_skips=skips_max(max_skips),
         )
         self._process_group: MembersGroup | None = None
 
@@ -247,8 +252,11 @@ class Manager(FormerMethods):
         return self._process_group
 
     def report_error(self, error: Exception) -> None:
-        """Vote no on the current step, which aborts it in every group. Any thread may call this."""
-        self._engine.report_error(error)
+        """Vote no on the current step, which aborts it in every group. Any thread may call this.
+
+        Another group then tries this rank's batch, which is skipped if it is reported there too.
+        """
+        self._engine.report_error(error, Objection.REPORTED)
 
     def errored(self) -> Exception | None:
         """Return the first error that `report_error` was given in the current step, or None."""

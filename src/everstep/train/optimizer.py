@@ -13,11 +13,13 @@ import torch
 
 from everstep.collectives.torch_private.tracing import untraced
 from everstep.compat.releases import run_before_step
+from everstep.core.batches.evidence import Objection
 from everstep.engine.divergence.optimizer_settings import has_zero_rate
 from everstep.engine.reductions.buckets import local_part
 from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.state.live_state import Stateful
 from everstep.engine.state.registry import Part, WrappedOptimizer
+from everstep.engine.suspects.probes import are_finite
 from everstep.errors import ConfigError
 from everstep.settings.checks import check_flag
 from everstep.train.manager import Manager, engine_of
@@ -57,6 +59,7 @@ class Optimizer(torch.optim.Optimizer):
     - `schedulers`: `step()` advances these, but only if the step commits. Do not pass a scheduler
       that the script steps itself. Joiners fetch a scheduler's state in either case.
     - `skip_nonfinite`: abort the step on every member if an averaged gradient is infinite or NaN.
+      Another group then tries the batch, which is skipped if it fails there too.
     - `before_step` is called in `step()`, before the vote. It is kept for scripts of release 0.1.0.
 
     A `zero_grad()` at the top of the loop begins a step. If the script calls it right after
@@ -99,6 +102,7 @@ class Optimizer(torch.optim.Optimizer):
         self._scheduler_states = SchedulerStates(engine, lambda: self._updates, optimizer, self)
         self._script_schedulers = ScriptSchedulers(optimizer, self._scheduler_states)
         self._skip_nonfinite = skip_nonfinite
+        engine.inquest.probes.are_exact |= skip_nonfinite
         self._name = name
         # How many modules es.DistributedDataParallel had wrapped when `_check_averaged` last ran.
         self._modules_at_last_check = 0
@@ -158,8 +162,9 @@ class Optimizer(torch.optim.Optimizer):
         self._check_kind()
         if self._before_step is not None:
             run_before_step(self._engine, self._before_step)
-        if self._skip_nonfinite and not self._are_gradients_finite():
-            self._engine.report_error(FloatingPointError("an averaged gradient is not finite"))
+        if self._skip_nonfinite and not are_finite(self._gradients()):
+            error = FloatingPointError("an averaged gradient is not finite")
+            self._engine.report_error(error, Objection.BAD_AVERAGE)
         self._check_averaged()
         self._check_schedulers()
         # A script that calls `scheduler.step()` after every step also does so after an aborted one.
@@ -362,10 +367,6 @@ class Optimizer(torch.optim.Optimizer):
             return False
         gradients = self._gradients()
         return bool(gradients) and not any(bool(gradient.any()) for gradient in gradients)
-
-    def _are_gradients_finite(self) -> bool:
-        """Check this rank's gradients only. If any rank finds a bad one, all abort the step."""
-        return all(bool(torch.isfinite(gradient).all()) for gradient in self._gradients())
 
     def _gradients(self) -> list[torch.Tensor]:
         """Return this rank's parts of the gradients."""

@@ -23,15 +23,16 @@ import torch
 from everstep.engine.reductions.header import Contribution, Contributions
 from everstep.engine.reductions.sample_sources import LeftOut
 from everstep.engine.reductions.step_result import StepResult
-from everstep.errors import ConfigError
+from everstep.errors import ConfigError, EverstepError
 from everstep.settings.checks import check_count, check_flag
 from everstep.train import formats
-from everstep.train.batch_sources import add_source, check_not_replaced, in_steps
+from everstep.train.batch_sources import add_source, check_not_replaced, find_overlap, in_steps
 from everstep.train.data.leaving_out import RECENT_STEPS, leave_out_samples
 from everstep.train.data.rank_blocks import RankBlocks
+from everstep.train.data.sample_dealer import SampleDealer
 from everstep.train.data.sample_order import SampleOrder
-from everstep.train.data.sample_stream import find_overlap
 from everstep.train.data.sampler_progress import SamplerProgress
+from everstep.train.data.skipped import SkippedSamples
 from everstep.train.manager import Manager, engine_of
 
 # `next()` returns this when a loader has no more batches.
@@ -141,6 +142,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._has_warned_of_validation = False
 
         self._name = add_source(manager, self, name, "sampler")
+        engine.inquest.add_source(
+            self._name, SampleDealer(self._progress, self._blocks, self._order)
+        )
 
     # ---- for the script
 
@@ -230,6 +234,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._engine.loop.own_count.has_asked = True
         return self._progress.epoch
 
+    @property
+    def skipped(self) -> list[SkippedSamples]:
+        """The batches that the job has skipped, each with its `step`, its `indices` and `why`."""
+        return list(self._progress.skipped)
+
     def set_epoch(self, epoch: int) -> None:
         """Make the next loop run to the end of `epoch`. The rest of earlier epochs is skipped.
 
@@ -266,14 +275,36 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             with self._engine.loop.loading():
                 batches = iter(loader)
             while True:
-                with self._engine.loop.loading():
-                    batch = next(batches, _END)
+                try:
+                    with self._engine.loop.loading():
+                        batch = next(batches, _END)
+                except Exception as error:
+                    # The dataset may raise anything.
+                    if self._concerns_this_rank(error):
+                        raise
+                    # It is not known how far the loader has got, so it begins again.
+                    self._blocks.forget_loader()
+                    batches = iter(loader)
+                    continue
                 if batch is _END:
                     return
                 if self._accept_batch():
                     yield batch
         finally:
             self._is_iterating = False
+
+    def _concerns_this_rank(self, error: Exception) -> bool:
+        """Return whether the loader's exception is for a batch that this rank still needs.
+
+        Workers fetch ahead, so the batch may have been skipped since, or gone to another group. It
+        must not end this group too. A loader that is broken raises again.
+        """
+        if isinstance(error, EverstepError) or not self._blocks.has_asked_loader:
+            return True
+        if not self._accept_batch():
+            return False
+        self._blocks.note_unreadable()
+        return True
 
     def _accept_batch(self) -> bool:
         """Return whether the script gets the batch that the loader has just delivered."""

@@ -13,18 +13,20 @@ import operator
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
+from everstep.core.batches.sample_stream import slots_of
 from everstep.engine.reductions.header import Contribution
 from everstep.engine.reductions.sample_sources import LeftOut
 from everstep.engine.reductions.step_result import StepResult
 from everstep.errors import ConfigError
 from everstep.settings.checks import check_count
 from everstep.train import formats
-from everstep.train.batch_sources import add_source, check_not_replaced, in_steps
+from everstep.train.batch_sources import add_source, check_not_replaced, find_overlap, in_steps
 from everstep.train.data.leaving_out import RECENT_STEPS, leave_out_batches
 from everstep.train.data.loader_states import LoaderStates
 from everstep.train.data.open_shard import LoaderState, OpenShard
-from everstep.train.data.sample_stream import find_overlap, slots_of
+from everstep.train.data.shard_dealer import Reading, ShardDealer
 from everstep.train.data.shard_queue import ShardQueue
+from everstep.train.data.skipped import SkippedBatch
 from everstep.train.manager import Manager, engine_of
 
 Shard = TypeVar("Shard")
@@ -96,6 +98,7 @@ class ShardedLoader(Generic[Shard]):
         self._history = ""
         self._loader_states = LoaderStates(engine)
 
+        self._readers: list[str] = []
         self._slot = 0
         self._slots = 1
         # How many of the current step's batches this rank takes.
@@ -119,6 +122,8 @@ class ShardedLoader(Generic[Shard]):
         self._latest_batch: list[Any] = []
 
         self._name = add_source(manager, self, name, "loader")
+        dealer = ShardDealer(self._queue, shards, self._reading, self._plan_again)
+        engine.inquest.add_source(self._name, dealer)
 
     # ---- for the script
 
@@ -146,6 +151,11 @@ class ShardedLoader(Generic[Shard]):
             wants_more=lambda number: number < self._local_batches and self._has_more(),
         )
 
+    @property
+    def skipped(self) -> list[SkippedBatch]:
+        """The batches that the job has skipped, each with its `step`, `shard`, `batch` and `why`."""
+        return list(self._queue.skipped)
+
     def state_dict(self) -> dict[str, object]:
         state = {
             "next": self._queue.next,
@@ -153,6 +163,8 @@ class ShardedLoader(Generic[Shard]):
             "begun": [[*item] for item in self._queue.begun.items()],
             "readers": [[*item] for item in self._queue.readers.items()],
             "history": self._history,
+            "aside": list(self._queue.aside),
+            "skipped": [list(each) for each in self._queue.skipped],
             "states": [[shard, *saved] for shard, saved in self._loader_states.by_shard.items()],
         }
         return formats.SHARDED_LOADER.write(state)
@@ -164,6 +176,8 @@ class ShardedLoader(Generic[Shard]):
         self._queue.begun = dict(state["begun"])
         self._queue.readers = dict(state["readers"])
         self._history = state["history"]
+        self._queue.aside = list(state["aside"])
+        self._queue.skipped = [SkippedBatch(*each) for each in state["skipped"]]
         self._loader_states.by_shard = {
             shard: LoaderState(*rest) for shard, *rest in state["states"]
         }
@@ -209,6 +223,7 @@ class ShardedLoader(Generic[Shard]):
         if me in readers:
             self._slot = readers.index(me)
             self._slots = len(readers)
+            self._readers = readers
         paths = self._queue.paths(self._slots)
         self._path = paths[self._slot]
         self._drawn = [0, 0]
@@ -268,7 +283,8 @@ class ShardedLoader(Generic[Shard]):
     def _get_or_open(self, shard: int) -> OpenShard:
         """Return this shard, opened at its last committed batch."""
         start_batch = self._queue.begun.get(shard, 0)
-        if shard not in self._open_shards or self._open_shards[shard].committed != start_batch:
+        opened = self._open_shards.get(shard)
+        if opened is None or opened.committed != start_batch or opened.has_failed:
             # Opening may take long, and the other groups must not take that for a hang.
             with self._engine.loop.section("loader"):
                 rank, ranks = self._place()
@@ -276,6 +292,7 @@ class ShardedLoader(Generic[Shard]):
                     functools.partial(self._make_loader, self._shards[shard]),
                     start_batch,
                     self._loader_states.by_shard.get(shard),
+                    skipped=self._queue.skipped_by_shard().get(shard, {}),
                     rank=rank,
                     ranks=ranks,
                     state_every=self.STATE_EVERY,
@@ -284,8 +301,9 @@ class ShardedLoader(Generic[Shard]):
 
     def _filler_batch(self) -> Any:
         """Return a filler batch for a group that never had a shard. Its gradients do not count."""
-        for shard in self._shards:
-            for batch in self._make_loader(shard):
+        suspect = {*self._queue.aside, *self._queue.skipped_by_shard()}
+        for index in sorted(range(len(self._shards)), key=suspect.__contains__):
+            for batch in self._make_loader(self._shards[index]):
                 return batch
         raise ConfigError("no shard holds a batch")
 
@@ -299,6 +317,30 @@ class ShardedLoader(Generic[Shard]):
     def _reading_ranks(self) -> int:
         _, ranks = self._place()
         return ranks
+
+    # ---- what the ShardDealer calls
+
+    def _reading(self) -> Reading:
+        path = self._path or []
+        failed = (it for it in path if it in self._open_shards and self._open_shards[it].has_failed)
+        return Reading(
+            readers=[] if self._path is None else self._readers,
+            ranks=self._reading_ranks(),
+            drawn=dict(zip(path, self._drawn, strict=False)),
+            reduced=dict(zip(path, self._reduced, strict=False)),
+            unreadable=next(failed, None),
+        )
+
+    def _plan_again(self) -> None:
+        self._rewind()
+        # A suspect batch must not serve as a stand-in.
+        self._latest_batch = []
+        skipped = self._queue.skipped_by_shard()
+        self._open_shards = {
+            shard: it
+            for shard, it in self._open_shards.items()
+            if it.skipped == skipped.get(shard, {})
+        }
 
     # ---- what the engine calls: the protocol `Samples` in engine/reductions/sample_sources.py
 

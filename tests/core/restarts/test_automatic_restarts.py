@@ -73,6 +73,12 @@ def test_a_job_that_has_gone_back_to_its_checkpoint_makes_progress_from_there():
     assert {budget.ask("0", ran_s=5.0, steps=20, reached=step) for step in reached} == {0.0}
 
 
+def test_starts_that_end_now_a_little_sooner_and_now_later_are_given_up():
+    budget = AutomaticBudget(AUTOMATIC)
+    answers = [budget.ask("0", ran_s=5.0, steps=40, reached=step) for step in [92, 91] * 5]
+    assert "without passing step 92" in answers[-1].why
+
+
 @pytest.mark.parametrize("code", [90, 93])
 def test_a_worker_that_asks_not_to_be_started_again_is_not(code):
     assert running().receive(gone(code=code, steps=50, reached=50), 1.0)[-1] == Exit(code)

@@ -6,9 +6,9 @@ import time
 import pytest
 import torch
 
+from everstep.core.batches.sample_stream import SampleStream
 from everstep.core.types import Member, MemberId, Quorum, QuorumId, RemoteProtocolError
 from everstep.engine.reductions.header import ROW_NUMBERS, Contribution, StepHeader
-from everstep.train.data.sample_stream import SampleStream
 
 READING_MAX_S = 1e-3  # it takes a tenth of that; as a Python loop over the rows it took 21 ms
 

@@ -306,8 +306,10 @@ def trains_until_the_data_fail(manager, group, folder, draw, fails=lambda group:
 def test_an_exception_of_the_data_loader_saves_the_last_step_first(tmp_path, draw):
     with pytest.raises(OSError, match="cannot be read"), es.Manager() as manager:
         trains_until_the_data_fail(manager, 0, tmp_path, draw)
-    assert saved(tmp_path) == [4]
-    assert_same_weights([torch.load(tmp_path / "after-4.pt"), weights_in(tmp_path, 4)])
+    # A shard has read one more batch ahead while its data could be read.
+    last = 5 if draw is by_shards else 4
+    assert saved(tmp_path) == [last]
+    assert_same_weights([torch.load(tmp_path / f"after-{last}.pt"), weights_in(tmp_path, last)])
 
 
 def on_the_last_rank(group):

@@ -38,18 +38,39 @@ def test_each_sample_counts_once_an_epoch_while_a_group_comes_and_another_dies()
     assert most - least <= 2, (most, least)  # the epoch that was begun, and an unseen batch
 
 
-def test_an_aborted_steps_samples_are_drawn_again() -> None:
+def test_an_aborted_steps_samples_are_drawn_again_by_another_group() -> None:
     with Job(2) as job:
         job.start_all({0: {"object_at_step": 5, "workers": 1}, 1: {"workers": 1}})
         members = list(job.running.values())
         job.until_steps(members, 12)
         job.stop()
-        for member in members:
+        for member, other in (members, members[::-1]):
             aborted = next(report for report in member.steps if not report["committed"])
-            again = member.steps[member.steps.index(aborted) + 1]
+            again = other.steps[member.steps.index(aborted) + 1]
             assert again["committed"]
             assert again["ids"] == aborted["ids"]
         assert_same_bits(members)
+
+
+@pytest.mark.parametrize("victim", [0, 1])
+def test_a_death_within_an_inquiry_leaves_the_others_agreed_on_the_samples(victim) -> None:
+    with Job(3) as job:
+        plans = {0: {"object_at_step": 5}, 1: {}}
+        plans[victim] |= {"die_in": "inquiry", "at_step": 5}
+        job.start_all(plans)
+        everyone = list(job.running.values())
+        survivors = [each for group, each in enumerate(everyone) if group != victim]
+        job.until_gone(everyone[victim])
+        job.until_steps(survivors, 10)
+        job.stop()
+        early = [
+            it for each in everyone for it in each.steps if it["committed"] and it["step"] <= 10
+        ]
+        ids = [index for report in early for index in report["ids"]]
+        assert len(ids) == len(set(ids))
+        aborted = [it for each in everyone for it in each.steps if not it["committed"]]
+        assert {index for report in aborted for index in report["ids"]} <= set(ids)
+        assert_same_bits(survivors)
 
 
 def test_who_lacks_a_gradient_that_another_script_has_clipped_receives_it_and_no_step_is_lost() -> (

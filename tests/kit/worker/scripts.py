@@ -29,6 +29,7 @@ from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.member.replica_events import CollectiveFailed
 from everstep.core.types import QuorumId
 from everstep.engine.member.runtime import MemberRuntime
+from everstep.engine.suspects.exchange import INQUIRY
 from everstep.errors import GroupDrained, StepInterrupted
 from tests.kit.worker import local_loops, manual_loops
 from tests.kit.worker.recording import Commits, HistoryFile, RecordingSampler, digest_of
@@ -135,6 +136,9 @@ class FaultyGroup(ProcessGroupWithVotes):
         self, tensor: torch.Tensor, op: ReduceOp = ReduceOp.SUM, what: str | None = ""
     ) -> Work:
         work = self._real.allreduce(tensor, op, what)
+        if what == INQUIRY:
+            self._worker.strike("inquiry")
+            return work
         self._strike("rereduce")
         if self._loses(self._worker.plan.lose_reduction_at_step):
             return LostWork(work, self)

@@ -5,8 +5,8 @@ import random
 
 import pytest
 
+from everstep.core.batches.sample_stream import slots_of
 from everstep.engine.reductions.header import Contribution
-from everstep.train.data.sample_stream import slots_of
 from everstep.train.data.shard_queue import ShardQueue
 
 

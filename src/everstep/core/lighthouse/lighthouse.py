@@ -27,6 +27,7 @@ from everstep.core.failure_detector import Doubt, Suspicion
 from everstep.core.lighthouse.admission import Admission
 from everstep.core.lighthouse.drains import Drains
 from everstep.core.lighthouse.failures.agents import Agents
+from everstep.core.lighthouse.failures.deaths import announce_death
 from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
 from everstep.core.lighthouse.failures.fencing import fence_left_out
 from everstep.core.lighthouse.failures.incidents import Incidents
@@ -334,6 +335,7 @@ class LighthouseMachine:
             if self._pace.history != state.quorums.history:
                 self._pace = Pace(state.quorums.history)
             self._pace.heard(beat, now, groups=len(state.quorums.current.members))
+            self._pace.troubles.heard(peer.member, beat.troubles)
             out += self._stragglers.heard(peer.member, beat, state.quorums.current, now)
         out += self._recoveries.heard(peer.member, beat.recovery)
         out += self._stuck.judge(peer, beat, now)
@@ -441,7 +443,9 @@ class LighthouseMachine:
     def _on_goodbye(self, peer: Peer, message: Goodbye, now: float) -> list[Effect]:
         """Note that a process leaves. A member stays in the quorum for now, as `departed`."""
         if message.is_failure:
-            return self._agents.fail(peer, message.reason, now)
+            death = message.death
+            news = announce_death(self._state, peer.member, death.why, death.batch) if death else []
+            return news + self._agents.fail(peer, message.reason, now)
         state = self._state
         peer.has_said_goodbye = True
         is_being_drained = peer.member in state.leaving

@@ -9,6 +9,7 @@ never reopened: when it ends, the group ends. docs/protocol.md has the whole pic
 
 import msgspec
 
+from everstep.core.batches.evidence import Death
 from everstep.core.member.attempts import AttemptId, Outcome
 from everstep.core.member.learners import CatchUpStage
 from everstep.core.member.moves import Ballot
@@ -65,7 +66,13 @@ class RankDid(msgspec.Struct, frozen=True, array_like=True, tag="did"):
     key: StepKey | None = None
 
 
-ToLeader = RankBeat | RankFroze | RankDid
+class RankDies(msgspec.Struct, frozen=True, array_like=True, tag="dies"):
+    """The rank's script has raised an exception, and its channel closes next."""
+
+    death: Death
+
+
+ToLeader = RankBeat | RankFroze | RankDid | RankDies
 
 
 # ---- the leader to all followers

@@ -30,6 +30,7 @@ import dataclasses
 
 import msgspec
 
+from everstep.core.batches.evidence import Death
 from everstep.core.member import replica_log
 from everstep.core.member.catch_up_stages import expected_stages, stage_to_send, stages_after
 from everstep.core.member.learners import COLD_STEPS, LATENESS_CHECK_S, CatchUpStage, Setback
@@ -172,7 +173,7 @@ class Replica(ReplicaState):
         """Return when `tick` has something to do next, or None."""
         lateness_at = self._check_lateness_at if self._may_be_late else None
         deadlines = (self._link.next_beat_at, self._resend_failure_at, self._leave_at, lateness_at)
-        return min((at for at in deadlines if at is not None), default=None)
+        return min([at for at in deadlines if at is not None], default=None)
 
     @property
     def _leave_at(self) -> float | None:
@@ -286,6 +287,9 @@ class Replica(ReplicaState):
                 return self._switch(message)
             case Donor():
                 self.joining.note_donor(message)
+                return []
+            case Death():
+                self.deaths.note(message)
                 return []
             case Probe():
                 return self._link.send(self.heartbeat(now))

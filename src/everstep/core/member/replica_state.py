@@ -9,6 +9,7 @@ member tells others, how its time is counted, and the state changes that the rul
 
 from typing import NamedTuple
 
+from everstep.core.batches.death_reports import DeathReports
 from everstep.core.ledger import Account
 from everstep.core.member.attempts import AttemptId, Beginning
 from everstep.core.member.departure import Departure
@@ -149,9 +150,9 @@ class ReplicaState:
         # - The member has voted, and then dropped its state because its weights differed.
         self.may_have_voted_without_state = False
 
-        # -- Coming and going.
         self.joining = Joining(serves_at=(config.recovery,))
         self.departure = Departure()
+        self.deaths = DeathReports()
 
         # -- What the heartbeats report.
         self.stopwatch = Stopwatch()
@@ -430,6 +431,7 @@ class ReplicaState:
             gaps=self._link.gaps,
             peers=tuple(member.replica_id for member in peers),
             round=self.round,
+            hears_deaths=True,
             lends_at=self.joining.serves_at if self.joining.runs_along else (),
         )
 

@@ -268,6 +268,8 @@ class WorkerEnded(msgspec.Struct, frozen=True, tag="worker_ended"):
     detail: str = ""
     # The process has exited with 0.
     is_clean: bool = False
+    # It has hung, crashed or run out of memory, which its batch may have caused.
+    may_be_of_batch: bool = False
 
 
 class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_failed"):

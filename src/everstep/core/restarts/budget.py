@@ -188,8 +188,10 @@ class RestartBudget:
 class _Failures:
     """What an automatic budget remembers of the failed starts of one group."""
 
-    # The step that the group's most recent start reached. A start without steps leaves it as it is.
+    # The furthest step that any start of the group has reached.
     reached: int = 0
+    # The furthest step of the starts after that one, which may have gone back to a checkpoint.
+    reached_since: int = 0
     # The number of failures in the current series. The pause grows with it. A new series begins
     # with the failure of a start that has made progress.
     in_series: int = 0
@@ -198,6 +200,16 @@ class _Failures:
     # Whether the most recent start has committed a step.
     has_made_steps: bool = False
 
+    def gets_further(self, reached: int) -> bool:
+        """Note the step that a start has reached, and return whether that is progress."""
+        if reached > self.reached:
+            self.reached = reached
+            self.reached_since = 0
+            return True
+        is_further = reached > self.reached_since > 0
+        self.reached_since = max(reached, self.reached_since)
+        return is_further
+
 
 class AutomaticBudget(RestartBudget):
     """`--max-restarts auto`: a group starts again as long as the job gets further.
@@ -205,7 +217,7 @@ class AutomaticBudget(RestartBudget):
     A group is given up after `no_progress_max` futile starts in a row. Here every failed start is
     futile, except in three cases:
 
-    - It reached a later step than the start before it.
+    - It reached a later step than all starts before it, or than all since the furthest one.
     - It committed no step at all, but other groups train on (`job_goes_on`).
     - It committed no step at all, but ran for `progress_s`.
 
@@ -227,10 +239,9 @@ class AutomaticBudget(RestartBudget):
         # A script without a Manager commits no steps. So a start with 0 `steps` is judged by
         # how long it has run.
         has_run_long = ran_s >= policy.progress_s
-        has_got_further = (reached > failures.reached) if steps else has_run_long
+        has_got_further = failures.gets_further(reached) if steps else has_run_long
         failures.futile_starts = 0 if has_got_further else failures.futile_starts + 1
         failures.has_made_steps = steps > 0
-        failures.reached = reached or failures.reached
         if policy.gives_up_after(failures.futile_starts):
             step = failures.reached
             how = f"without passing step {step}" if step else "before the first step"

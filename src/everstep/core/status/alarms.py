@@ -53,6 +53,7 @@ class AlarmCause(str, enum.Enum):
     STANDS_STILL = "stands-still"
     LOW_GOODPUT = "low-goodput"
     CHECKPOINTS_FAIL = "checkpoints-fail"
+    DIVERGED = "diverged"
     RESUMED = "resumed"
     ENDED = "ended"
     LIGHTHOUSE_GONE = "lighthouse-gone"
@@ -79,7 +80,7 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True):
     is_voter: bool = False
     # The asker ends now, and will not ask again.
     is_last: bool = False
-    # An agent of release 0.3.0 cannot read an answer with the cause CHECKPOINTS_FAIL.
+    # An agent of release 0.3.0 cannot read an answer with the cause CHECKPOINTS_FAIL or DIVERGED.
     knows_checkpoints: bool = False
 
 
@@ -220,6 +221,9 @@ class Alarms:
         do_saves_fail = summary["save_failure"] and summary["state"] != OverallState.FINISHED
         if do_saves_fail and ask.knows_checkpoints:
             raised.append((Alarm(AlarmCause.CHECKPOINTS_FAIL, "checkpoints are not written"), []))
+        if (diverged := summary.get("diverged")) and ask.knows_checkpoints:
+            title = f"the job has diverged at step {diverged['step']:,}"
+            raised.append((Alarm(AlarmCause.DIVERGED, title), []))
         if self._standstill_since is not None:
             standstill_s = summary["at"] - self._standstill_since
             if standstill_s >= (BUSY_STANDSTILL_S if summary["is_busy"] else STANDSTILL_S):

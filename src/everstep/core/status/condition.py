@@ -1,8 +1,9 @@
 """Works out whether a job is degraded, when it will be done, or how it has ended.
 
 summary.py adds the results to the job's summary. A job is *degraded* if it makes steps, but lacks
-groups, is slow, or fails to write checkpoints. The summary's `state` does not show that, because
-programs rely on its values. Only its `headline` does, such as "DEGRADED: 3 of 4 groups".
+groups, is slow, has diverged, or fails to write checkpoints. The summary's `state` does not show
+that, because programs rely on its values. Only its `headline` does, such as "DEGRADED: 3 of 4
+groups".
 """
 
 from collections.abc import Collection, Mapping
@@ -66,6 +67,8 @@ def _shortfalls(summary: Job, speed_share: float | None) -> list[str]:
         shortfalls.append(f"{100 * speed_share:.0f} % of the usual speed")
     if summary.get("save_failure"):
         shortfalls.append("checkpoints fail")
+    if summary.get("diverged"):
+        shortfalls.append("diverged")
     return shortfalls
 
 

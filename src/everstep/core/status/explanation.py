@@ -28,7 +28,14 @@ def headline(summary: Summary) -> str:
         f"group {row['group']} is slow: {row['why']}" for row in summary["slow"][:SLOW_SHOWN_MAX]
     ]
     figures = "  ".join(_figures(summary))
-    lines = ("  ".join(_progress(summary)), reason, _failed_save(summary), figures, *slow)
+    lines = (
+        "  ".join(_progress(summary)),
+        reason,
+        _failed_save(summary),
+        figures,
+        *slow,
+        *summary.get("about_steps", ()),
+    )
     return "\n".join(one_line(line) for line in lines if line)
 
 

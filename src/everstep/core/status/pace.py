@@ -17,6 +17,7 @@ from everstep.core.events import EventKind, of_member
 from everstep.core.full_pace import FullPace
 from everstep.core.ledger import JobTime
 from everstep.core.messages import MODEL, Effect, Heartbeat
+from everstep.core.status.job_troubles import JobTroubles
 from everstep.core.status.saves import Saves
 from everstep.core.types import MemberId, Quorum
 
@@ -86,6 +87,7 @@ class Pace:
         # measured over the most steps.
         self._full_pace = FullPace()
         self._saves = Saves()
+        self.troubles = JobTroubles()
         self._loss: _Loss | None = None
         # These are the samples of the last RECENT_S.
         self._recent: collections.deque[_Sample] = collections.deque(
@@ -167,6 +169,7 @@ class Pace:
             "saved_s_ago": round(now - saved_at, 1) if saved_at is not None else None,
             "saves_to": self._saves.folder,
             "save_failure": self._saves.failure(now),
+            **self.troubles.status(),
             "time": msgspec.structs.asdict(self._job_time),
             "history": [
                 [round(now - point.at, 1), round(rate, 3), _json_loss(point.loss)]

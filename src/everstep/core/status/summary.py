@@ -28,6 +28,7 @@ from everstep.core.status.chronicle import WELL_STATES, Chronicle, GroupRecord, 
 from everstep.core.status.condition import condition
 from everstep.core.status.group_rows import group_row
 from everstep.core.status.group_states import known_states
+from everstep.core.status.job_troubles import about_steps
 from everstep.core.status.overall_state import OverallState
 from everstep.core.types import natural_key
 
@@ -90,6 +91,7 @@ def summary(
         "is_busy": standstill.is_busy(state, job),
         "resumed": msgspec.to_builtins(chronicle.resumed),
         **pace,
+        "about_steps": about_steps(pace),
         "known": len(records),
         "excluded_nodes": job["excluded_nodes"],
         "groups": rows,

@@ -93,7 +93,8 @@ class Comparison:
         self._asks_until = _NO_STEP
         # It also asks in these steps.
         self._last_steps: tuple[int, ...] = ()
-        # The steps of this member's checkpoints that may be unproven, and what marks them as doubted.
+        # The steps of this member's checkpoints that may be unproven, and what marks them as
+        # doubted.
         self._saved_steps: list[int] = []
         self._doubt: Callable[[Sequence[int]], None] = lambda _: None
 

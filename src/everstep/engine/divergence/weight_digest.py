@@ -34,7 +34,7 @@ class Digest:
                 self._hash.update(piece.memory())
             else:
                 on_devices.setdefault(piece.device, []).append(piece.read())
-        self._device_sums = [_PendingInteger(sum_of(blocks)) for blocks in on_devices.values()]
+        self._device_sums = [PendingInteger(sum_of(blocks)) for blocks in on_devices.values()]
 
     def value(self) -> int:
         """Wait for the devices, and return the digest: a number from 0 to 2**62 - 1."""
@@ -51,7 +51,7 @@ def digest_of_all(parameters: Iterable[Tensor]) -> int:
     return Digest(layout.pieces(0), seed=0).value()
 
 
-class _PendingInteger:
+class PendingInteger:
     """One integer on its way to the host. The copy is queued behind its device's earlier work."""
 
     def __init__(self, number: Tensor) -> None:

@@ -20,6 +20,7 @@ import threading
 import time
 
 from everstep.collectives.store import HostedStore
+from everstep.core.batches.evidence import Death
 from everstep.core.member.attempts import Beginning, Outcome
 from everstep.core.member.follower import Follower
 from everstep.core.member.group_messages import (
@@ -27,6 +28,7 @@ from everstep.core.member.group_messages import (
     GroupEnds,
     RankBeat,
     RankDid,
+    RankDies,
     ToFollower,
     ToLeader,
 )
@@ -286,7 +288,9 @@ class LeaderRuntime(RankRuntime):
     # ---- what the channel calls, on its own thread (the protocol LeaderHandler)
 
     def on_rank(self, rank: int, message: ToLeader) -> None:
-        if self._driver is not None:
+        if isinstance(message, RankDies):
+            self.note_own_death(message.death)
+        elif self._driver is not None:
             self._feed_from_channel(FromRank(rank, message))
         elif isinstance(message, RankDid) and isinstance(message.event, AskToLeave):
             # The machine does not exist yet, so the request is kept for it.
@@ -298,7 +302,8 @@ class LeaderRuntime(RankRuntime):
         detail = f"rank {rank} ended ({detail})"
         self._fail_group(detail)
         if self._client is not None:
-            self._client.close(Goodbye(detail[:DETAIL_CHARS_MAX], is_failure=True), timeout_s=0.2)
+            goodbye = Goodbye(detail[:DETAIL_CHARS_MAX], is_failure=True, death=self._death)
+            self._client.close(goodbye, timeout_s=0.2)
         assert self._channel is not None
         self._channel.send(GroupEnds(detail))
 
@@ -333,6 +338,9 @@ class FollowerRuntime(RankRuntime):
     def follower(self) -> Follower:
         assert isinstance(self.replica, Follower)
         return self.replica
+
+    def note_own_death(self, death: Death) -> None:
+        self._send_to_ranks(RankDies(death))
 
     def begin_attempt(self) -> Beginning:
         with self.changed:

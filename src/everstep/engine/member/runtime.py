@@ -34,6 +34,7 @@ from everstep.collectives.nccl import NcclProcessGroup
 from everstep.collectives.process_group import ReconfigurableProcessGroup
 from everstep.collectives.store import HostedStore
 from everstep.collectives.votes import ProcessGroupWithVotes
+from everstep.core.batches.evidence import Death
 from everstep.core.member.attempts import Beginning, Outcome
 from everstep.core.member.follower import Follower
 from everstep.core.member.moves import Ballot, VoteCast
@@ -85,6 +86,7 @@ from everstep.engine.member.timekeeper import Timekeeper
 from everstep.engine.member.view import MemberView, view_of
 from everstep.errors import (
     BuildFailed,
+    CannotTrain,
     EverstepError,
     LighthouseRefused,
     LighthouseUnreachable,
@@ -115,6 +117,8 @@ log = logging.getLogger("everstep")
 CONNECT_MARGIN_S = 10.0
 # A long wait is cut into slices, so that Python runs signal handlers in between.
 WAIT_SLICE_S = 0.5
+# Like sys.exit(0), these are not reported as a failure of this group.
+_ENDS_ON_PURPOSE = (KeyboardInterrupt, ReplicasDiffer, CannotTrain)
 
 
 class MemberRuntime:
@@ -199,6 +203,8 @@ class MemberRuntime:
         self.status = ScriptStatus()
         # Whether the script has finished its training. The Goodbye to the lighthouse carries this.
         self.has_finished = False
+        # What this group held when its script raised an exception. The Goodbye carries this too.
+        self._death: Death | None = None
 
     # ---- start and end
 
@@ -298,13 +304,11 @@ class MemberRuntime:
         try:
             if error is None:
                 self._leave(LEFT_WITHOUT_ERROR)
-            elif isinstance(error, KeyboardInterrupt | ReplicasDiffer) or not is_failure(error):
-                # Ctrl-C, ReplicasDiffer and sys.exit(0) end the script on purpose. They are not
-                # reported as a failure of this group.
+            elif isinstance(error, _ENDS_ON_PURPOSE) or not is_failure(error):
                 self._leave(type(error).__name__)
             else:
                 detail = f"{type(error).__name__}: {error}"
-                goodbye = Goodbye(detail[:DETAIL_CHARS_MAX], is_failure=True)
+                goodbye = Goodbye(detail[:DETAIL_CHARS_MAX], is_failure=True, death=self._death)
         finally:
             if error is not None:
                 # Closing the connections below may make other processes fail too. The agent treats
@@ -509,6 +513,15 @@ class MemberRuntime:
         with self.changed:
             if not self.replica.is_frozen and self.replica.lineage == claimed:
                 self.feed(ReadyToJoin(step))
+
+    def note_own_death(self, death: Death) -> None:
+        """Have the other groups told of this, unless the group had failed before the exception."""
+        if self._error is None and self._death is None:
+            self._death = death
+
+    def take_deaths(self, absent: Collection[str]) -> list[Death]:
+        with self.changed:
+            return self.replica.deaths.take(absent)
 
     def note_own_count(self, may_overrun: bool) -> None:
         """Tell the lighthouse whether this script's loop may run past the job's end."""

@@ -1,9 +1,11 @@
 """What heartbeats tell people of the script. No rule of the protocol depends on it."""
 
 import threading
+from typing import Any
 
 import msgspec
 
+from everstep.core.batches.troubles import Troubles
 from everstep.core.messages import SCRIPT_ACTIVITIES, Heartbeat
 from everstep.monitor.script_line import script_line
 
@@ -18,6 +20,7 @@ class ScriptStatus:
     def __init__(self) -> None:
         self._final_step = 0
         self._saves_to = ""
+        self._troubles = Troubles()
         self._loss: tuple[int, float] | None = None
         self._saved_at: float | None = None
         self._failed_save: tuple[float, str] | None = None
@@ -47,6 +50,10 @@ class ScriptStatus:
     def note_rescue(self, saved_at: float) -> None:
         self._saved_at = saved_at
 
+    def note_troubles(self, **fields: Any) -> None:
+        """Change these fields of Troubles. Only the training thread calls this."""
+        self._troubles = msgspec.structs.replace(self._troubles, **fields)
+
     def added_to(self, beat: Heartbeat, now: float) -> Heartbeat:
         """Return the machine's heartbeat with all this, and with the script's current line."""
         is_lingering = beat.activity in SCRIPT_ACTIVITIES and beat.activity_s >= PLACE_AFTER_S
@@ -60,6 +67,7 @@ class ScriptStatus:
             place=script_line(threading.main_thread()) if is_lingering else "",
             loss=self._loss,
             saves_to=self._saves_to,
+            troubles=self._troubles,
             saved_s_ago=_age(self._saved_at, now),
             save_expected_s_ago=_age(self._expects_save_since, now),
             failed_save=failed_save,

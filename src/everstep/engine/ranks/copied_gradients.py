@@ -33,7 +33,14 @@ class CopiedGradients:
     whose only parameter has this rank's row as its gradient.
     """
 
-    def __init__(self, siblings: Siblings, reduce: Callable[[Bucket], None]) -> None:
+    def __init__(
+        self,
+        siblings: Siblings,
+        reduce: Callable[[Bucket], None],
+        note_own: Callable[[torch.Tensor], None] | None = None,
+    ) -> None:
+        """`note_own` is shown this rank's own gradients of each bucket."""
+        self._note_own = note_own
         self._siblings = siblings
         self._reduce = reduce
         self._rows_of: dict[Bucket, _Rows] = {}
@@ -52,6 +59,8 @@ class CopiedGradients:
         if rows is None or not rows.is_up_to_date():
             rows = self._rows_of[bucket] = _Rows(bucket, self._siblings.rank, self._siblings.size)
         rows.fill()
+        if self._note_own is not None:
+            self._note_own(rows.as_real)
         with self._siblings.collectives(is_on_gpu=rows.as_real.is_cuda) as group:
             # `what` labels the reduction. Only the first bucket of a pass has a label of its own.
             work = group.reduce_scatter(rows.as_real, what=bucket.what or "more gradients")

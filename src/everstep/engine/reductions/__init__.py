@@ -7,5 +7,5 @@ them.
 - A *bucket* is the gradients that are reduced in one operation.
 - The *header* is a small reduction that tells every member which samples each has put into the
   step. A *source* of samples is a sampler or a loader of the script's.
-- An *optional* reduction is one that the step can do without.
+- An *optional* reduction is one that the step can do without, and that its lineage ignores.
 """

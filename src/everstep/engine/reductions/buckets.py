@@ -14,7 +14,7 @@ A bucket is reduced as one flat tensor, which holds three things:
 
 import zlib
 from collections.abc import Sequence
-from typing import TypeGuard
+from typing import Protocol, TypeGuard
 
 import torch
 
@@ -120,6 +120,14 @@ def views_like(parameters: Sequence[torch.Tensor], flat: torch.Tensor) -> list[t
     return views
 
 
+class GradientWatch(Protocol):
+    """Is shown a bucket's gradients as one flat tensor (suspects/probes.py)."""
+
+    def note_sent(self, gradients: torch.Tensor) -> None: ...
+
+    def note_average(self, gradients: torch.Tensor) -> None: ...
+
+
 class GradientReduction:
     """The reduction of one bucket in one backward pass. It is a Reduction of reduction_log.py.
 
@@ -128,8 +136,9 @@ class GradientReduction:
     `.grad = None`. If a parameter's gradients were sparse on all members, its average is sparse.
     """
 
-    def __init__(self, bucket: Bucket) -> None:
+    def __init__(self, bucket: Bucket, watch: GradientWatch | None = None) -> None:
         self._bucket = bucket
+        self._watch = watch
         # The header of this backward pass. It says how many batches each member has contributed.
         # Every bucket of the pass reads the header, but at most one *carries* (sends) it.
         self.header: StepHeader | None = None
@@ -158,6 +167,8 @@ class GradientReduction:
                 parameter.grad = None
         with torch.no_grad():
             self._fill(self._buffer, 1.0 / len(quorum.members))
+            if self._watch is not None:
+                self._watch.note_sent(self._buffer.gradients)
             if self._carries_header and self.header is not None:
                 self.header.write(self._buffer.header_room, quorum, group.rank)
         self._work = group.allreduce(self.result(), ReduceOp.SUM, self._bucket.what)
@@ -208,6 +219,8 @@ class GradientReduction:
         # This factor turns the average over the members into one over all their batches.
         scale = self.header.contributions.scale if self.header is not None else 1.0
         with torch.no_grad():
+            if self._watch is not None:
+                self._watch.note_average(self._buffer.gradients)
             self._copy_results(self._buffer)
             # Scale `.grad` and not the buffer, which another member may still need after a failure.
             if scale != 1.0:
@@ -265,7 +278,7 @@ def _mark_of(gradient: torch.Tensor | None) -> float:
 
 
 def _are_all_dense(gradients: list[torch.Tensor | None]) -> TypeGuard[list[torch.Tensor]]:
-    return all(gradient is not None and not gradient.is_sparse for gradient in gradients)
+    return not [gradient for gradient in gradients if gradient is None or gradient.is_sparse]
 
 
 def make_buckets(

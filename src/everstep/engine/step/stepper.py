@@ -23,7 +23,8 @@ script already has changes.
 
 import dataclasses
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from typing import NamedTuple, Protocol
 
 from everstep.collectives.process_group import Work
 from everstep.core.member.attempts import Beginning, Outcome
@@ -40,7 +41,7 @@ from everstep.core.member.moves import (
 )
 from everstep.core.member.replica_events import Applied, ReadyToJoin, Returned, UnitReduced
 from everstep.core.messages import Activity
-from everstep.core.types import Quorum
+from everstep.core.types import MemberId, Quorum, QuorumId
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.joining.recovering import Recovery
 from everstep.engine.member.runtime import WAIT_SLICE_S, MemberRuntime
@@ -75,6 +76,24 @@ class _HandOver:
     units: int
 
 
+class EndedAttempt(NamedTuple):
+    """What all members know alike of an attempt that is decided."""
+
+    begun: Beginning
+    # The quorum that has made its last reduction.
+    reduced_in: QuorumId | None
+    # The members of its last backward pass.
+    reduced_by: Collection[MemberId]
+
+
+class Inquiry(Protocol):
+    """What precedes an attempt's first reduction after a failure (suspects/inquest.py)."""
+
+    has_work: bool
+
+    def hold(self, runtime: MemberRuntime, stepper: "Stepper") -> None: ...
+
+
 class Stepper:
     """`begin` begins a step, `append` reduces something in it, and `decide` ends it."""
 
@@ -85,6 +104,7 @@ class Stepper:
         comparison: Comparison,
         contribution: Callable[[bool], tuple[Contribution, Reduction | None]],
         ends_iteration: Callable[[], bool],
+        inquiry: Inquiry,
     ) -> None:
         """`contribution` and `ends_iteration` call back into the Engine and the gate.
 
@@ -99,6 +119,7 @@ class Stepper:
         self._recovery = recovery
         self._comparison = comparison
         self._contribution = contribution
+        self._inquiry = inquiry
         self.along = RunningAlong(runtime, recovery)
         self._voter = Voter(runtime, self.along, comparison, recovery, ends_iteration)
         self._unequal_digests = UnequalDigests(runtime, self.along, comparison, recovery)
@@ -192,6 +213,13 @@ class Stepper:
         self._begun = self._runtime.begin_attempt()
         self.along.step_begun(self._begun)
 
+    def get_ready(self) -> None:
+        """Begin an attempt, and hold its inquiry if one is due. Draws and reductions may follow."""
+        if self._begun is None:
+            self.begin()
+        if self._inquiry.has_work:
+            self._inquiry.hold(self._runtime, self)
+
     def _save_if_due(self) -> None:
         if not self.postpones_checkpoint:
             self._recovery.save_if_due()
@@ -230,7 +258,7 @@ class Stepper:
 
         `is_scripts_own` is True if the script has asked for it, as with `manager.allreduce`.
         """
-        self.begin()
+        self.get_ready()
         if is_scripts_own:
             self._attempt.own_reductions += 1
         self._provide_header(reduction)
@@ -283,7 +311,7 @@ class Stepper:
         The reduction needs no header and no vote. If another member issues a different operation
         at this point, all members skip the optional reduction.
         """
-        self.begin()
+        self.get_ready()
         # `close` ends the current unit, since an optional reduction is a unit of its own.
         self._reduction_log.close(is_awaited=False)
         self._reduction_log.append_optional(reduction)
@@ -307,13 +335,13 @@ class Stepper:
         """Block until the script has this result and all earlier ones. The step stays open."""
         self._drive(lambda _: self._reduction_log.has_given(reduction))
 
-    def decide(self, find_objection: Callable[[], str]) -> StepResult:
+    def decide(self, find_objection: Callable[[], str]) -> tuple[StepResult, EndedAttempt]:
         """Vote, and handle any failures, until the step commits or aborts on every member.
 
         `find_objection` is called once the script has every result. It returns why this rank must
         vote no, or "".
         """
-        self.begin()
+        self.get_ready()
         attempt = self._attempt
         if not attempt.headers:
             # A step in which nothing was reduced still needs a header, which says who took part.
@@ -326,10 +354,13 @@ class Stepper:
             attempt.is_at_vote = True
             # Make moves until the attempt is decided.
             self._drive(lambda _: False)
+        assert self._begun is not None
+        last_unit = self._reduction_log.units[-1]
+        ended = EndedAttempt(self._begun, last_unit.issued_in, attempt.headers[-1].contributions)
         decision = self._end_attempt()
         if decision.committed:
             self._runtime.steps_file.count(decision.step)
-        return decision
+        return decision, ended
 
     def _add_header(self, *, is_of_backward: bool) -> StepHeader:
         """Add a new header to the attempt, and return it. The caller must have it reduced."""

@@ -46,7 +46,8 @@ class UnequalDigests:
         # The group whose settings have most recently replaced this group's own. It is remembered so
         # that the warning `_OVERRULED` is not repeated for the same group.
         self._overruled_by: MemberId | None = None
-        # The verdict that there is no majority, or "". It holds even if a failure round overtakes it.
+        # The verdict that there is no majority, or "". It holds even if a failure round overtakes
+        # it.
         self.why_all_stop = ""
 
     def resolve(self, quorum: Quorum, weights_digest: Callable[[], int | None]) -> None:

@@ -22,6 +22,8 @@ from pathlib import Path
 
 from everstep.monitor.processes import has_signal, in_group, process, stat
 
+_CRASH_SIGNALS = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE)
+
 _log = logging.getLogger("everstep.launcher")
 
 # The timeout for the rest of a dead worker's process group to end. Only a process in an
@@ -88,6 +90,7 @@ class WatchedProcess:
         self.started_at = started_at
         # A message that says why the agent ended the worker. Set it before killing a faulty worker.
         self.why_ended = ""
+        self.has_hung = False
         self._oom_kills_at_start = oom_kills()
         # The lock ensures that no signal is sent during or after reaping. Once the worker is
         # reaped, its pid and its process group's id may belong to another process.
@@ -171,10 +174,17 @@ class WatchedProcess:
             return ExitStatus()
         if result.si_code == os.CLD_EXITED:
             return ExitStatus(code=result.si_status)
-        # A SIGKILL that we did not send is blamed on the OOM killer if the OOM count has risen.
-        is_killed_by_others = result.si_status == signal.SIGKILL and not self._is_killed_by_us
-        is_oom_killed = is_killed_by_others and oom_kills() > self._oom_kills_at_start
+        is_oom_killed = self._is_oom_kill(result.si_status)
         return ExitStatus(signal=result.si_status, is_oom_killed=is_oom_killed)
+
+    def _is_oom_kill(self, signal_number: int | None) -> bool:
+        """A SIGKILL that we did not send is blamed on the OOM killer if the OOM count has risen."""
+        is_killed_by_others = signal_number == signal.SIGKILL and not self._is_killed_by_us
+        return is_killed_by_others and oom_kills() > self._oom_kills_at_start
+
+    def has_hung_or_crashed(self, status: ExitStatus) -> bool:
+        """Return whether the process ends because of what it was doing, without an exception."""
+        return self.has_hung or status.signal in _CRASH_SIGNALS or self._is_oom_kill(status.signal)
 
 
 def is_dying(pid: int) -> bool:

@@ -314,7 +314,10 @@ class GroupWorkers:
         worker.died_at = time.time() - (time.monotonic() - at)
         is_clean = worker.status.is_clean
         self._client.worker_ended(
-            worker.name_at_lighthouse, worker.failure().cause, is_clean=is_clean
+            worker.name_at_lighthouse,
+            worker.failure().cause,
+            is_clean=is_clean,
+            may_be_of_batch=worker.process.has_hung_or_crashed(worker.status),
         )
 
     def _on_exit(self, worker: StartedWorker, status: ExitStatus) -> None:

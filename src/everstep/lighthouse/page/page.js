@@ -269,6 +269,7 @@ function showJob(summary) {
     reasonOf(summary) && h("p", { class: isStepping(summary) ? "busy" : toneOfJob(summary) }, withCodeSpans(reasonOf(summary))),
     summary.save_failure && summary.state !== "finished" &&
       h("p", { class: "bad" }, `The latest checkpoint was not written: ${summary.save_failure}`),
+    ...(summary.about_steps || []).map((line) => h("p", { class: summary.diverged ? "bad" : "" }, line)),
     goodput(summary),
     summary.slow.slice(0, 5).map(({ group, why: how }) => h("p", { class: "busy" }, `Group ${group} is slow: ${how}`)),
     summary.state !== "finished" && inTrouble.slice(0, 5).map((group) => trouble(group, summary)),

@@ -1,6 +1,6 @@
 """Decides which replica group draws which sample, or reads which shard.
 
-Begin with sample_stream.py for `es.DistributedSampler`, and with shard_queue.py for
+Begin with sampler_progress.py for `es.DistributedSampler`, and with shard_queue.py for
 `es.ShardedLoader`.
 
 The sampler's words:

@@ -10,9 +10,10 @@ The ranks of a group take the loader's batches in turn. So `start_batch`, `commi
 `LoaderState.batches` all count batch sets.
 """
 
+import contextlib
 import itertools
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -21,6 +22,8 @@ import xxhash
 from everstep.engine.evaluation.loader_batches import indices_of, loader_like
 from everstep.errors import ConfigError
 from everstep.recovery import Arrival, Snapshot
+from everstep.train.data.shard_queue import batch_after
+from everstep.train.data.skipped import SkippedBatch
 
 log = logging.getLogger("everstep")
 
@@ -36,7 +39,8 @@ class LoaderState(NamedTuple):
 class OpenShard:
     """Returns a shard's batches one by one, and repeats those that an aborted step has taken.
 
-    It reads one batch ahead, in order to know which one is the last.
+    It reads one batch ahead, in order to know which one is the last. An exception in that read is
+    kept until its batch is taken, so that the right batch is blamed.
     """
 
     def __init__(
@@ -45,20 +49,25 @@ class OpenShard:
         start_batch: int,
         state: LoaderState | None,
         *,
+        skipped: Mapping[int, SkippedBatch],
         rank: int,
         ranks: int,
         state_every: int,
     ) -> None:
         self.committed = start_batch
+        self.skipped = skipped
         # The newest state of the loader. It is taken after every `state_every` batch sets.
         self.state: LoaderState | None = None
         self._state_every = state_every
         self._rank = rank
         self._ranks = ranks
-        self._loader = open_loader()
-        self._is_stateful = all(
-            hasattr(self._loader, it) for it in ("state_dict", "load_state_dict")
-        )
+        self._loader: Any = None
+        self._is_stateful = False
+        # Whether `_batches` leaves the skipped batches out by itself.
+        self._omits_skipped = False
+        self._error: Exception | None = None
+        # `take` has raised that error.
+        self.has_failed = False
         self._batches: Iterator[Any] = iter(())
         # The position of `_batches` in the shard: how many batch sets have been read or skipped.
         self._read_count = 0
@@ -67,6 +76,17 @@ class OpenShard:
         self._uncommitted: list[Any] = []
         self._taken_count = 0
 
+        with self._keeping_errors():
+            self._open(open_loader, state)
+            self._read_ahead()
+
+    def _open(self, open_loader: Callable[[], Any], state: LoaderState | None) -> None:
+        """Make the loader, and seek as close to the first uncommitted batch as it allows."""
+        start_batch = self.committed
+        self._loader = open_loader()
+        self._is_stateful = all(
+            hasattr(self._loader, it) for it in ("state_dict", "load_state_dict")
+        )
         if state is None or not self._is_stateful:
             self._seek_without_state(start_batch)
         elif not self._seek_by_state(state):
@@ -76,11 +96,22 @@ class OpenShard:
             )
             self._loader = open_loader()
             self._seek_without_state(start_batch)
-        # The seek may have stopped before `start_batch`, so read and drop the batches up to there.
-        # Then read the batch that `take` returns first.
-        while self._read_count < start_batch and self._read_ahead():
-            self._uncommitted.clear()
-        self._read_ahead()
+
+    @contextlib.contextmanager
+    def _keeping_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except ConfigError:
+            raise
+        except Exception as error:
+            # The script's loader may raise anything, and cannot be read on after that.
+            self._batches = iter(())
+            known = self.skipped.get(self._read_count)
+            if known is None or not known.is_fatal:
+                self._error = error
+            else:
+                text = "shard %d cannot be read past its skipped batch %d, so it ends there: %r"
+                log.warning(text, known.shard, known.batch * self._ranks, error)
 
     def _seek_by_state(self, state: LoaderState) -> bool:
         """Load the state, and return whether the loader then yields the expected batches.
@@ -109,29 +140,36 @@ class OpenShard:
         # other ranks' batches at all.
         starts = range(start_batch * self._ranks, len(indices), self._ranks)
         own_indices = [
-            self._batch_for_rank(indices[start : start + self._ranks]) for start in starts
+            self._batch_for_rank(indices[start : start + self._ranks])
+            for start in starts
+            if start // self._ranks not in self.skipped
         ]
         self._batches = iter(loader_like(self._loader, own_indices))
         self._read_count = start_batch
+        self._omits_skipped = True
         # The copy yields only this rank's batches, so it is read as if this were the only rank.
         self._rank = 0
         self._ranks = 1
 
     @property
     def has_ended(self) -> bool:
-        return self._taken_count == len(self._uncommitted)
+        return self._taken_count == len(self._uncommitted) and self._error is None
 
     def take(self) -> Any:
         """Return the next batch. The shard must not have ended."""
+        if self._error is not None and self._taken_count == len(self._uncommitted):
+            self.has_failed = True
+            raise self._error
         self._taken_count += 1
         # Stay one batch ahead. Otherwise `has_ended` would be True before the shard's end.
         if self._taken_count == len(self._uncommitted):
-            self._read_ahead()
+            with self._keeping_errors():
+                self._read_ahead()
         return self._uncommitted[self._taken_count - 1]
 
     def commit(self, batches: int) -> None:
         """Count the oldest `batches` of the taken batches as committed, and drop them."""
-        self.committed += batches
+        self.committed = batch_after(self.committed, batches, self.skipped)
         self._taken_count -= batches
         del self._uncommitted[:batches]
 
@@ -139,8 +177,19 @@ class OpenShard:
         """Rewind to the first uncommitted batch, so that `take` returns it again."""
         self._taken_count = 0
 
-    def _read_ahead(self) -> bool:
-        """Read one more batch into the buffer. Return False at the shard's end."""
+    def _read_ahead(self) -> None:
+        """Read the next batch that is neither committed nor skipped into the buffer, if any."""
+        while self._read_count < self.committed or self._read_count in self.skipped:
+            if self._omits_skipped:
+                self._read_count += 1
+            elif self._read_one():
+                self._uncommitted.pop()
+            else:
+                return
+        self._read_one()
+
+    def _read_one(self) -> bool:
+        """Read the loader's next batch into the buffer. Return False at the shard's end."""
         # The state is taken before the read, and stored with a hash of what the read returns. With
         # that hash `_seek_by_state` checks that a loader really continues at this position.
         is_state_due = self._is_state_due()

@@ -13,12 +13,13 @@ Only sampler.py calls this. An argument `epoch` is the epoch that the script's l
 import collections
 import itertools
 import struct
+from collections.abc import Collection
 
 import xxhash
 
+from everstep.core.batches.sample_stream import slots_of
 from everstep.engine.engine import Engine
 from everstep.engine.reductions.header import Contribution
-from everstep.train.data.sample_stream import slots_of
 from everstep.train.data.sampler_progress import (
     SamplerProgress,
     Share,
@@ -46,6 +47,7 @@ class RankBlocks:
         self._slot = 0
         self._slots = 1
         self._step_blocks = 1
+        self._groups: list[str] = []
         # How many of the step's blocks this rank takes. With the sampler's `global_batch_size`, a
         # step may have only 2 blocks for 3 slots. The rank in the third slot then takes 0 blocks.
         # That rank still gets a batch, but its gradients do not count.
@@ -55,6 +57,8 @@ class RankBlocks:
         self._prefetched: collections.deque[list[int]] = collections.deque()
         # How many of the loader's next batches are stale. Their blocks have left `_prefetched`.
         self._stale_batches = 0
+        # The block whose reading has raised an exception, until the script begins another loop.
+        self.unreadable: list[int] = []
         # The blocks whose batches the script has been given, and which are not committed yet.
         self.used: list[list[int]] = []
         # How many blocks at the start of `used` have had their gradients reduced. `step_decided`
@@ -108,6 +112,7 @@ class RankBlocks:
             self._reduced_blocks = 0
         self._slot = slot
         self._slots = slots
+        self._groups = groups
         self._step_blocks = self._progress.step_blocks(slots, share)
         self.local_blocks = blocks_for_slot(slot, slots, self._step_blocks)
 
@@ -172,12 +177,16 @@ class RankBlocks:
 
     # ---- from the loader to the script
 
-    def begin_loop(self) -> None:
+    def forget_loader(self) -> None:
         """Prepare for a new iterator of the loader, which has fetched nothing yet."""
         if self._given_share is None and self._engine.modules.share_batches:
             self._engine.advice.shares_batches(self._engine.participant.ranks_per_group)
         self._prefetched.clear()
         self._stale_batches = 0
+        self.unreadable = []
+
+    def begin_loop(self) -> None:
+        self.forget_loader()
         # The script may have left its previous loop by `break`, and still hold a batch. If training
         # on that batch has not begun, forget the batch, so that it is drawn again.
         if not self._engine.loop.has_begun_batch:
@@ -215,7 +224,33 @@ class RankBlocks:
         self.used.append(block)
         return True
 
+    @property
+    def has_asked_loader(self) -> bool:
+        """Whether the loader has been given a block whose batch it has not delivered."""
+        return bool(self._stale_batches or self._prefetched)
+
+    def note_unreadable(self) -> None:
+        """Take back the block that `accept` has just accepted, since its reading has failed."""
+        self.unreadable = self.used.pop()
+
     # ---- from the script to the commit
+
+    @property
+    def reduced(self) -> list[list[int]]:
+        return self.used[: self._reduced_blocks]
+
+    def dealt_to_others(self, present: Collection[str]) -> dict[str, list[int]]:
+        """Return the positions that the step at hand has dealt to each group outside `present`."""
+        dealt: dict[str, list[int]] = {}
+        is_constant = self._progress.global_batch_size is not None
+        # Without a constant batch, the others have drawn as often as this rank.
+        blocks = self._step_blocks if is_constant else self._reduced_blocks * self._slots
+        for number in range(blocks if self.used and self._groups else 0):
+            group = self._groups[number % self._slots // self.share.total]
+            if group not in present:
+                block = self._progress.stream.block(number, self._progress.batch_size)
+                dealt.setdefault(group, []).extend(block)
+        return dealt
 
     def contribution(self) -> Contribution:
         """Return what this rank has drawn for the step at hand, which the other members are told.
@@ -274,6 +309,12 @@ class RankBlocks:
         self._drop_prefetched()
         self._drop_reassigned()
 
+    def deal_again(self) -> None:
+        """Drop all uncommitted blocks, since an inquiry has changed who draws what."""
+        self._drop_prefetched()
+        self.used.clear()
+        self._reduced_blocks = 0
+
     def _drop_reassigned(self) -> None:
         """Empty `used` if its blocks are no longer the ones that this rank has to train on.
 
@@ -282,7 +323,7 @@ class RankBlocks:
         """
         if self.used:
             self.update_slot()
-            if self.used[0] != self._draw(0):
+            if self.used and self.used[0] != self._draw(0):
                 self.used.clear()
 
     def _drop_prefetched(self) -> None:

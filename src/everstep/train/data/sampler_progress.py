@@ -20,8 +20,9 @@ for the job's last step, so the sampler's `check` lets it commit only if no bloc
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
+from everstep.core.batches.sample_stream import SampleStream
 from everstep.engine.reductions.header import Contribution, Contributions
-from everstep.train.data.sample_stream import SampleStream
+from everstep.train.data.skipped import SkippedSamples
 
 
 class Share(NamedTuple):
@@ -47,6 +48,10 @@ class SamplerProgress:
         self._owed_samples = 0
         # The members that made the most recent committed step. They keep their slots in the next.
         self.contributors: list[str] = []
+        self.skipped: list[SkippedSamples] = []
+        # Samples that were set aside may return in a later epoch, and must not bring theirs back.
+        # So the job's position never falls below this.
+        self._floor = 0
 
     def state_dict(self) -> dict[str, object]:
         return {
@@ -55,11 +60,17 @@ class SamplerProgress:
             "contributors": list(self.contributors),
             "owed": self._owed_samples,
             "length": self.length,
+            "aside": list(self.stream.aside),
+            "floor": self._floor,
+            "skipped": [list(each) for each in self.skipped],
         }
 
     def load_state_dict(self, state: dict[str, Any], *, is_from_checkpoint: bool) -> None:
         self.stream.cursor = state["cursor"]
         self.stream.holes = list(state["holes"])
+        self.stream.aside = list(state["aside"])
+        self._floor = state["floor"]
+        self.skipped = [SkippedSamples(*each) for each in state["skipped"]]
         # Round down to whole blocks, since the state may have been saved with another batch size.
         owed_blocks = state["owed"] // self.batch_size if self.global_batch_size else 0
         self._owed_samples = owed_blocks * self.batch_size
@@ -81,9 +92,9 @@ class SamplerProgress:
         that lacks a failed member's samples raises it by as much as any other step.
         """
         if self.global_batch_size is None:
-            return self.stream.first_uncommitted
+            return max(self.stream.first_uncommitted, self._floor)
         committed_samples = self.stream.cursor - len(self.stream.holes)
-        return committed_samples + self._owed_samples
+        return max(committed_samples + self._owed_samples, self._floor)
 
     def steps_left(self, epoch: int, step_samples: int) -> int:
         """Count the steps of `step_samples` samples to the end of `epoch`, if nothing fails."""
@@ -99,7 +110,7 @@ class SamplerProgress:
             first = self.stream.block(steps_ahead * step_blocks, self.batch_size)[0]
         else:
             first = self._position + steps_ahead * self.global_batch_size
-        return first // self.length
+        return max(first, self._floor) // self.length
 
     def may_be_last_step(self, epoch_count: int) -> bool:
         """Return whether a job of `epoch_count` epochs may end with the step at hand.
@@ -122,6 +133,24 @@ class SamplerProgress:
         if self.epoch < epoch:
             self._owed_samples = 0
             self.stream.skip_to(epoch * self.length)
+
+    # ---- suspect samples
+
+    def skip(self, positions: set[int], record: SkippedSamples, share: Share) -> None:
+        self._owe(-len(positions.difference(self.stream.aside)), share)
+        self.stream.skip(positions)
+        self.skipped.append(record)
+
+    def set_aside(self, positions: set[int], share: Share) -> None:
+        self._floor = self._position
+        self._owe(len(self.stream.aside) - len(positions), share)
+        self.stream.set_aside(positions)
+
+    def _owe(self, samples: int, share: Share) -> None:
+        """Change the owed samples, as far as that makes whole blocks for all ranks of a group."""
+        if self.global_batch_size is not None:
+            set_size = self.batch_size * share.total
+            self._owed_samples = max(0, self._owed_samples + int(samples / set_size) * set_size)
 
     # ---- the size of the step at hand
 
@@ -201,7 +230,10 @@ class SamplerProgress:
             change = self.missing_blocks(contributions, share) - self._extra_blocks(share)
             self._owed_samples = max(0, self._owed_samples + change * self.batch_size)
         self.stream.commit(numbers, self.batch_size)
-        self.contributors = [str(member) for member in contributions]
+        members = [str(member) for member in contributions]
+        # Groups may have changed places to try a batch. A step that draws none leaves them so.
+        if numbers or set(members) != set(self.contributors):
+            self.contributors = members
 
 
 def blocks_for_slot(slot: int, slots: int, step_blocks: int) -> int:

@@ -5,9 +5,10 @@ a member dies, its shard is the next one to be handed out. The queue depends on 
 alone, so every member computes the same queue without communication.
 """
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 
 from everstep.engine.reductions.header import Contribution
+from everstep.train.data.skipped import SkippedBatch
 
 NO_SHARD = -1
 
@@ -19,11 +20,15 @@ class ShardQueue:
         self.shards = shards
         # This is the first shard that nobody has begun.
         self.next = 0
-        # The number of committed batches of each shard that was begun and has not ended.
+        # The first batch that is neither committed nor skipped, of each shard that was begun and
+        # has not ended.
         self.begun: dict[int, int] = {}
         # The members that made the last committed step, in the order of their slots, and the shard
         # that each of them holds, or NO_SHARD.
         self.readers: dict[str, int] = {}
+        # Nobody reads these shards for now, since each has a batch that is set aside.
+        self.aside: list[int] = []
+        self.skipped: list[SkippedBatch] = []
 
     @property
     def has_ended(self) -> bool:
@@ -39,7 +44,7 @@ class ShardQueue:
         held = [*self.readers.values()] + [NO_SHARD] * newcomers
         # The shards that were begun but have no reader, as after a death, are handed out first.
         # Then come the unread ones, of which each slot needs at most two.
-        free = sorted(self.begun.keys() - set(held))
+        free = sorted(self.begun.keys() - {*held, *self.aside})
         free += range(self.next, min(self.shards, self.next + 2 * slots))
         unassigned = iter(free)
         # Every slot gets its first shard before any slot gets a second.
@@ -53,6 +58,7 @@ class ShardQueue:
     def commit(self, readings: Mapping[str, Contribution]) -> None:
         """Note what each member has read of its path in a committed step."""
         paths = self.paths(max(reading.slots for reading in readings.values()))
+        skipped = self.skipped_by_shard()
         self.readers = {}
         for reader, reading in readings.items():
             path = paths[reading.slot]
@@ -66,11 +72,32 @@ class ShardQueue:
             reached_shards = path[: finished_count + 1]
             for shard, batches in zip(reached_shards, drawn, strict=False):
                 self._begin(shard)
-                self.begun[shard] += batches
+                self.begun[shard] = batch_after(self.begun[shard], batches, skipped.get(shard, ()))
             for shard in finished_shards:
                 del self.begun[shard]
             unfinished = path[finished_count:]
             self.readers[reader] = unfinished[0] if unfinished else NO_SHARD
+
+    def skipped_by_shard(self) -> dict[int, dict[int, SkippedBatch]]:
+        by_shard: dict[int, dict[int, SkippedBatch]] = {}
+        for each in self.skipped:
+            by_shard.setdefault(each.shard, {})[each.batch] = each
+        return by_shard
+
+    def skip(self, record: SkippedBatch) -> None:
+        shard = record.shard
+        self._begin(shard)
+        self.skipped.append(record)
+        if shard in self.begun:
+            self.begun[shard] = batch_after(self.begun[shard], 0, self.skipped_by_shard()[shard])
+
+    def set_aside(self, shards: list[int]) -> None:
+        self.aside = shards
+        for shard in shards:
+            self._begin(shard)
+        self.readers = {
+            reader: NO_SHARD if shard in shards else shard for reader, shard in self.readers.items()
+        }
 
     def _begin(self, shard: int) -> None:
         """Mark this shard as begun, and any unread shards before it, so that none is skipped.
@@ -80,3 +107,13 @@ class ShardQueue:
         for number in range(self.next, shard + 1):
             self.begun[number] = 0
         self.next = max(self.next, shard + 1)
+
+
+def batch_after(first: int, count: int, skipped: Container[int]) -> int:
+    """Return the batch that is drawn next after `count` draws that begin at batch `first`."""
+    number = first
+    while count or number in skipped:
+        if number not in skipped:
+            count -= 1
+        number += 1
+    return number

@@ -67,6 +67,7 @@ class Reducer:
         """
         self._name = name
         self._engine = engine
+        self._probes = engine.inquest.probes
         self._module = module
         self._parameters = parameters_in_order(module)
         self._parameter_ids = frozenset(map(id, self._parameters))
@@ -290,7 +291,7 @@ class Reducer:
         self._copies = self._engine.rank_layout.begin_training(self._name)
         if self._copies is not None:
             self._copied_gradients = CopiedGradients(
-                self._copies.siblings, self._reduce_between_groups
+                self._copies.siblings, self._reduce_between_groups, self._probes.note_of_rank
             )
 
     # ---- what a joiner fetches
@@ -362,6 +363,8 @@ class Reducer:
         If reentrant activation checkpoints share a layer, its hook runs several times in one pass.
         """
         if not self._reduces_gradients:
+            if self._probes.is_trial:
+                self._pass_ends.watch(lambda: self._probes.note_accumulated(self._parameters))
             return
         # Have `_on_backward_end` called when this pass ends. `watch` ignores a pass that it knows
         # already, so the `if` only saves a call for each gradient.
@@ -413,6 +416,7 @@ class Reducer:
         if self._copied_gradients is not None:
             self._copied_gradients.flush_last_bucket()
         self._engine.complete_reductions()
+        self._probes.pass_ended()
         if not self._same_batches.is_done:
             self._same_batches.compare()
         if self._copied_gradients is not None:
@@ -446,7 +450,7 @@ class Reducer:
     def _reduce_between_groups(self, bucket: Bucket) -> None:
         if not self._same_batches.is_done and self._engine.participant.num_participants() > 1:
             self._same_batches.remember(bucket.parameters)
-        self._engine.reduce_of_backward(GradientReduction(bucket))
+        self._engine.reduce_of_backward(GradientReduction(bucket, self._probes))
 
 
 def _is_scripts_own_pass() -> bool:

@@ -17,6 +17,7 @@ message, Hello, lists the names of all its ranks. That is how a worker is traced
 
 import msgspec
 
+from everstep.core.lighthouse.failures.deaths import announce_death
 from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
 from everstep.core.lighthouse.failures.fencing import fence_on_reconnect
 from everstep.core.lighthouse.failures.incidents import Incidents
@@ -120,6 +121,8 @@ class Agents:
         if peer.has_said_goodbye:
             # Its end is expected.
             return out
+        if report.may_be_of_batch:
+            out += announce_death(self._state, peer.member, report.detail)
         # Even exit code 0 is a failure if the link has closed, since no Goodbye can come any more.
         if not report.is_clean or peer.link is None:
             return out + self.fail(peer, self._book.why_ended(peer.hello.workers), now)

@@ -8,6 +8,7 @@ lighthouse.py passes every heartbeat on. For a member that is silent but alive, 
 a heartbeat that it has extrapolated.
 """
 
+from everstep.core.lighthouse.failures.deaths import announce_death
 from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
 from everstep.core.lighthouse.membership import leaving
 from everstep.core.lighthouse.membership.proposals import Proposer
@@ -16,7 +17,7 @@ from everstep.core.lighthouse.state.progress import ProgressJudge
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.suspects import clear_suspicion
 from everstep.core.messages import Activity, Effect, Heartbeat, Probe, Send
-from everstep.core.types import MemberId
+from everstep.core.types import Cause, MemberId
 
 
 class StuckMembers:
@@ -69,7 +70,8 @@ class StuckMembers:
         if stuck is None:
             return []
         state.suspicions.note_stuck(member, stuck.cause)
-        return self._rounds.suspect(member, stuck.cause, stuck.detail, now)
+        news = announce_death(state, member, "it hung") if stuck.cause is Cause.STUCK else []
+        return news + self._rounds.suspect(member, stuck.cause, stuck.detail, now)
 
     def _can_go_on_without(self, newcomer: Peer) -> bool:
         """Return whether enough members remain to commit without this one, which is warming up."""

@@ -10,17 +10,18 @@ If the member in slot 1 dies, blocks 0, 2, 3 and 5 commit. The positions of bloc
 holes, which the next step draws first. So the stream depends on nothing but what was committed.
 """
 
-from collections.abc import Iterable, Sequence
-
-from everstep.engine.reductions.header import Contributions
+import bisect
+from collections.abc import Collection, Iterable, Sequence
 
 
 class SampleStream:
-    """The positions before `cursor` are committed, except for `holes`, which are ascending."""
+    """The positions before `cursor` are committed or skipped, except for `holes` and `aside`."""
 
     def __init__(self) -> None:
         self.cursor = 0
+        # Both lists are ascending. Nobody draws the positions that are set aside.
         self.holes: list[int] = []
+        self.aside: list[int] = []
 
     @property
     def first_uncommitted(self) -> int:
@@ -53,10 +54,34 @@ class SampleStream:
         taken: set[int] = set()
         for number in blocks:
             taken.update(self.block(number, batch_size))
-        new_cursor = max(self.cursor, max(taken) + 1)
+        self._take_out(taken)
+
+    def _take_out(self, taken: Collection[int]) -> None:
+        new_cursor = max(self.cursor, max(taken, default=-1) + 1)
         candidates = [*self.holes, *range(self.cursor, new_cursor)]
         self.holes = [position for position in candidates if position not in taken]
         self.cursor = new_cursor
+
+    def place_of(self, position: int) -> int | None:
+        """Return how many positions are drawn before this one, or None if it is not to be drawn."""
+        if position >= self.cursor:
+            return len(self.holes) + position - self.cursor
+        place = bisect.bisect_left(self.holes, position)
+        return place if self.holes[place : place + 1] == [position] else None
+
+    def is_pending(self, position: int) -> bool:
+        """Return whether the position is neither committed nor skipped."""
+        return self.place_of(position) is not None or position in self.aside
+
+    def skip(self, positions: set[int]) -> None:
+        self._take_out(positions)
+        self.aside = [position for position in self.aside if position not in positions]
+
+    def set_aside(self, positions: set[int]) -> None:
+        """Keep exactly these positions from being drawn. Those set aside before become holes."""
+        self.holes = sorted([*self.holes, *self.aside])
+        self.aside = sorted(it for it in positions if self.place_of(it) is not None)
+        self._take_out(positions)
 
     def skip_to(self, position: int) -> None:
         """Skip all uncommitted positions before `position`, so that they are never drawn."""
@@ -74,15 +99,3 @@ def slots_of(last_contributors: Sequence[str], members: Sequence[str]) -> list[s
     """
     known = set(last_contributors)
     return [*last_contributors, *(member for member in members if member not in known)]
-
-
-def find_overlap(contributions: Contributions) -> str:
-    """Return why the samples of these contributions may overlap, or "" if they do not."""
-    # Each member reports its own `slot`, and how many `slots` it has counted. That count is 0 if
-    # the member uses none of Everstep's samplers.
-    drawing = [contribution for contribution in contributions.values() if contribution.slots]
-    disagree_on_slots = len({contribution.slots for contribution in drawing}) > 1
-    share_a_slot = len({contribution.slot for contribution in drawing}) < len(drawing)
-    if disagree_on_slots or share_a_slot:
-        return "members drew overlapping samples while the quorum changed; they draw again"
-    return ""

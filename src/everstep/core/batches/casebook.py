@@ -1,0 +1,278 @@
+"""Decides whether a failure is the batch's or the machine's, and when the job gives up.
+
+Every rank has a Casebook. All hear the same testimonies, and joiners fetch it with the job's state,
+so it is the same everywhere. The lighthouse has no part in this.
+
+    a group fails with a batch      a case opens, and the batch goes to another group (B2)
+    that group fails with it too    the batch is skipped (B3)
+    that group passes               the first group gets a *strike*, and three leave it out (B5)
+"""
+
+import collections
+import dataclasses
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from everstep.core.batches.evidence import (
+    NOT_FINITE,
+    Batch,
+    Fault,
+    Sample,
+    Testimony,
+    batch_of,
+    checksum_of,
+    faults_in,
+    first_not_finite,
+    samples_of,
+    without_hearsay,
+)
+from everstep.core.types import MemberId
+
+# The default of the Manager's `max_skips`.
+SKIPS_MAX = 100
+STRIKES_MAX = 3
+# The batches of a script's own loader cannot be tried elsewhere, nor those that a GradScaler skips.
+# A group is then left out once it has been the only one to fail in this many attempts in a row.
+SOLE_FAILURES_MAX = 10
+# With steps of a minute, a job that cannot get further ends within an hour. A GradScaler has
+# divided its scale by 10**15 by then.
+ABORTS_IN_A_ROW_MAX = 50
+
+
+class Case(msgspec.Struct):
+    """A batch with which `member` has failed, and no other group yet."""
+
+    batch: Batch
+    member: MemberId
+    why: str
+    is_fatal: bool
+    is_measured: bool
+
+
+class Strike(msgspec.Struct, frozen=True):
+    member: MemberId
+    is_measured: bool
+
+
+class Skip(NamedTuple):
+    samples: set[Sample]
+    why: str
+    is_fatal: bool
+
+
+@dataclasses.dataclass
+class Ruling:
+    """What follows from one inquiry."""
+
+    faults: list[Fault]
+    # Why the latest attempt has aborted, or "" if nothing was wrong with it.
+    abort: str = ""
+    skips: list[Skip] = dataclasses.field(default_factory=list)
+    # All samples that nobody may draw for now. Those of earlier rulings that are missing here
+    # return.
+    set_aside: set[Sample] = dataclasses.field(default_factory=set)
+    # These batches should go to other groups than the ones that have failed with them.
+    trials: list[Case] = dataclasses.field(default_factory=list)
+    # The members that must end, each with the reason.
+    left_out: dict[MemberId, str] = dataclasses.field(default_factory=dict)
+    # Why the whole job must end, or "". If it must, the `skips` are only named, and not made.
+    stop: str = ""
+
+
+class Casebook(msgspec.Struct):
+    cases: list[Case] = []
+    strikes: list[Strike] = []
+    # How many inquiries have skipped something. A step in which all groups fail counts once.
+    skips: int = 0
+    aborts_in_a_row: int = 0
+    # The member that alone has failed in the latest attempts, and in how many.
+    sole_failer: MemberId | None = None
+    sole_failures: int = 0
+
+    @property
+    def suspects(self) -> set[Sample]:
+        return {sample for case in self.cases for sample in samples_of(case.batch)}
+
+    def step_committed(self) -> None:
+        self.aborts_in_a_row = 0
+        self.sole_failures = 0
+        if self.strikes:
+            # A script may report errors now and then, for reasons of its own. They count against a
+            # machine only while they keep the job from getting further.
+            self.strikes = [strike for strike in self.strikes if strike.is_measured]
+
+    def for_new_history(self) -> "Casebook":
+        """Return what still holds for a job that resumes, perhaps on other machines."""
+        return Casebook(cases=self.cases, skips=self.skips)
+
+    def hear(self, testimonies: Sequence[Testimony], members: Sequence[MemberId]) -> Ruling:
+        """Return the ruling of an inquiry among the full members."""
+        testimonies = self._admitted(testimonies, members)
+        ruling = Ruling(faults_in(testimonies))
+        self._close_passed_cases(testimonies, ruling.faults)
+        # An abort and a death with the same samples may have two causes, so they are kept apart.
+        self.cases = [
+            *self._try_cases(ruling, members, is_fatal=True),
+            *self._try_cases(ruling, members, is_fatal=False),
+        ]
+        if any(each.is_blocked for each in testimonies):
+            self._skip_untried(ruling, members)
+        self._count_abort(ruling, testimonies)
+        self._count_skips(ruling, min((each.max_skips for each in testimonies), default=0))
+        ruling.left_out = self._bad_machines(members)
+        waiting = self._cases_to_set_aside(members)
+        ruling.set_aside = {sample for case in waiting for sample in samples_of(case.batch)}
+        ruling.trials = [case for case in self.cases if case not in waiting]
+        return ruling
+
+    def _admitted(
+        self, testimonies: Sequence[Testimony], members: Sequence[MemberId]
+    ) -> list[Testimony]:
+        present = checksum_of(members)
+        return [it if it.begun_among == present else without_hearsay(it) for it in testimonies]
+
+    # ---- batches
+
+    def _close_passed_cases(self, testimonies: Sequence[Testimony], faults: list[Fault]) -> None:
+        at_fault = {fault.member for fault in faults if not fault.is_fatal}
+        failed = {sample for fault in faults for sample in fault.samples}
+        settled = {sample for each in testimonies for sample in samples_of(each.settled)}
+        passed_on = {
+            sample: each.member.replica_id
+            for each in testimonies
+            if each.member not in at_fault and not each.bad_pass
+            for sample in each.samples - failed
+        }
+        still_open = []
+        for case in self.cases:
+            samples = samples_of(case.batch)
+            if unproven := {it for it in samples if it not in passed_on and it not in settled}:
+                case.batch = batch_of(unproven)
+                still_open.append(case)
+            elif not case.is_fatal and self._has_passed_elsewhere(
+                case, set(map(passed_on.get, samples))
+            ):
+                self.strikes.append(Strike(case.member, case.is_measured))
+        self.cases = still_open
+
+    def _has_passed_elsewhere(self, case: Case, groups: set[str | None]) -> bool:
+        """`groups` have passed with the case's samples. None stands for samples that nobody tried."""
+        return groups.isdisjoint({None, case.member.replica_id})
+
+    def _try_cases(
+        self, ruling: Ruling, members: Sequence[MemberId], *, is_fatal: bool
+    ) -> list[Case]:
+        """Skip what has failed for the second time. Return the open cases of this kind."""
+        cases = dict(enumerate(case for case in self.cases if case.is_fatal == is_fatal))
+        number_of = {it: number for number, case in cases.items() for it in samples_of(case.batch)}
+        skipped: set[Sample] = set()
+        for new_number, fault in enumerate(ruling.faults, start=len(cases)):
+            if fault.is_fatal != is_fatal or not fault.samples or skipped & fault.samples:
+                continue
+            numbers = {number_of[it] for it in fault.samples if it in number_of} & cases.keys()
+            earlier = [cases.pop(number) for number in sorted(numbers)]
+            proven = [case for case in earlier if self._is_second_failure(case, fault, members)]
+            if proven:
+                samples = fault.samples & {it for case in proven for it in samples_of(case.batch)}
+                ruling.skips.append(Skip(samples, _why_skipped(proven[0], fault), is_fatal))
+                skipped |= samples
+            else:
+                batch = batch_of(fault.samples)
+                cases[new_number] = Case(
+                    batch, fault.member, fault.why, is_fatal, fault.is_measured
+                )
+                number_of.update(dict.fromkeys(fault.samples, new_number))
+        return list(cases.values())
+
+    def _is_second_failure(self, case: Case, fault: Fault, members: Sequence[MemberId]) -> bool:
+        """Return whether the fault shows that the case's batch is bad (B3)."""
+        if fault.member.replica_id != case.member.replica_id:
+            return True
+        # The same machine proves less, so it counts only where there is no other.
+        return list(members) == [fault.member] and not fault.is_fatal
+
+    def _cases_to_set_aside(self, members: Sequence[MemberId]) -> list[Case]:
+        """Return the fatal cases whose trial could end all holders of the state (B4)."""
+        fatal = [case for case in self.cases if case.is_fatal]
+        staying = len(members) - len(self._bad_machines(members))
+        return fatal[max(0, staying - 1) :]
+
+    def _skip_untried(self, ruling: Ruling, members: Sequence[MemberId]) -> None:
+        if len(members) > 1:
+            return
+        for case in self._cases_to_set_aside(members):
+            self.cases.remove(case)
+            why = (
+                f"failed on group {case.member.replica_id} ({case.why}), and only the last group "
+                "was left to try it"
+            )
+            ruling.skips.append(Skip(samples_of(case.batch), why, is_fatal=True))
+
+    # ---- machines
+
+    def _bad_machines(self, members: Sequence[MemberId]) -> dict[MemberId, str]:
+        """Return the members to leave out (B5). That is never all of them."""
+        present = set(members)
+        self.strikes = [strike for strike in self.strikes if strike.member in present]
+        counts = collections.Counter(strike.member for strike in self.strikes)
+        bad = {
+            member: f"it has failed {count} times with batches that have passed on other groups"
+            for member, count in counts.items()
+            if count >= STRIKES_MAX
+        }
+        if self.sole_failures >= SOLE_FAILURES_MAX and self.sole_failer in present:
+            bad[self.sole_failer] = (
+                f"it alone has failed, in {self.sole_failures} attempts in a row"
+            )
+        return bad if len(bad) < len(present) else {}
+
+    # ---- limits (B6)
+
+    def _count_abort(self, ruling: Ruling, testimonies: Sequence[Testimony]) -> None:
+        troubled = [each for each in testimonies if each.is_troubled]
+        if not troubled:
+            return
+        reasons = {fault.member: fault.why for fault in ruling.faults if not fault.is_fatal}
+        if not reasons and any(each.has_overflowed for each in troubled):
+            why = f"{NOT_FINITE}, and the script has left step() out"
+            reasons = {each.member: why for each in first_not_finite(testimonies)}
+        ruling.abort = _why_aborted(reasons) if reasons else troubled[0].why
+        sole_failer = next(iter(reasons)) if len(reasons) == 1 else None
+        # A batch that is skipped explains the failures so far.
+        goes_on = sole_failer == self.sole_failer and not ruling.skips
+        self.sole_failures = self.sole_failures + 1 if goes_on else 1
+        self.sole_failer = sole_failer
+        self.aborts_in_a_row += 1
+        if self.aborts_in_a_row >= ABORTS_IN_A_ROW_MAX:
+            ruling.stop = (
+                f"{self.aborts_in_a_row} attempts in a row have aborted. The last: {ruling.abort}. "
+                "If every batch fails, the weights may be bad: `everstep rollback` goes back"
+            )
+
+    def _count_skips(self, ruling: Ruling, max_skips: int) -> None:
+        if not ruling.skips or ruling.stop:
+            return
+        if self.skips < max_skips:
+            self.skips += 1
+            return
+        ruling.stop = (
+            f"a batch is bad, and max_skips={max_skips} allows no further skip. Repair the data, "
+            "or raise es.Manager(max_skips=...) or EVERSTEP_MAX_SKIPS"
+        )
+
+
+def _why_skipped(case: Case, fault: Fault) -> str:
+    first = case.member.replica_id
+    second = fault.member.replica_id
+    where = (
+        f"twice on group {first}" if first == second else f"on group {first} and on group {second}"
+    )
+    return f"failed {where} ({fault.why})"
+
+
+def _why_aborted(reasons: dict[MemberId, str]) -> str:
+    member, why = next(iter(reasons.items()))
+    others = f" (and {len(reasons) - 1} more)" if len(reasons) > 1 else ""
+    return f"group {member.replica_id}{others}: {why}"

@@ -1,0 +1,29 @@
+"""The deaths that a member has heard of from the lighthouse, and will report in an inquiry."""
+
+import dataclasses
+from collections.abc import Collection
+
+from everstep.core.batches.evidence import Death
+from everstep.core.types import BoundedDict, MemberId
+
+# One cause may end most groups of a job within a step.
+DEATHS_KEPT_MAX = 4096
+
+
+@dataclasses.dataclass
+class DeathReports:
+    _deaths: dict[MemberId, Death] = dataclasses.field(
+        default_factory=lambda: BoundedDict(DEATHS_KEPT_MAX)
+    )
+
+    def note(self, death: Death) -> None:
+        """Keep the most exact report on a member's death."""
+        if death.batch is not None or death.member not in self._deaths:
+            self._deaths[death.member] = death
+
+    def take(self, absent: Collection[str]) -> list[Death]:
+        """Return the deaths that name their batch, and those of `absent` members, each once."""
+        known = [
+            it for it in self._deaths.values() if it.batch is not None or str(it.member) in absent
+        ]
+        return [self._deaths.pop(death.member) for death in known]

@@ -1,0 +1,197 @@
+"""What the ranks tell each other in an inquiry, and who is at fault by that (B1)."""
+
+import enum
+import hashlib
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from everstep.core.types import MemberId
+
+# A sample is the name of its source, and a number that only this source understands.
+Sample = tuple[str, int]
+# No batch has more samples in a row. The limit keeps a damaged message from filling the memory.
+SPAN_MAX = 1 << 24
+
+NOT_FINITE = "its gradients are not finite"
+_DREW_MORE = "its script has passed over a batch, and those of the group's other ranks have not"
+
+
+class Span(msgspec.Struct, frozen=True, array_like=True):
+    """The samples of one source from `start` up to, but without, `stop`."""
+
+    source: str
+    start: int
+    stop: int
+
+
+# Samples travel in this form, since most of them are consecutive.
+Batch = tuple[Span, ...]
+
+
+def batch_of(samples: Iterable[Sample]) -> Batch:
+    spans: list[Span] = []
+    for source, number in sorted(set(samples)):
+        is_next = spans and (spans[-1].source, spans[-1].stop) == (source, number)
+        start = spans.pop().start if is_next else number
+        spans.append(Span(source, start, number + 1))
+    return tuple(spans)
+
+
+def samples_of(batch: Batch) -> set[Sample]:
+    return {
+        (span.source, number)
+        for span in batch
+        for number in range(span.start, span.stop)[:SPAN_MAX]
+    }
+
+
+class Death(msgspec.Struct, frozen=True, tag="death"):
+    """A member has raised, hung, crashed or run out of memory, so its batch may be the cause.
+
+    A kill or the loss of a node says nothing against a batch, and is no such death.
+    """
+
+    member: MemberId
+    why: str
+    # What it held, or None if it could not tell. The survivors then work out what it was dealt.
+    batch: Batch | None = None
+
+
+class Objection(enum.IntEnum):
+    """Why a rank has voted no."""
+
+    NONE = 0
+    # The script has not called `step()`. A GradScaler does that after an overflow.
+    NO_STEP = 1
+    # Everstep itself objects, for a reason that says nothing against a batch.
+    OTHER = 2
+    # The averaged gradients are not finite, whichever group has caused that.
+    BAD_AVERAGE = 3
+    # The script has called `report_error`.
+    REPORTED = 4
+    # This rank has drawn more batches than another rank of its group.
+    DREW_MORE = 5
+
+
+class Testimony(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What one rank knows of the latest attempt, and of the open cases."""
+
+    member: MemberId
+    # The rank's setting. The lowest one counts, so that all members come to one ruling.
+    max_skips: int
+    # The `checksum_of` the members with which the attempt has begun.
+    begun_among: bytes = b""
+    objection: Objection = Objection.NONE
+    why: str = ""
+    # The batches that the rank has put into the attempt, in the order of their draws.
+    held: tuple[Batch, ...] = ()
+    # The indices of those that have caused the trouble, if the rank can tell.
+    blamed: tuple[int, ...] = ()
+    # The first reduced backward pass in which its own gradients were not finite, counted from 1.
+    bad_pass: int = 0
+    deaths: tuple[Death, ...] = ()
+    # The samples of open cases that are no longer to be drawn, as after their commit.
+    settled: Batch = ()
+    # The script's loop can neither go on nor end without what is set aside.
+    is_blocked: bool = False
+
+    @property
+    def samples(self) -> set[Sample]:
+        return {sample for batch in self.held for sample in samples_of(batch)}
+
+    @property
+    def blamed_samples(self) -> set[Sample]:
+        blamed = {sample for index in self.blamed for sample in samples_of(self.held[index])}
+        return blamed or self.samples
+
+    @property
+    def has_overflowed(self) -> bool:
+        return self.objection is Objection.NO_STEP and self.bad_pass > 0
+
+    @property
+    def is_troubled(self) -> bool:
+        """Whether something went wrong. A script may well make passes without a step."""
+        return self.objection > Objection.NO_STEP or self.has_overflowed
+
+
+def of_group(ranks: Sequence[Testimony], suspects: set[Sample]) -> list[Testimony]:
+    """Return those testimonies of a group's ranks that the other groups need to hear."""
+    fewest = min((len(each.held) for each in ranks if each.held), default=0)
+    relevant = []
+    for each in ranks:
+        testimony = each
+        if len(each.held) > fewest and each.objection < Objection.BAD_AVERAGE:
+            # The script has trained on its last batch at least.
+            blamed = tuple(range(len(each.held) - 1))
+            testimony = msgspec.structs.replace(
+                each, objection=Objection.DREW_MORE, why=_DREW_MORE, blamed=blamed
+            )
+        has_news = each.bad_pass or each.deaths or each.settled or each.is_blocked
+        if testimony.is_troubled or has_news or not suspects.isdisjoint(each.samples):
+            relevant.append(testimony)
+    return relevant
+
+
+def checksum_of(members: Iterable[MemberId]) -> bytes:
+    names = " ".join(sorted(map(str, members)))
+    return hashlib.blake2b(names.encode(), digest_size=8).digest()
+
+
+def without_hearsay(testimony: Testimony) -> Testimony:
+    """Return what a testimony proves if a member of its attempt may be missing.
+
+    A NaN of that member has made all others object. So their batches have neither failed nor
+    passed.
+    """
+    if not testimony.is_troubled or testimony.bad_pass == 1:
+        return testimony
+    return msgspec.structs.replace(
+        testimony, objection=Objection.OTHER, held=(), blamed=(), bad_pass=0
+    )
+
+
+class Fault(NamedTuple):
+    """A group has failed with these samples. There are none if the script has its own loader."""
+
+    member: MemberId
+    why: str
+    samples: set[Sample]
+    is_fatal: bool = False
+    # Everstep has seen wrong numbers. Otherwise there is only the script's word for the fault.
+    is_measured: bool = False
+
+
+def faults_in(testimonies: Sequence[Testimony]) -> list[Fault]:
+    """Return a fault for each group that has caused the abort, and one for each death."""
+    faults: dict[MemberId, Fault] = {}
+    for each in _culprits(testimonies):
+        is_traced = each.bad_pass and each.objection is not Objection.REPORTED
+        is_measured = each.bad_pass > 0 or each.objection is Objection.BAD_AVERAGE
+        first = Fault(
+            each.member, NOT_FINITE if is_traced else each.why, set(), is_measured=is_measured
+        )
+        faults.setdefault(each.member, first).samples.update(each.blamed_samples)
+    deaths = {death.member: death for each in testimonies for death in each.deaths}
+    fatal = [
+        Fault(it.member, it.why, samples_of(it.batch or ()), is_fatal=True)
+        for it in deaths.values()
+    ]
+    return [*faults.values(), *fatal]
+
+
+def _culprits(testimonies: Sequence[Testimony]) -> list[Testimony]:
+    objectors = [each for each in testimonies if each.objection >= Objection.BAD_AVERAGE]
+    origins = first_not_finite(testimonies)
+    if not objectors or not origins:
+        return objectors
+    # One group's NaN makes all object. And it may have reached all ranks of that group, of which
+    # the script may know the right one.
+    return [each for each in origins if each.objection is Objection.REPORTED] or origins
+
+
+def first_not_finite(testimonies: Sequence[Testimony]) -> list[Testimony]:
+    """Return the ranks at which a NaN has begun. Later passes add to an average that has it."""
+    first = min((each.bad_pass for each in testimonies if each.bad_pass), default=None)
+    return [each for each in testimonies if each.bad_pass == first]

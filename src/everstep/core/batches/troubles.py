@@ -1,0 +1,17 @@
+"""What a member's heartbeats tell people of aborts, skipped batches and divergence."""
+
+import msgspec
+
+
+class Troubles(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    # The number of the step that has aborted most recently, and the reason.
+    last_abort: tuple[int, str] | None = None
+    # How often the job has skipped batches, and a sentence on each of the latest.
+    skips: int = 0
+    skipped: tuple[str, ...] = ()
+    # The samples that wait for a second group to return.
+    set_aside: str = ""
+    # The step that has made the weights infinite or NaN, or 0.
+    diverged_at: int = 0
+    # This group's own gradients were not finite in that step.
+    is_origin: bool = False

@@ -1,0 +1,74 @@
+"""Works out from the members' heartbeats what the job has aborted or skipped, and if it diverged."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from everstep.core.batches.troubles import Troubles
+from everstep.core.types import MemberId
+
+TEXT_CHARS_MAX = 1000
+SKIPPED_MAX = 5
+ORIGINS_MAX = 8
+
+
+class JobTroubles:
+    """The troubles of one history."""
+
+    def __init__(self) -> None:
+        self._last_abort: tuple[int, str] | None = None
+        self._latest = Troubles()
+        self._diverged_at = 0
+        # The groups that have reported that divergence, and whether it has begun with each.
+        self._witnesses: dict[MemberId, bool] = {}
+
+    def heard(self, member: MemberId, troubles: Troubles) -> None:
+        abort = troubles.last_abort
+        if abort is not None and (self._last_abort is None or abort[0] >= self._last_abort[0]):
+            self._last_abort = abort
+        if troubles.skips >= self._latest.skips:
+            self._latest = troubles
+        step = troubles.diverged_at
+        # A group that joins a diverged job takes its own first step for the one, and is ignored.
+        if step and (not self._witnesses or step < self._diverged_at):
+            self._diverged_at = step
+            self._witnesses = {}
+        if step and step == self._diverged_at:
+            self._witnesses[member] = troubles.is_origin
+        elif not step and member in self._witnesses:
+            # The script has restored its weights.
+            self._witnesses = {}
+
+    def status(self) -> dict[str, object]:
+        """Return entries of the job's summary, as plain JSON values."""
+        abort = self._last_abort
+        origins = sorted(it.replica_id for it, is_origin in self._witnesses.items() if is_origin)
+        diverged = {"step": self._diverged_at, "groups": origins[:ORIGINS_MAX]}
+        return {
+            "last_abort": abort and {"step": abort[0], "why": abort[1][:TEXT_CHARS_MAX]},
+            "skips": self._latest.skips,
+            "skipped": [text[:TEXT_CHARS_MAX] for text in self._latest.skipped[-SKIPPED_MAX:]],
+            "set_aside": self._latest.set_aside[:TEXT_CHARS_MAX],
+            "diverged": diverged if self._witnesses else None,
+        }
+
+
+def about_steps(summary: Mapping[str, Any]) -> list[str]:
+    """Return a sentence for each of those entries that has something to say."""
+    lines = []
+    if diverged := summary.get("diverged"):
+        groups = diverged["groups"]
+        origin = (
+            f", from group{'s' if len(groups) > 1 else ''} {', '.join(groups)}" if groups else ""
+        )
+        lines.append(
+            f"the job has diverged at step {diverged['step']:,}{origin}: its weights are not finite. "
+            "Go back to an earlier checkpoint (`everstep help bad-data`)"
+        )
+    if abort := summary.get("last_abort"):
+        lines.append(f"latest abort, at step {abort['step']:,}: {abort['why']}")
+    lines += summary.get("skipped", ())
+    if summary.get("skips", 0) > 1:
+        lines.append(f"batches were skipped {summary['skips']} times in all")
+    if summary.get("set_aside"):
+        lines.append(f"set aside until another group is back: {summary['set_aside']}")
+    return lines

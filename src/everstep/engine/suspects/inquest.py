@@ -1,0 +1,224 @@
+"""Holds this rank's inquiries: gives its testimony, and carries out the ruling.
+
+All members must agree on whether an attempt has an inquiry, so that follows only from what they
+all know. One is due after an abort, after a step in a new quorum, and while a case is open. It is
+held before the attempt draws a batch or reduces anything. A healthy step has none.
+"""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import msgspec
+
+from everstep.core.batches.casebook import Casebook, Ruling
+from everstep.core.batches.evidence import (
+    Death,
+    Objection,
+    Sample,
+    Testimony,
+    batch_of,
+    checksum_of,
+    samples_of,
+)
+from everstep.core.types import MemberId, QuorumId
+from everstep.engine.member.runtime import MemberRuntime
+from everstep.engine.reductions.step_result import StepResult
+from everstep.engine.state.live_state import LiveState
+from everstep.engine.step.stepper import EndedAttempt, Stepper
+from everstep.engine.suspects.exchange import await_all, hear_all
+from everstep.engine.suspects.probes import AttemptProbes, Probes
+from everstep.engine.suspects.ruling_log import RulingLog
+from everstep.engine.suspects.sources import Dealer, Dealers
+from everstep.errors import CannotTrain, EverstepError, SuspectMachine, sendable_text
+from everstep.monitor.lost_peer import line_for_lost_peer
+
+
+class Complaint(NamedTuple):
+    """Why this rank votes no."""
+
+    objection: Objection
+    why: str
+    # The index of the batch that the script was busy with, if that is certain.
+    blamed: tuple[int, ...] = ()
+
+
+NO_COMPLAINT = Complaint(Objection.NONE, "")
+
+
+class _Shared(msgspec.Struct):
+    """What is the same on all ranks, and a part of the job's state."""
+
+    casebook: Casebook = msgspec.field(default_factory=Casebook)
+    is_due: bool = False
+    # The quorum that has made the last reduction of the latest step.
+    quorum_id: QuorumId | None = None
+    skipped: list[str] = []
+
+
+class _Order(NamedTuple):
+    """The ruling of the current attempt, and the sources that have carried it out."""
+
+    ruling: Ruling
+    step: int
+    members: tuple[MemberId, ...]
+    done: set[str]
+
+
+class Inquest:
+    """Lives as long as the Engine. Only the training thread and autograd's use it, one at a time."""
+
+    def __init__(self, live_state: LiveState, max_skips: int, is_main: Callable[[], bool]) -> None:
+        self._live_state = live_state
+        self._max_skips = max_skips
+        self.probes = Probes()
+        self._dealers = Dealers()
+        self._log = RulingLog(self._dealers, is_main)
+        self._shared = _Shared()
+        # Whether `hold` has something to do.
+        self.has_work = False
+        self._order: _Order | None = None
+        # This rank's account of the latest attempt, and what that dealt to members who are gone.
+        self._testimony: Testimony | None = None
+        self._dealt_to_absent: dict[str, set[Sample]] = {}
+
+    def add_source(self, name: str, dealer: Dealer) -> None:
+        self._dealers.by_name[name] = dealer
+        # A joiner's script may make a source after the inquiry, with a state from before it.
+        self.has_work |= self._order is not None
+
+    def manager_starts(self) -> None:
+        self._replace(_Shared(self._shared.casebook.for_new_history()))
+
+    def _replace(self, shared: _Shared) -> None:
+        self._shared = shared
+        self.has_work = shared.is_due
+        self._order = None
+        self._testimony = None
+        self._dealt_to_absent = {}
+
+    # ---- the end of an attempt
+
+    def step_decided(
+        self,
+        decision: StepResult,
+        attempt: EndedAttempt,
+        complaint: Complaint,
+        probes: AttemptProbes,
+    ) -> None:
+        """Note what an inquiry will need. Call this before the sources move on."""
+        shared = self._shared
+        if decision.committed:
+            shared.casebook.step_committed()
+        is_usual = decision.committed and attempt.reduced_in == shared.quorum_id
+        shared.quorum_id = attempt.reduced_in
+        self.has_work = shared.is_due = not is_usual or bool(shared.casebook.cases)
+        self._order = None
+        if not shared.is_due:
+            return
+        self._dealt_to_absent = self._dealers.dealt_to_others(attempt.reduced_by)
+        held = self._dealers.held(only_reduced=True)
+        bad_pass = 0 if decision.committed else probes.first_bad_pass()
+        blamed = probes.bad_batch(len(held)) if bad_pass else ()
+        self._testimony = Testimony(
+            member=attempt.begun.member,
+            max_skips=self._max_skips,
+            begun_among=checksum_of(attempt.begun.members),
+            objection=complaint.objection,
+            why=sendable_text(complaint.why),
+            held=held,
+            blamed=tuple(index for index in blamed or complaint.blamed if index < len(held)),
+            bad_pass=bad_pass,
+        )
+
+    def script_ends(
+        self, error: BaseException | None, runtime: MemberRuntime, blamed: tuple[int, ...]
+    ) -> None:
+        """If the script's own exception ends it, name the batch that this rank held."""
+        self._log.script_ends(runtime)
+        if (
+            not isinstance(error, Exception)
+            or isinstance(error, EverstepError)
+            or line_for_lost_peer(error)
+        ):
+            return
+        held = self._dealers.held(only_reduced=False)
+        busy_with = [held[index] for index in blamed if index < len(held)] or held
+        samples = self._dealers.unreadable() or {
+            it for batch in busy_with for it in samples_of(batch)
+        }
+        why = sendable_text(f"{type(error).__name__}: {error}")
+        if samples:
+            runtime.log.warning("this rank ends with %s: %s", self._dealers.describe(samples), why)
+        runtime.note_own_death(Death(runtime.view().member, why, batch_of(samples)))
+
+    # ---- the inquiry
+
+    def hold(self, runtime: MemberRuntime, stepper: Stepper) -> None:
+        """Hold the inquiry of an attempt that has begun. Raises CannotTrain or SuspectMachine."""
+        self.has_work = False
+        self._live_state.load_late()
+        if self._shared.is_due:
+            self._shared.is_due = False
+            self._hear(runtime, stepper)
+        if (order := self._order) is not None:
+            for name in self._dealers.by_name.keys() - order.done:
+                self._dealers.carry_out(name, order.ruling, order.step, order.members)
+                order.done.add(name)
+
+    def _hear(self, runtime: MemberRuntime, stepper: Stepper) -> None:
+        begun = stepper.current_beginning()
+        step = begun.attempt_id.step + 1
+        casebook = self._shared.casebook
+        suspects = casebook.suspects
+        own = self._testify(runtime, begun.member, suspects)
+        hearing = hear_all(own, suspects, runtime, stepper)
+        if hearing is None:
+            return
+        ruling = casebook.hear(hearing.testimonies, hearing.members)
+        self._log.note(ruling, step, runtime)
+        runtime.status.note_troubles(skips=casebook.skips)
+        if ruling.stop or ruling.left_out:
+            await_all(stepper)
+        if ruling.stop:
+            why = self._log.why_stopped(ruling, step)
+            if runtime.group_rank == 0:
+                runtime.log.error("%s", why)
+            raise CannotTrain(why)
+        if begun.member in ruling.left_out:
+            runtime.steps_file.disown_steps(begun.attempt_id.step)
+            raise SuspectMachine(
+                f"this group is left out: {ruling.left_out[begun.member]}. Test its GPUs and its memory"
+            )
+        self.probes.is_trial = any(case.is_measured for case in ruling.trials)
+        staying = tuple(member for member in hearing.members if member not in ruling.left_out)
+        self._order = _Order(ruling, step, staying, done=set())
+
+    def _testify(self, runtime: MemberRuntime, me: MemberId, suspects: set[Sample]) -> Testimony:
+        dealers = self._dealers
+        deaths = []
+        for death in runtime.take_deaths(self._dealt_to_absent):
+            if death.batch is None:
+                held = self._dealt_to_absent.get(str(death.member), set())
+            else:
+                held = samples_of(death.batch)
+            deaths.append(Death(death.member, death.why, batch_of(dealers.pending(held))))
+        return msgspec.structs.replace(
+            self._testimony or Testimony(member=me, max_skips=self._max_skips),
+            deaths=tuple(deaths),
+            settled=batch_of(suspects - dealers.pending(suspects)),
+            is_blocked=any(dealer.is_blocked for dealer in dealers.by_name.values()),
+        )
+
+    # ---- what a joiner fetches, and a checkpoint holds
+
+    def state(self) -> str:
+        self._shared.skipped = self._log.skipped
+        return msgspec.json.encode(self._shared).decode()
+
+    def load_state(self, state: str | None) -> None:
+        """`state` is None if release 0.3 or an older one has saved the job's state."""
+        shared = msgspec.json.decode(state, type=_Shared) if state else _Shared(is_due=True)
+        self._log.skipped = shared.skipped
+        if self._live_state.is_from_checkpoint:
+            shared = _Shared(shared.casebook.for_new_history(), is_due=True)
+        self._replace(shared)

@@ -1,0 +1,64 @@
+"""Puts the rulings of inquiries into sentences, for the log and the job's status."""
+
+from collections.abc import Callable
+
+from everstep.core.batches.casebook import Ruling
+from everstep.core.batches.evidence import Sample
+from everstep.engine.member.runtime import MemberRuntime
+from everstep.engine.suspects.sources import Dealers
+
+# A thousand groups may fail in one step.
+FAULTS_LOGGED_MAX = 3
+SKIPS_SHOWN_MAX = 3
+
+
+class RulingLog:
+    """Only the main rank logs, since all ranks come to the same rulings."""
+
+    def __init__(self, dealers: Dealers, is_main: Callable[[], bool]) -> None:
+        self._describe = dealers.describe
+        self._is_main = is_main
+        # A sentence on each of the job's latest skips. Joiners fetch these with the state.
+        self.skipped: list[str] = []
+        self._set_aside: set[Sample] = set()
+
+    def note(self, ruling: Ruling, step: int, runtime: MemberRuntime) -> None:
+        """`step` is the number of the step that is being attempted."""
+        lines = []
+        for fault in ruling.faults[:FAULTS_LOGGED_MAX]:
+            who = f"step {step}: group {fault.member.replica_id}"
+            held = f" with {self._describe(fault.samples)}" if fault.samples else ""
+            lines.append(f"{who} has {'died' if fault.is_fatal else 'failed'}{held}: {fault.why}")
+        if not ruling.stop:
+            skipped = [
+                f"skipped at step {step}: {self._describe(it.samples)}, which {it.why}"
+                for it in ruling.skips
+            ]
+            self.skipped = [*self.skipped, *skipped][-SKIPS_SHOWN_MAX:]
+            lines += skipped
+        if new := ruling.set_aside - self._set_aside:
+            lines.append(f"set aside until another group is back: {self._describe(new)}")
+        self._set_aside = ruling.set_aside
+        lines += [
+            f"group {it.replica_id} is left out: {why}" for it, why in ruling.left_out.items()
+        ]
+        if self._is_main():
+            for line in lines:
+                runtime.log.warning("%s", line)
+        if ruling.abort:
+            runtime.status.note_troubles(last_abort=(step, ruling.abort))
+        set_aside = self._describe(ruling.set_aside) if ruling.set_aside else ""
+        runtime.status.note_troubles(skipped=tuple(self.skipped), set_aside=set_aside)
+
+    def why_stopped(self, ruling: Ruling, step: int) -> str:
+        named = [
+            f". The batch: {self._describe(it.samples)}, which {it.why}" for it in ruling.skips[:1]
+        ]
+        return f"the job cannot make step {step}: {ruling.stop}{''.join(named)}"
+
+    def script_ends(self, runtime: MemberRuntime) -> None:
+        if self._set_aside and self._is_main():
+            text = (
+                "not trained on: %s. A group has died with this batch, and none was back to try it"
+            )
+            runtime.log.warning(text, self._describe(self._set_aside))

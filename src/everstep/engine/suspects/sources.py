@@ -1,0 +1,125 @@
+"""What an inquiry asks of the script's samplers and loaders, and has them do."""
+
+import itertools
+from collections.abc import Collection, Iterable, Sequence
+from typing import Protocol
+
+from everstep.core.batches.casebook import Ruling
+from everstep.core.batches.dealing import reordered
+from everstep.core.batches.evidence import Batch, Sample, batch_of, samples_of
+from everstep.core.types import MemberId
+
+# Logs and the status name this much of a batch. The source's state has all of a skipped one.
+NAMES_CHARS_MAX = 600
+# A testimony has room for this many batches of each source. A step with more blames its latest.
+HELD_MAX = 1024
+
+
+class Dealer(Protocol):
+    """How one source deals out its samples, each of which has a number. Members are given as text."""
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether nothing is left to draw but what is set aside, so that the loop cannot end."""
+
+    def held(self, *, only_reduced: bool) -> list[list[int]]:
+        """Return the uncommitted batches that this rank's script has got."""
+
+    def unreadable(self) -> list[int]:
+        """Return the batch whose reading has just raised an exception, if it is this source's."""
+
+    def dealt_to_others(self, present: Collection[str]) -> dict[str, list[int]]:
+        """Return what the step at hand has dealt to each member that is not among `present`."""
+
+    def is_pending(self, number: int) -> bool:
+        """Return whether the sample is neither committed nor skipped."""
+
+    def describe(self, numbers: Sequence[int]) -> str:
+        """Return the words by which the user knows these samples."""
+
+    def skip(self, numbers: Sequence[int], step: int, why: str, *, is_fatal: bool) -> None: ...
+
+    def set_aside(self, numbers: Sequence[int]) -> None:
+        """Keep exactly these samples from being drawn."""
+
+    def order(self, members: Sequence[str]) -> list[str]:
+        """Return the groups in the order in which the step at hand deals to them."""
+
+    def place_of(self, number: int, groups: int) -> int | None:
+        """Return the index in that order of the group that will draw the sample, if any will."""
+
+    def reorder(self, order: list[str]) -> None: ...
+
+
+class Dealers:
+    """The dealers of all sources, by the sources' names."""
+
+    def __init__(self) -> None:
+        self.by_name: dict[str, Dealer] = {}
+
+    def held(self, *, only_reduced: bool) -> tuple[Batch, ...]:
+        """Return this rank's batches. The n-th has the n-th draw from each source."""
+        by_source = [
+            [
+                batch_of(_named(name, numbers))
+                for numbers in dealer.held(only_reduced=only_reduced)[-HELD_MAX:]
+            ]
+            for name, dealer in self.by_name.items()
+        ]
+        return tuple(sum(draw, ()) for draw in itertools.zip_longest(*by_source, fillvalue=()))
+
+    def unreadable(self) -> set[Sample]:
+        return {it for name, each in self.by_name.items() for it in _named(name, each.unreadable())}
+
+    def dealt_to_others(self, present: Iterable[MemberId]) -> dict[str, set[Sample]]:
+        names = set(map(str, present))
+        dealt: dict[str, set[Sample]] = {}
+        for name, dealer in self.by_name.items():
+            for member, numbers in dealer.dealt_to_others(names).items():
+                dealt.setdefault(member, set()).update(_named(name, numbers))
+        return dealt
+
+    def pending(self, samples: set[Sample]) -> set[Sample]:
+        """Return the samples still to be drawn. A joiner's script may have yet to make a source."""
+        dealers = self.by_name
+        return {
+            (name, it)
+            for name, it in samples
+            if name not in dealers or dealers[name].is_pending(it)
+        }
+
+    def describe(self, samples: set[Sample]) -> str:
+        texts = []
+        for name, dealer in self.by_name.items():
+            if numbers := _numbers_in(name, samples):
+                of_source = f" of {name!r}" if len(self.by_name) > 1 else ""
+                texts.append(dealer.describe(numbers) + of_source)
+        text = " and ".join(texts) or "a batch"
+        return text if len(text) <= NAMES_CHARS_MAX else f"{text[:NAMES_CHARS_MAX]}…"
+
+    def carry_out(self, name: str, ruling: Ruling, step: int, members: Sequence[MemberId]) -> None:
+        """Have this source skip, set aside and deal as the ruling says."""
+        dealer = self.by_name[name]
+        for skip in ruling.skips:
+            if numbers := _numbers_in(name, skip.samples):
+                dealer.skip(numbers, step, skip.why, is_fatal=skip.is_fatal)
+        dealer.set_aside(_numbers_in(name, ruling.set_aside))
+        if not ruling.trials:
+            return
+        order = dealer.order(list(map(str, members)))
+        failed_at: dict[int, set[str]] = {}
+        for case in ruling.trials:
+            numbers = _numbers_in(name, samples_of(case.batch))
+            place = dealer.place_of(numbers[0], len(order)) if numbers else None
+            if place is not None:
+                failed_at.setdefault(place, set()).add(case.member.replica_id)
+        if (new_order := reordered(order, failed_at, members)) != order:
+            dealer.reorder(new_order)
+
+
+def _named(source: str, numbers: Iterable[int]) -> list[Sample]:
+    return [(source, number) for number in numbers]
+
+
+def _numbers_in(source: str, samples: set[Sample]) -> list[int]:
+    return sorted(number for name, number in samples if name == source)

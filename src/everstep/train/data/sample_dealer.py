@@ -1,0 +1,67 @@
+"""A DistributedSampler's part in inquiries. It knows a sample by its position.
+
+The protocol `Dealer` in engine/suspects/sources.py describes the methods.
+"""
+
+from collections.abc import Collection, Sequence
+
+from everstep.core.batches.sample_stream import slots_of
+from everstep.train.data.rank_blocks import RankBlocks
+from everstep.train.data.sample_order import SampleOrder
+from everstep.train.data.sampler_progress import SamplerProgress
+from everstep.train.data.skipped import SkippedSamples
+
+
+class SampleDealer:
+    # An epoch ends without what is set aside, and a later one makes up for it.
+    is_blocked = False
+
+    def __init__(self, progress: SamplerProgress, blocks: RankBlocks, order: SampleOrder) -> None:
+        self._progress = progress
+        self._blocks = blocks
+        self._order = order
+
+    def held(self, *, only_reduced: bool) -> list[list[int]]:
+        return self._blocks.reduced if only_reduced else self._blocks.used
+
+    def unreadable(self) -> list[int]:
+        return self._blocks.unreadable
+
+    def dealt_to_others(self, present: Collection[str]) -> dict[str, list[int]]:
+        return self._blocks.dealt_to_others(present)
+
+    def is_pending(self, number: int) -> bool:
+        return self._progress.stream.is_pending(number)
+
+    def describe(self, numbers: Sequence[int]) -> str:
+        indices = ", ".join(map(str, self._indices(numbers)))
+        return f"samples {indices}" if len(numbers) > 1 else f"sample {indices}"
+
+    def _indices(self, positions: Sequence[int]) -> list[int]:
+        return sorted(map(self._order.index, positions))
+
+    def skip(self, numbers: Sequence[int], step: int, why: str, *, is_fatal: bool) -> None:  # noqa: ARG002
+        record = SkippedSamples(step, self._indices(numbers), why)
+        self._progress.skip(set(numbers), record, self._blocks.share)
+        self._blocks.deal_again()
+
+    def set_aside(self, numbers: Sequence[int]) -> None:
+        if numbers != self._progress.stream.aside:
+            self._progress.set_aside(set(numbers), self._blocks.share)
+            self._blocks.deal_again()
+
+    def order(self, members: Sequence[str]) -> list[str]:
+        return slots_of(self._progress.contributors, members)
+
+    def place_of(self, number: int, groups: int) -> int | None:
+        before = self._progress.stream.place_of(number)
+        if before is None:
+            return None
+        share = self._blocks.share
+        slots = groups * share.total
+        block = before // self._progress.batch_size
+        return block % self._progress.step_blocks(slots, share) % slots // share.total
+
+    def reorder(self, order: list[str]) -> None:
+        self._progress.contributors = order
+        self._blocks.deal_again()

@@ -1,0 +1,130 @@
+"""A ShardedLoader's part in inquiries. Its "samples" are whole batch sets of a shard.
+
+A shard can only be read in order. So to try a batch elsewhere, two groups exchange their shards,
+and to set a batch aside is to set its shard aside.
+
+The protocol `Dealer` in engine/suspects/sources.py describes the methods.
+"""
+
+import itertools
+import os
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import NamedTuple
+
+from everstep.core.batches.sample_stream import slots_of
+from everstep.train.data.shard_queue import NO_SHARD, ShardQueue, batch_after
+from everstep.train.data.skipped import SkippedBatch
+
+# A sample's number is its shard times this, plus its batch.
+_BATCHES_MAX = 1 << 36
+_SHARD_NAME_CHARS_MAX = 200
+
+
+class Reading(NamedTuple):
+    """What this rank has done in the step at hand."""
+
+    # The member of each slot.
+    readers: Sequence[str]
+    ranks: int
+    # How many batches it has drawn from each shard of its path, and how many of those are reduced.
+    drawn: Mapping[int, int]
+    reduced: Mapping[int, int]
+    # The shard whose next batch has just failed to be read, if any.
+    unreadable: int | None
+
+
+class ShardDealer:
+    def __init__(
+        self,
+        queue: ShardQueue,
+        shards: Sequence[object],
+        reading: Callable[[], Reading],
+        plan_again: Callable[[], None],
+    ) -> None:
+        """`plan_again` tells the loader that the queue has changed."""
+        self._queue = queue
+        self._shards = shards
+        self._reading = reading
+        self._plan_again = plan_again
+
+    @property
+    def is_blocked(self) -> bool:
+        queue = self._queue
+        return (
+            bool(queue.aside)
+            and queue.next >= queue.shards
+            and queue.begun.keys() <= {*queue.aside}
+        )
+
+    def _next_numbers(self, shard: int, count: int) -> list[int]:
+        first = self._queue.begun.get(shard, 0)
+        skipped = self._queue.skipped_by_shard().get(shard, ())
+        return [shard * _BATCHES_MAX + batch_after(first, draw, skipped) for draw in range(count)]
+
+    def held(self, *, only_reduced: bool) -> list[list[int]]:
+        reading = self._reading()
+        counts = reading.reduced if only_reduced else reading.drawn
+        return [[it] for shard, count in counts.items() for it in self._next_numbers(shard, count)]
+
+    def unreadable(self) -> list[int]:
+        reading = self._reading()
+        shard = reading.unreadable
+        return [] if shard is None else self._next_numbers(shard, reading.drawn[shard] + 1)[-1:]
+
+    def dealt_to_others(self, present: Collection[str]) -> dict[str, list[int]]:
+        reading = self._reading()
+        # Another group has drawn about as often as this one, and has read one batch ahead.
+        count = max(1, sum(reading.reduced.values())) + 1
+        paths = self._queue.paths(len(reading.readers)) if reading.readers else []
+        return {
+            reader: self._next_numbers(path[0], count)
+            for reader, path in zip(reading.readers, paths, strict=False)
+            if path and reader not in present
+        }
+
+    def is_pending(self, number: int) -> bool:
+        shard, batch = divmod(number, _BATCHES_MAX)
+        queue = self._queue
+        if shard not in queue.begun:
+            return queue.next <= shard < queue.shards
+        return batch >= queue.begun[shard] and batch not in queue.skipped_by_shard().get(shard, ())
+
+    def describe(self, numbers: Sequence[int]) -> str:
+        ranks = self._reading().ranks
+        texts = []
+        for shard, of_shard in itertools.groupby(numbers, key=lambda it: it // _BATCHES_MAX):
+            batches = [it % _BATCHES_MAX * ranks + rank for it in of_shard for rank in range(ranks)]
+            given = self._shards[shard] if shard < len(self._shards) else None
+            name = (
+                f" ({str(given)[-_SHARD_NAME_CHARS_MAX:]})"
+                if isinstance(given, str | os.PathLike)
+                else ""
+            )
+            noun = "batches" if len(batches) > 1 else "batch"
+            texts.append(f"{noun} {', '.join(map(str, batches))} of shard {shard}{name}")
+        return " and ".join(texts)
+
+    def skip(self, numbers: Sequence[int], step: int, why: str, *, is_fatal: bool) -> None:
+        for number in numbers:
+            self._queue.skip(SkippedBatch(step, *divmod(number, _BATCHES_MAX), why, is_fatal))
+        self._plan_again()
+
+    def set_aside(self, numbers: Sequence[int]) -> None:
+        shards = sorted({number // _BATCHES_MAX for number in numbers})
+        if shards != self._queue.aside:
+            self._queue.set_aside(shards)
+            self._plan_again()
+
+    def order(self, members: Sequence[str]) -> list[str]:
+        return slots_of([*self._queue.readers], members)
+
+    def place_of(self, number: int, groups: int) -> int | None:
+        paths = self._queue.paths(groups)
+        return next(
+            (slot for slot, path in enumerate(paths) if number // _BATCHES_MAX in path), None
+        )
+
+    def reorder(self, order: list[str]) -> None:
+        shards = [*self._queue.readers.values()] + [NO_SHARD] * len(order)
+        self._queue.readers = dict(zip(order, shards, strict=False))
+        self._plan_again()

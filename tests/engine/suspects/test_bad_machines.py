@@ -1,0 +1,63 @@
+"""A fault that stays with its group is the machine's, and that group is left out."""
+
+import math
+
+import pytest
+import torch
+from torch import nn
+
+from tests.engine.suspects.spoilt import SOURCES, steps_of, train
+from tests.kit.groups import Processes, run_groups
+from tests.kit.loop import make_step, wrap
+
+
+def computes_nan(manager, group, kind, bad_rank):
+    def spoil(_):
+        return math.nan if manager.rank_name == bad_rank and manager.current_step() >= 1 else 1.0
+
+    return train(manager, *steps_of(manager, kind), spoil, skip_nonfinite=True)
+
+
+@pytest.mark.parametrize(
+    ("kind", "groups", "ranks"),
+    [*((kind, 2, 1) for kind in SOURCES), ("sampler", 3, 1), ("sampler", 2, 2)],
+)
+def test_a_group_that_computes_nan_is_left_out_and_no_sample_is_lost(kind, groups, ranks):
+    on = Processes(ranks=ranks, may_fail=True)
+    results = run_groups(groups, computes_nan, kind, f"0/{ranks - 1}", on=on)
+    assert any(
+        "SuspectMachine: this group is left out: it has failed 3 times" in it
+        for it in results[:ranks]
+    )
+    for training in results[ranks:]:
+        assert (training.untrained, training.skipped, training.aborts) == ([], [], 4)
+
+
+def has_its_own_loader(manager, group):
+    model, optimizer = wrap(manager, nn.Linear(2, 1), skip_nonfinite=True)
+    for step in manager.steps(5):
+        make_step(model, optimizer, torch.full((2,), math.nan if group and step >= 2 else 1.0))
+    return manager.current_step()
+
+
+def test_without_a_sampler_a_group_is_left_out_that_alone_fails_again_and_again():
+    stayed, left_out = run_groups(2, has_its_own_loader, on=Processes(may_fail=True))
+    assert stayed == 5
+    assert "it alone has failed, in 10 attempts in a row" in left_out
+
+
+def test_a_script_that_reports_an_error_now_and_then_keeps_its_group():
+    def script(manager, group):
+        draws = []
+
+        def spoil(batch):
+            draws.append(batch)
+            if group == 1 and len(draws) % 3 == 0:
+                manager.report_error(TimeoutError("a service is busy"))
+            return 1.0
+
+        return train(manager, *steps_of(manager, "sampler"), spoil)
+
+    for training in run_groups(2, script):
+        assert training.aborts > 6
+        assert training.untrained == []

@@ -1,0 +1,81 @@
+"""A batch that ends its group is tried once more, but never by the last holder of the state."""
+
+import math
+import multiprocessing
+
+import pytest
+
+import everstep as es
+from tests.engine.suspects.spoilt import BAD, BAD_BATCH, SOURCES, steps_of, train
+from tests.kit.groups import Crash, Processes, run_groups
+
+
+def read(index):
+    if index == BAD:
+        raise OSError("image file is truncated")
+
+
+def cannot_read(manager, group, kind, ranks=1, workers=0):
+    return train(manager, *steps_of(manager, kind, read, workers=workers), ranks=ranks)
+
+
+def survivors_of(results):
+    return [result for result in results if not isinstance(result, str)]
+
+
+@pytest.mark.parametrize("kind", SOURCES)
+def test_a_sample_that_cannot_be_read_ends_two_groups_and_costs_its_batch(kind):
+    (training,) = survivors_of(run_groups(3, cannot_read, kind, on=Processes(may_fail=True)))
+    assert training.untrained == training.skipped == BAD_BATCH
+
+
+def test_a_follower_that_raises_names_its_own_batch():
+    results = run_groups(3, cannot_read, "sampler", 2, on=Processes(ranks=2, may_fail=True))
+    assert [(it.untrained, it.skipped) for it in survivors_of(results)] == [
+        (BAD_BATCH, BAD_BATCH)
+    ] * 2
+
+
+def test_a_stream_that_cannot_be_read_past_a_batch_ends_there():
+    (training,) = survivors_of(run_groups(3, cannot_read, "streams", on=Processes(may_fail=True)))
+    assert (training.skipped, training.untrained) == (BAD_BATCH, list(range(76, 96)))
+
+
+@pytest.mark.parametrize("kind", SOURCES)
+def test_the_last_holder_of_the_state_trains_on_without_the_batch(kind):
+    (training,) = survivors_of(run_groups(2, cannot_read, kind, on=Processes(may_fail=True)))
+    assert training.untrained == BAD_BATCH
+    # The rest of a shard comes only after that batch, so it is given up when nothing else is left.
+    assert training.skipped == (BAD_BATCH if "shards" in kind else [])
+
+
+def is_killed_twice(manager, group, folder):
+    def spoil(batch):
+        kills = len(list(folder.iterdir()))
+        if BAD in batch and kills < 2:
+            (folder / str(kills)).touch()
+            raise Crash
+        return 1.0
+
+    return train(manager, *steps_of(manager, "sampler"), spoil)
+
+
+def test_a_kill_says_nothing_against_a_batch(tmp_path):
+    results = run_groups(3, is_killed_twice, tmp_path, on=Processes(), min_replicas=3)
+    assert [(training.untrained, training.skipped) for training in results] == [([], [])] * 3
+
+
+def test_an_error_in_a_batch_that_was_fetched_ahead_in_vain_ends_nobody():
+    def read_once(index):
+        if index == BAD + 4 and not flag.value:
+            flag.value = 1
+            raise OSError("this batch is stale by the time that it is delivered")
+
+    flag = multiprocessing.Value("b")
+    with es.Manager() as manager:
+        steps = steps_of(manager, "sampler", read_once, workers=1)
+        training = train(
+            manager, *steps, lambda it: math.nan if BAD in it else 1.0, skip_nonfinite=True
+        )
+    assert flag.value
+    assert training.untrained == BAD_BATCH

@@ -1,0 +1,47 @@
+"""A sample gives NaN on an emulated GPU."""
+
+import pytest
+
+from tests.gpu import EMULATED
+from tests.gpu.jobs import DEADLINE_S
+from tests.kit.agents import script, start_agent, stderr_of
+
+pytestmark = EMULATED
+
+SCRIPT = """
+import os, sys, torch
+import everstep as es
+
+torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+data = torch.ones(64, 4, dtype=getattr(torch, sys.argv[1]))
+data[18] = torch.nan
+with es.Manager(backend="nccl") as manager:
+    model = es.DistributedDataParallel(manager, torch.nn.Linear(4, 1).to("cuda", data.dtype))
+    sgd = torch.optim.SGD(model.parameters())
+    optimizer = es.Optimizer(manager, sgd, skip_nonfinite=sys.argv[2] == "skip")
+    sampler = es.DistributedSampler(manager, data, batch_size=2, shuffle=False)
+    for x in sampler.batches(torch.utils.data.DataLoader(data, batch_sampler=sampler)):
+        optimizer.zero_grad()
+        model(x.cuda()).sum().backward()
+        optimizer.step()
+"""
+
+
+def log_of(spawn, folder, ranks, *arguments):
+    options = ["--replica-groups", "2", "--nproc-per-node", str(ranks), "--no-standby"]
+    job = start_agent(spawn, folder, *options, script(folder, SCRIPT), *arguments, as_typed=True)
+    assert job.wait(DEADLINE_S) == 0, job.output()
+    return stderr_of(job)
+
+
+@pytest.mark.parametrize(("dtype", "ranks"), [("bfloat16", 1), ("float32", 2)])
+def test_its_batch_is_skipped(spawn, tmp_path, dtype, ranks):
+    log = log_of(spawn, tmp_path, ranks, dtype, "skip")
+    assert log.count("skipped at step") == 1
+    assert ": samples 18, 19, which failed on group" in log
+    assert "diverged" not in log
+
+
+def test_without_skipping_the_job_names_the_step_and_the_group(spawn, tmp_path):
+    log = log_of(spawn, tmp_path, 1, "float32", "commit")
+    assert "has diverged at step 5: the gradients of group 1 " in log

@@ -1,0 +1,68 @@
+"""Each sample is committed once or named as skipped, and each rule that ensures it is needed."""
+
+import pytest
+
+from everstep.core.batches.casebook import Casebook
+from everstep.core.batches.sample_stream import SampleStream
+from tests.simulator.batches.bad_batches import BatchWorld
+from tests.simulator.checkers import Violation
+
+
+@pytest.mark.parametrize("seeds", [200, pytest.param(10_000, marks=pytest.mark.soak)])
+def test_each_sample_is_committed_once_or_named_as_skipped(seeds):
+    for seed in range(seeds):
+        world = BatchWorld(seed).run()
+        assert world.not_finite | world.fatal <= world.skipped, seed
+        assert bool(world.left_out) == bool(world.bad_machine), seed
+        assert world.deaths <= 2 or world.draws > 1, seed
+
+
+class BelievesOneMachine(Casebook):
+    def _is_second_failure(self, case, fault, members):
+        return True
+
+
+class BlamesWhoeverIsLeft(Casebook):
+    def _admitted(self, testimonies, members):
+        return testimonies
+
+
+class LetsTheLastHolderTry(Casebook):
+    def _cases_to_set_aside(self, members):
+        return []
+
+
+class KeepsBadMachines(Casebook):
+    def _bad_machines(self, members):
+        return {}
+
+
+class ForgetsWhatIsSetAside(SampleStream):
+    def set_aside(self, positions):
+        self.aside = [position for position in self.aside if position in positions]
+        super().set_aside(positions)
+
+
+def stays_in_place(order, failed_at, members):
+    return order
+
+
+@pytest.mark.parametrize(
+    ("rule", "sabotage"),
+    [
+        ("B0", {"stream_type": ForgetsWhatIsSetAside}),
+        ("B1", {"casebook_type": BlamesWhoeverIsLeft}),
+        ("B5", {"reorder": stays_in_place}),
+        ("B3", {"reorder": stays_in_place, "casebook_type": BelievesOneMachine}),
+        ("B4", {"casebook_type": LetsTheLastHolderTry}),
+        ("B6", {"casebook_type": KeepsBadMachines}),
+    ],
+)
+def test_a_job_without_one_of_the_rules_is_caught(rule, sabotage):
+    def broken_rule(seed):
+        try:
+            BatchWorld(seed, **sabotage).run()
+        except Violation as violation:
+            return str(violation).split()[0]
+
+    assert rule in map(broken_rule, range(300))
