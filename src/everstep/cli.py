@@ -233,7 +233,11 @@ def demo(args: Namespace) -> None:
 @command(
     option("--failures", kind=spelling.COUNT, metavar="N", help="How many. Default: 20."),
     option("--seed", kind=spelling.COUNT, help="Fixes their kinds, places and times. Default: 0."),
-    option("--kinds", kind=spelling.ITEMS, help="Only these, such as `node,hang`. Default: all."),
+    option(
+        "--kinds",
+        kind=spelling.ITEMS,
+        help="Such as `node,hang`, or `all`. Default: all but `bad-sample` and `bad-gpu`.",
+    ),
     option("--nodes", kind=spelling.COUNT, metavar="N", help="The emulated nodes. Default: 3."),
     option("--nproc-per-node", kind=spelling.COUNT, metavar="N", help="Default: 1."),
     option(

@@ -8,7 +8,7 @@ import pytest
 
 from everstep.campaign.judge import checks
 from everstep.campaign.sandbox import why_not
-from everstep.campaign.schedule import KINDS
+from everstep.campaign.schedule import KINDS, NAN_KINDS
 
 ROOT = Path(__file__).parents[2]
 LANGUAGE_MODEL = ROOT / "bench/language_model"
@@ -32,6 +32,10 @@ def claims(results, holds):
     return {it["claim"] for it in run_of(results)["findings"] if it["holds"] is holds}
 
 
+def details(results):
+    return {it["claim"]: it["detail"] for it in run_of(results)["findings"]}
+
+
 # A seed with which the judge has found a fault of Everstep belongs here.
 @pytest.mark.parametrize("seed", [0])
 def test_a_short_campaign_passes_every_check(spawn, tmp_path, seed):
@@ -42,7 +46,7 @@ def test_a_short_campaign_passes_every_check(spawn, tmp_path, seed):
     assert campaign.wait(DEADLINE_S) == 0, campaign.output()
     assert claims(results, False) == claims(results, None) == set()
     kinds = [cost["kind"] for cost in run_of(results)["costs"]]
-    assert (len(kinds), set(kinds)) == (15, set(KINDS))
+    assert (len(kinds), set(kinds)) == (15, set(KINDS) - set(NAN_KINDS))
 
 
 def test_the_judge_finds_each_mistake_of_a_sabotaged_script(spawn, tmp_path):
@@ -52,7 +56,7 @@ def test_the_judge_finds_each_mistake_of_a_sabotaged_script(spawn, tmp_path):
     campaign = spawn([*CAMPAIGN, *options.split(), *script])
     assert campaign.wait(DEADLINE_S) == 1, campaign.output()
     assert claims(results, False) >= {*checks.RESULTS, checks.NO_LEAK}
-    found = {it["claim"]: it["detail"] for it in run_of(results)["findings"]}
+    found = details(results)
     assert "at step 50" in found[checks.REPLAYS]
     assert "had other weights after step 57" in found[checks.EQUAL_WEIGHTS]
     assert found[checks.SAMPLES_ONCE].startswith("1 samples came again")
@@ -69,6 +73,46 @@ def test_a_script_that_knows_nothing_of_it_is_judged_and_its_checkpoints_stay(sp
     assert campaign.wait(DEADLINE_S) == 0, campaign.output()
     assert claims(results, None) == {checks.SAMPLES_ONCE, checks.REPLAYS, checks.LEARNS}
     assert [(file.name, file.read_text()) for file in saved.iterdir()] == [("precious", "weights")]
+
+
+@pytest.fixture
+def meet_nan(spawn, tmp_path):
+    def run(word, *, code, ranks=1):
+        results = tmp_path / "results"
+        options = f"--failures 2 --kinds bad-sample,bad-gpu --nproc-per-node {ranks}"
+        script = [str(Path(__file__).with_name("guarded.py")), word]
+        campaign = spawn([*CAMPAIGN, *options.split(), "--results", str(results), *script])
+        assert campaign.wait(DEADLINE_S) == code, campaign.output()
+        return results
+
+    return run
+
+
+# The ranks of a group skip a shard's batches together.
+@pytest.mark.parametrize(
+    ("source", "ranks", "skipped"), [("sampler", 2, 4), ("constant-batch", 1, 4), ("shards", 2, 8)]
+)
+def test_a_bad_sample_costs_one_batch_and_a_bad_gpu_one_restart(meet_nan, source, ranks, skipped):
+    found = details(meet_nan(source, code=0, ranks=ranks))
+    assert found[checks.SAMPLES_ONCE].endswith(f"and {skipped} named as skipped")
+    assert found[checks.SKIPS_BAD] == "1 skips for 1 bad samples"
+    assert found[checks.LEAVES_OUT_BAD] == "1 left out for 1 bad GPUs"
+
+
+def test_a_script_without_skip_nonfinite_fails_at_its_first_nan_with_the_remedy(meet_nan):
+    results = meet_nan("unguarded", code=1)
+    assert claims(results, False) == {checks.RECOVERS}
+    assert "skip_nonfinite=True" in details(results)[checks.RECOVERS]
+
+
+def test_a_script_with_its_own_loader_survives_and_is_told_what_it_lacks(meet_nan):
+    found = details(meet_nan("own-loader", code=0))
+    assert "es.DistributedSampler" in found[checks.SKIPS_BAD]
+    assert found[checks.LEAVES_OUT_BAD] == "1 left out for 1 bad GPUs"
+
+
+def test_the_judge_finds_a_batch_and_a_group_that_are_blamed_without_its_doing(meet_nan):
+    assert claims(meet_nan("own-nans", code=1), False) == {checks.SKIPS_BAD, checks.LEAVES_OUT_BAD}
 
 
 def test_a_script_that_does_not_start_ends_the_campaign_with_its_error(spawn, tmp_path):

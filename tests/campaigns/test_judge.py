@@ -10,7 +10,18 @@ import pytest
 import everstep.campaign.judge
 from everstep.campaign.judge import checks
 from everstep.campaign.judge.history import batches_of, history_of
-from everstep.campaign.judge.records import Abort, Batch, Failure, Step, Usage, line_of, read
+from everstep.campaign.judge.records import (
+    Abort,
+    Batch,
+    Failure,
+    LeftOut,
+    Skip,
+    Spoilt,
+    Step,
+    Usage,
+    line_of,
+    read,
+)
 from everstep.campaign.judge.verdict import Retraining, judge
 from everstep.campaign.picture import picture
 from everstep.campaign.table import tables
@@ -195,6 +206,77 @@ EPOCH = list(range(50))
 )
 def test_each_sample_must_count_once_in_an_epoch(stream, holds):
     assert checks.samples_once([[[sample]] for sample in stream], len(EPOCH)).holds is holds
+
+
+def train_on(run, samples, first=6, **more):
+    """Node a trains on one sample in each step, and says `more` of each."""
+    run.write(Batch(run.now, "a", 1, "", [], len(EPOCH)))
+    for number, sample in enumerate(samples, start=first):
+        run.step(f"w{number - 1}", f"w{number}", "a", samples=[sample], **more)
+
+
+@pytest.mark.parametrize(
+    ("named", "holds"),
+    [([0], True), ([], False), ([0, 9], False)],
+    ids=["named", "not named", "named and trained on"],
+)
+def test_a_sample_is_either_committed_or_named_as_skipped(run, named, holds):
+    run.step("w5", "w6", skipped=named)
+    train_on(run, [*EPOCH[1:], *EPOCH[::-1]], first=7)
+    assert (checks.SAMPLES_ONCE not in run.broken) is holds
+
+
+def test_a_skip_is_lost_with_the_step_that_has_made_it(run):
+    run.step("w5", "lost", skipped=[0])
+    run.fail("everything", "abc")
+    train_on(run, EPOCH * 2)
+    assert run.broken == {}
+
+
+@pytest.mark.parametrize(("returned", "holds"), [([0], True), ([], False)])
+def test_a_sample_may_miss_its_epoch_only_while_it_is_set_aside(run, returned, holds):
+    train_on(run, [*EPOCH[1:], *EPOCH[1:11]], has_set_aside=True)
+    train_on(run, [*returned, *EPOCH[11:], 0, *EPOCH[1:11]], first=65)
+    assert (checks.SAMPLES_ONCE not in run.broken) is holds
+
+
+def test_skipping_a_batch_without_a_bad_sample_is_a_violation(run):
+    run.write(Spoilt(run.now, "a:1", is_bad_gpu=False, sample="data 7"))
+    for _ in "abc":
+        run.write(Skip(run.now, 5, ["data 7", "data 8"], "failed"))
+        run.write(Skip(run.now, 6, ["data 9"], "failed"))
+    assert run.broken == {checks.SKIPS_BAD: "step 6 has skipped a good batch, which failed"}
+
+
+@pytest.mark.parametrize(
+    ("is_bad_gpu", "left_out", "holds"),
+    [(True, "a:1", True), (True, "a:2", False), (False, "a:1", False)],
+    ids=["the bad one", "its next life", "one that drew a bad sample"],
+)
+def test_leaving_a_healthy_group_out_is_a_violation(run, is_bad_gpu, left_out, holds):
+    run.write(Spoilt(run.now, "a:1", is_bad_gpu))
+    run.write(LeftOut(run.now, "a", left_out))
+    assert (checks.LEAVES_OUT_BAD not in run.broken) is holds
+
+
+@pytest.mark.parametrize(("sample", "said"), [("", "es.ShardedLoader"), ("data 7", "not named")])
+def test_a_bad_sample_that_was_not_skipped_is_not_said_to_be(run, sample, said):
+    run.write(Spoilt(run.now, "a:1", is_bad_gpu=False, sample=sample))
+    (finding,) = (it for it in run.verdict.findings if it.claim == checks.SKIPS_BAD)
+    assert finding.holds is None
+    assert said in finding.detail
+
+
+def test_a_campaign_that_makes_no_nan_does_not_judge_whom_the_job_blames(run):
+    run.write(Skip(run.now, 5, ["data 9"], "failed"))
+    run.write(LeftOut(run.now, "a", "a:1"))
+    assert run.broken == {}
+
+
+def test_the_steps_of_a_ruined_job_are_not_judged(run):
+    run.step("w5", "nan", is_ruined=True)
+    run.step("nan", "nan")
+    assert run.verdict.curve[-1].step == 6
 
 
 @pytest.mark.parametrize(("error", "holds"), [(1e-5, True), (0.05, False), (float("nan"), False)])

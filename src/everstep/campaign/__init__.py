@@ -7,6 +7,7 @@ sandbox.py    gives the campaign a network, mounts and processes of its own
 machines.py   emulates several machines on one computer; network.py connects them
 job.py        runs the script on those machines, and follows its steps
 probe.py      is loaded into each worker, and writes the worker's steps down
+suspects.py   is the probe's part in bad samples and bad GPUs
 strikes.py    causes the failures
 storage.py    provides a disk for the checkpoints that can be made to fail
 judge/        reads what was written down, and knows nothing of Everstep

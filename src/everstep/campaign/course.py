@@ -17,7 +17,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from everstep.campaign import probe, sandbox
-from everstep.campaign.job import Finished, Job, Stalled
+from everstep.campaign.job import Finished, Job, Ruined, Stalled
 from everstep.campaign.judge.recipe import Recipe
 from everstep.campaign.judge.records import Trouble
 from everstep.campaign.judge.verdict import UNDISTURBED_RUNS, retrain
@@ -34,6 +34,10 @@ WRITE_EVERY_S = 60.0
 # At the end a worker is ordered to save its weights. The job makes this many more steps, so that
 # the worker has time to do so.
 FINAL_SAVE_STEPS = 3
+_RUINED = (
+    "one worker's NaN has reached the weights, so the campaign has ended. Skip such steps with "
+    "skip_nonfinite=True, in es.Optimizer or the trainer's adapter (`everstep help bad-data`)"
+)
 
 
 def run(plan: Plan, environ: Mapping[str, str], baselines: Sequence[Contender] = ()) -> int:
@@ -84,6 +88,8 @@ def _put_through_failures(
             _strike_all(job, Strikes(job, storage), results)
         except Finished:
             job.record(Trouble(time.monotonic(), "the script ended early; give it more steps"))
+        except Ruined:
+            job.record(Trouble(time.monotonic(), _RUINED))
         except Stalled as stalled:
             if job.steps_seen == 0:
                 raise EverstepError(f"no torch optimizer has made a step: {stalled}") from None

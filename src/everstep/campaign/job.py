@@ -16,6 +16,7 @@ from typing import NamedTuple
 from everstep.campaign.judge.records import Event, Step, Trouble, Usage, line_of, parse
 from everstep.campaign.machines import Machines, usage_of
 from everstep.campaign.plan import Contender, Plan
+from everstep.campaign.suspects import BAD_SAMPLE_FILE
 from everstep.errors import EverstepError
 
 POLL_S = 0.05
@@ -29,6 +30,10 @@ class Stalled(Exception):
 
 class Finished(Exception):
     """The script has come to its end."""
+
+
+class Ruined(Exception):
+    """A NaN of the campaign has reached the weights, so further failures would show nothing."""
 
 
 class _JobStep(NamedTuple):
@@ -101,6 +106,9 @@ class Job:
         draft = self._folder / "orders" / "draft"
         draft.write_text(text)
         return draft.rename(draft.with_name(str(pid)))
+
+    def repair_sample(self) -> None:
+        (self._folder / "orders" / BAD_SAMPLE_FILE).unlink(missing_ok=True)
 
     def record(self, event: Event) -> None:
         with (self._folder / "events.jsonl").open("ab") as file:
@@ -179,6 +187,8 @@ class Job:
                 self._read_offsets[file] = offset + text.rfind(b"\n") + 1
                 steps += _contributed_steps(text)
         for step in sorted(steps, key=lambda it: it.at):
+            if step.is_ruined:
+                raise Ruined
             self._last_step_of[step.node, step.local_rank] = step
             # Every worker reports each step. To count it once, recognize it by `after`, the digest
             # of the new weights. Each part of a sharded model has its own digest, so use part 0.

@@ -9,13 +9,14 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from everstep.campaign.schedule import CHECKPOINT_KINDS, KINDS, Planned, draw
+from everstep.campaign.schedule import CHECKPOINT_KINDS, KINDS, NAN_KINDS, Planned, draw
 from everstep.errors import ConfigError
 
 # Every machine, including each replacement, has a subnet 10.77.N.0 of its own, and N is one byte.
 MACHINES_MAX = 250
 PORT = 29400
 NODES_MIN = 3
+ALL_KINDS = "all"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -45,7 +46,8 @@ class Plan:
     results: Path = Path("campaign-results")
     failures: int = 20
     seed: int = 0
-    # The kinds of failure to draw from. If this is empty, all that are possible are used.
+    # The kinds of failure to draw from. ALL_KINDS stands for all that are possible. If this is
+    # empty, those are used without the NAN_KINDS.
     kinds: tuple[str, ...] = ()
     nodes: int = 3
     nproc_per_node: int = 1
@@ -70,9 +72,10 @@ class Plan:
                 "a campaign needs --nodes of 3 or more, so that any one node may fail, and "
                 "--nproc-per-node and --save-every of 1 or more"
             )
+        known = [*KINDS, ALL_KINDS]
         for kind in self.kinds:
-            if kind not in KINDS:
-                raise ConfigError(f"--kinds has no {kind!r}; it has {', '.join(KINDS)}")
+            if kind not in known:
+                raise ConfigError(f"--kinds has no {kind!r}; it has {', '.join(known)}")
             if kind in CHECKPOINT_KINDS and self.checkpoints is None:
                 raise ConfigError(
                     f"the failure kind {kind!r} needs --checkpoints before the script's name, "
@@ -97,7 +100,8 @@ class Plan:
         possible = [
             kind for kind in KINDS if self.checkpoints is not None or kind not in CHECKPOINT_KINDS
         ]
-        kinds = self.kinds or possible
+        default = [kind for kind in possible if kind not in NAN_KINDS]
+        kinds = possible if ALL_KINDS in self.kinds else self.kinds or default
         return draw(self.seed, self.failures, kinds, self.nodes, self.nproc_per_node)
 
     @property

@@ -1,4 +1,4 @@
-"""Writes down each step of a worker, and makes the worker hang, raise or lag when it is told to.
+"""Writes down each step of a worker, and makes the worker fail or lag when it is told to.
 
 This *probe* is the part of `everstep campaign` that runs inside the job. A `sitecustomize` module
 loads it into every Python process, so the script needs no change. It *follows* the first torch
@@ -11,6 +11,8 @@ text is one of these:
     hang           never return from the next `backward()`
     raise          raise an exception in the next `backward()`
     lag SECONDS    sleep in each `backward()`, for as long as the file exists
+    nan            compute NaN in each `backward()`, until the worker's group is left out
+    spoil          make a sample of the next `backward()` give NaN, on whichever worker draws it
     keep           save the weights after each step, if the campaign has `--replay`
 """
 
@@ -19,6 +21,7 @@ import functools
 import importlib.abc
 import importlib.machinery
 import importlib.util
+import math
 import os
 import socket
 import sys
@@ -32,6 +35,7 @@ import xxhash
 
 from everstep.campaign.judge import snapshots
 from everstep.campaign.judge.records import Abort, Batch, Step, WorkerRecord, line_of
+from everstep.campaign.suspects import Suspects
 
 if TYPE_CHECKING:
     import torch
@@ -92,6 +96,7 @@ def install(folder: str, *, keeps_weights: bool) -> None:
     _probe = Probe(Path(folder), keeps_weights)
     sys.meta_path.insert(0, _AfterImport("torch", _probe.watch_torch))
     sys.meta_path.insert(0, _AfterImport("everstep.engine.engine", _probe.watch_votes))
+    sys.meta_path.insert(0, _AfterImport("everstep.engine.suspects.inquest", _probe.watch_blame))
 
 
 class Probe:
@@ -109,6 +114,7 @@ class Probe:
         self._has_run_backward = False
         self._loss: Any = None
         self._vote = Vote()
+        self._suspects = Suspects(folder / "orders", self._node, self._write)
 
     def watch_torch(self, torch: Any) -> None:
         """Hook into `backward()`, and into the step of every optimizer."""
@@ -118,10 +124,16 @@ class Probe:
 
         @functools.wraps(backward)
         def watched_backward(tensors: Any, *args: Any, **kwargs: Any) -> Any:
-            self._obey_order()
+            order = self._read_order()
+            self._obey(order)
             self._has_run_backward = True
             if isinstance(tensors, torch.Tensor) and tensors.numel() == 1:
                 self._loss = tensors.detach()
+            # Activation checkpointing calls this again within a pass, but with a list.
+            if isinstance(tensors, torch.Tensor) and self._suspects.spoils_pass(order):
+                tensors = tensors * math.nan
+                if order == "spoil":
+                    self._drop_order()
             return backward(tensors, *args, **kwargs)
 
         torch.autograd.backward = watched_backward
@@ -144,8 +156,13 @@ class Probe:
 
         engine.Engine.decide = watched_decide
 
+    def watch_blame(self, inquest: Any) -> None:
+        # A bad GPU stays with one life of a group, even if the process goes on to another.
+        self._suspects.watch_inquiries(inquest, on_left_out=self._drop_order)
+
     def note_batch(self, indices: list[int], dataset_size: int) -> None:
         self._samples += indices
+        self._suspects.note_batch(indices)
         at = time.monotonic()
         self._write(
             Batch(at, self._node, os.getpid(), self._digest_after, self._samples, dataset_size)
@@ -153,6 +170,10 @@ class Probe:
 
     def note_vote(self, vote: Vote) -> None:
         self._vote = vote
+        self._suspects.attempt_ended()
+        if not vote.counts:
+            # The others make this step, and record what it has skipped.
+            self._suspects.step_ended()
         if not vote.is_committed:
             self._samples = []
             if vote.counts:
@@ -184,6 +205,9 @@ class Probe:
             contributors=self._vote.groups * int(os.environ.get("WORLD_SIZE", "1")),
             number=self._vote.number,
             part=int(os.environ.get("RANK", "0")) if is_sharded else 0,
+            skipped=self._suspects.skipped,
+            has_set_aside=self._suspects.has_set_aside,
+            is_ruined=self._suspects.has_spoilt and not _are_finite(parameters),
         )
         self._write(step)
         # All workers should save at the same steps. If the step's number is unknown, the digest
@@ -196,6 +220,7 @@ class Probe:
         self._samples = []
         self._has_run_backward = False
         self._loss = None
+        self._suspects.step_ended()
 
     def _parameters_if_followed(self, optimizer: "torch.optim.Optimizer") -> "list[torch.Tensor]":
         """Return the optimizer's parameters if it is the one to follow, and otherwise none."""
@@ -230,14 +255,17 @@ class Probe:
     def _order_file(self) -> Path:
         return self._folder / "orders" / str(os.getpid())
 
-    def _obey_order(self) -> None:
-        # Deleting the order's file tells the campaign that the worker has obeyed.
-        match self._read_order().split():
+    def _drop_order(self) -> None:
+        """Delete the order's file, which tells the campaign that the worker has obeyed."""
+        self._order_file.unlink(missing_ok=True)
+
+    def _obey(self, order: str) -> None:
+        match order.split():
             case ["hang"]:
-                self._order_file.unlink()
+                self._drop_order()
                 threading.Event().wait()
             case ["raise"]:
-                self._order_file.unlink()
+                self._drop_order()
                 raise RuntimeError("the campaign has ordered this exception")
             case ["lag", seconds]:
                 time.sleep(float(seconds))
@@ -245,6 +273,15 @@ class Probe:
     def _write(self, record: WorkerRecord) -> None:
         with (self._folder / "steps" / f"{self._node}-{os.getpid()}.jsonl").open("ab") as file:
             file.write(line_of(record))
+
+
+def _local_part(parameter: "torch.Tensor") -> "torch.Tensor":
+    """Return this rank's shard of a DTensor, and any other tensor as it is."""
+    return parameter.to_local() if hasattr(parameter, "to_local") else parameter
+
+
+def _are_finite(parameters: "list[torch.Tensor]") -> bool:
+    return all(_local_part(it).isfinite().all() for it in parameters)
 
 
 def _digest(parameters: "list[torch.Tensor]") -> str:
@@ -257,9 +294,7 @@ def _digest(parameters: "list[torch.Tensor]") -> str:
 
     integer_by_size = {1: torch.int8, 2: torch.int16, 4: torch.int32}
     sums = []
-    for parameter in parameters:
-        # Of a DTensor, take this rank's shard.
-        local = parameter.to_local() if hasattr(parameter, "to_local") else parameter
+    for local in map(_local_part, parameters):
         integer = integer_by_size.get(local.element_size(), torch.int64)
         bits = local.detach().flatten().view(integer)
         sums.append(int(bits.sum(dtype=bits.dtype)))

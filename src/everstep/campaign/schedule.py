@@ -16,7 +16,11 @@ KINDS = {
     "storage": "a full or failing disk",
     "damage": "a damaged checkpoint",
     "everything": "all nodes at once",
+    "bad-sample": "a bad sample",
+    "bad-gpu": "a GPU that computes NaN",
 }
+# These kinds come only on request, since they ruin a job whose script does not guard against NaN.
+NAN_KINDS = ("bad-sample", "bad-gpu")
 # These kinds need to know where the script keeps its checkpoints.
 CHECKPOINT_KINDS = ("storage", "damage")
 # After the job has recovered from a failure, it makes this many steps before the next one. They

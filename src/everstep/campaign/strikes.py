@@ -1,7 +1,7 @@
 """Causes each kind of failure that `everstep campaign` puts a job through.
 
 The method for a kind returns when the cause is gone, so that the job may recover. A worker is made
-to hang, raise or lag by an order: a file that probe.py reads inside the worker's process.
+to fail or lag by an order: a file that probe.py reads inside the worker's process.
 """
 
 import contextlib
@@ -23,6 +23,8 @@ SLOW_STEPS = 4
 SAVE_INTERVALS_MAX = 10
 # A checkpoint counts as complete when its files have not changed for this many steps.
 QUIET_STEPS = 2
+# A sample stays bad for this many steps, so that a job cannot pass by putting it off for a step.
+BAD_SAMPLE_STEPS = 5
 
 
 class Strikes:
@@ -44,7 +46,7 @@ class Strikes:
             job.until_all_train()
 
         is_total = planned.kind in ("damage", "everything")
-        hits_one_node = not is_total and planned.kind != "storage"
+        hits_one_node = not is_total and planned.kind not in ("storage", "bad-sample")
         victim = node if hits_one_node else ""
         has_checkpoint = self._should_have_checkpoint()
         at = time.monotonic()
@@ -76,6 +78,7 @@ class Strikes:
         except Stalled as stalled:
             job.record(Trouble(time.monotonic(), f"{when}: {stalled}"))
             job.machines.network.heal()
+            job.repair_sample()
             job.restore_power()
             if job.plan.checkpoints is not None:
                 self._storage.repair()
@@ -120,6 +123,8 @@ class Strikes:
             "storage": self._break_storage,
             "damage": self._damage_checkpoint,
             "everything": self._cut_all_power,
+            "bad-sample": self._spoil_sample,
+            "bad-gpu": self._spoil_gpu,
         }[kind]
 
     # ---- workers
@@ -149,6 +154,29 @@ class Strikes:
         order = job.send_order(pid, f"lag {LAG_STEPS * job.step_s}")
         job.until_steps(count=SLOW_STEPS)
         order.unlink()
+
+    # ---- wrong numbers
+
+    def _spoil_sample(self, planned: Planned, node: str) -> None:
+        job = self._job
+        self._until_obeyed(job.worker_pid(node, planned.local_rank), "spoil")
+        # Steps from before the order may still be unread, and must not be counted.
+        job.until_all_train()
+        job.until_steps(count=BAD_SAMPLE_STEPS)
+        job.repair_sample()
+
+    def _spoil_gpu(self, planned: Planned, node: str) -> None:
+        job = self._job
+        pid = job.worker_pid(node, planned.local_rank)
+        order = job.send_order(pid, "nan")
+
+        def has_life_ended() -> bool:
+            return not order.exists() or job.worker_pid(node, planned.local_rank) != pid
+
+        try:
+            job.until(has_life_ended, "the group that computes NaN to be left out")
+        finally:
+            order.unlink(missing_ok=True)
 
     # ---- nodes and the network
 

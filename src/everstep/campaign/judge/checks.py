@@ -7,9 +7,10 @@ advanced, including those that it lost later.
 import collections
 import dataclasses
 import statistics
+from collections.abc import Sequence
 
 from .costs import Cost, steps_lost
-from .history import History
+from .history import Commit, History
 from .records import Records, Usage
 
 # A replay's *error* is the distance between its weights and the job's, divided by how far the
@@ -28,6 +29,11 @@ GROWTH_MAX = 1.5
 DESCRIPTORS_SLACK = 16
 FAULTS_SHOWN = 3
 _NEEDS_REPLAY = "this check needs --replay and note_batch(), and runs at the end of the campaign"
+_NEEDS_SOURCE = (
+    "the script has a loader of its own, so a bad batch is neither tried again nor named. Draw the "
+    "batches from es.DistributedSampler or es.ShardedLoader"
+)
+_IS_RUINED = "the NaN has reached the weights"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -45,6 +51,8 @@ SAMPLES_ONCE = "Each sample counts once in an epoch"
 REPLAYS = "The weights are those of a plain replay"
 LEARNS = "The validation loss is that of undisturbed runs"
 NO_LEAK = "Memory and descriptors do not grow"
+SKIPS_BAD = "Only batches with a bad sample are skipped"
+LEAVES_OUT_BAD = "Only groups with a bad GPU are left out"
 
 # A run that breaks a claim in RESULTS has trained something other than it should have.
 RESULTS = (EQUAL_WEIGHTS, SAMPLES_ONCE, REPLAYS)
@@ -99,25 +107,38 @@ def equal_weights(parts: list[History]) -> Finding:
     return Finding(EQUAL_WEIGHTS, True, f"after each of {len(parts[0].main_line)} steps")
 
 
-def samples_once(batches: list[list[list[int]]], dataset_size: int) -> Finding:
+def samples_once(
+    batches: list[list[list[int]]], dataset_size: int, commits: Sequence[Commit] = ()
+) -> Finding:
     """Check that each epoch has every sample exactly once. Epochs may overlap at their ends.
 
     `batches` has for each step a list of batches, each of which is a list of sample indices.
+    `commits` are the same steps. A sample that they name as skipped counts as if it had come.
     """
-    stream = [sample for of_step in batches for batch in of_step for sample in batch]
-    if not stream:
+    trained = sum(len(batch) for of_step in batches for batch in of_step)
+    if not trained:
         return Finding(SAMPLES_ONCE, None, "the script does not call note_batch()")
+    named = {step: commit.skipped for step, commit in enumerate(commits)}
+    stream = [
+        (step, sample)
+        for step, of_step in enumerate(batches)
+        for batch in (named.get(step, []), *of_step)
+        for sample in batch
+    ]
     samples_per_step = max(sum(map(len, of_step)) for of_step in batches)
     overlap = OVERLAP_STEPS * samples_per_step
     counts: collections.Counter[int] = collections.Counter()
     repeated = set()
     skipped: set[int] = set()
-    for position, sample in enumerate(stream):
+    for position, (step, sample) in enumerate(stream):
         # Suppose the dataset has 50 samples, and `overlap` is 3. Then every sample must have come
         # once before position 53, twice before position 103, and so on.
         epochs, offset = divmod(position - overlap, dataset_size)
         if offset == 0:
-            skipped.update(it for it in range(dataset_size) if counts[it] < epochs)
+            # What is set aside may be late. If it never comes, the end of a later epoch shows that.
+            recent = commits[max(0, step - OVERLAP_STEPS) : step + 1]
+            due = epochs - 1 if any(commit.has_set_aside for commit in recent) else epochs
+            skipped.update(it for it in range(dataset_size) if counts[it] < due)
         # And a sample may come for the second time from position 47 on, for the third from 97 on.
         next_epoch_start = counts[sample] * dataset_size
         if position + overlap < next_epoch_start:
@@ -126,8 +147,48 @@ def samples_once(batches: list[list[list[int]]], dataset_size: int) -> Finding:
     if repeated or skipped:
         detail = f"{len(repeated)} samples came again too early, and {len(skipped)} were skipped"
         return Finding(SAMPLES_ONCE, False, detail)
-    epochs_made = len(stream) / dataset_size
-    return Finding(SAMPLES_ONCE, True, f"{len(stream)} samples in {epochs_made:.1f} epochs")
+    detail = f"{trained} samples in {len(stream) / dataset_size:.1f} epochs"
+    if len(stream) > trained:
+        detail += f", and {len(stream) - trained} named as skipped"
+    return Finding(SAMPLES_ONCE, True, detail)
+
+
+def skips_bad_samples(records: Records) -> Finding:
+    bad = {it.sample for it in records.spoilt if not it.is_bad_gpu}
+    skips = {(skip.step, *skip.samples): skip for skip in records.skips}.values()
+    faults = [
+        f"step {skip.step} has skipped a good batch, which {skip.why}"
+        for skip in skips
+        if bad.isdisjoint(skip.samples)
+    ]
+    if faults:
+        return Finding(SKIPS_BAD, False, _summarize(faults))
+    if "" in bad:
+        return Finding(SKIPS_BAD, None, _NEEDS_SOURCE)
+    if any(step.is_ruined for step in records.steps):
+        return Finding(SKIPS_BAD, None, _IS_RUINED)
+    if unnamed := bad.difference(*(skip.samples for skip in skips)):
+        detail = (
+            f"{len(unnamed)} of {len(bad)} bad samples were not named as skipped, as when a "
+            "GradScaler or the script deals with the NaN"
+        )
+        return Finding(SKIPS_BAD, None, detail)
+    return Finding(SKIPS_BAD, True, f"{len(skips)} skips for {len(bad)} bad samples")
+
+
+def leaves_out_bad_gpus(records: Records) -> Finding:
+    bad = {it.member for it in records.spoilt if it.is_bad_gpu}
+    node_of = {it.member: it.node for it in records.left_out}
+    faults = [
+        f"a healthy group on {node} was left out"
+        for member, node in node_of.items()
+        if member not in bad
+    ]
+    if faults:
+        return Finding(LEAVES_OUT_BAD, False, _summarize(faults))
+    if any(step.is_ruined for step in records.steps):
+        return Finding(LEAVES_OUT_BAD, None, _IS_RUINED)
+    return Finding(LEAVES_OUT_BAD, True, f"{len(node_of)} left out for {len(bad)} bad GPUs")
 
 
 def replays(errors: dict[int, float]) -> Finding:

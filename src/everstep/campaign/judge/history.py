@@ -14,6 +14,7 @@ numbers are used only where the digests cannot tell a commit's parent.
 """
 
 import bisect
+import collections
 import dataclasses
 from collections.abc import Iterator
 
@@ -53,6 +54,19 @@ class Commit:
         """How many workers gave gradients, including any that died before recording the step."""
         # Each record says how many contributors its worker knew of.
         return max(len(self.steps), *(step.contributors for step in self.steps))
+
+    @property
+    def skipped(self) -> list[int]:
+        """The samples that the job has named as skipped between the parent and this commit."""
+        # A batch that spans two epochs may have a sample twice, so a set would not do.
+        known: collections.Counter[int] = collections.Counter()
+        for step in self.steps:
+            known |= collections.Counter(step.skipped)
+        return list(known.elements())
+
+    @property
+    def has_set_aside(self) -> bool:
+        return any(step.has_set_aside for step in self.steps)
 
     def ancestry(self) -> Iterator["Commit"]:
         """Yield this commit, its parent, and so on back to the first."""

@@ -1,6 +1,6 @@
 """What a run of `everstep campaign` leaves in its folder, so that the run can be judged afterwards.
 
-    steps/NODE-PID.jsonl   each worker's batches, steps and aborted steps
+    steps/NODE-PID.jsonl   each worker's batches, steps and aborted steps, and who was blamed
     events.jsonl           what the campaign did and saw
     weights/DIGEST         the weights after some steps, and the optimizer's state (snapshots.py)
 
@@ -9,6 +9,7 @@ which the emulated machines share.
 """
 
 import dataclasses
+import math
 from pathlib import Path
 
 import msgspec
@@ -51,6 +52,13 @@ class Step(msgspec.Struct, tag=True):
     number: int | None = None
     # Which part of the model the worker holds: its rank if the model is sharded, and else 0.
     part: int = 0
+    # The samples that the job has named as skipped since its previous step, as far as this worker
+    # knows their indices.
+    skipped: list[int] = []
+    # True while some samples wait for a group to return.
+    has_set_aside: bool = False
+    # True if a NaN of the campaign has reached the weights.
+    is_ruined: bool = False
 
 
 class Abort(msgspec.Struct, tag=True):
@@ -61,11 +69,39 @@ class Abort(msgspec.Struct, tag=True):
     pid: int
 
 
+class Spoilt(msgspec.Struct, tag=True):
+    """The campaign has made a backward pass give NaN."""
+
+    at: float
+    # The life of the worker's group. A group that starts again is another member.
+    member: str
+    is_bad_gpu: bool
+    # The name of the bad sample. It is "" for a bad GPU, and if the script has its own loader.
+    sample: str = ""
+
+
+class Skip(msgspec.Struct, tag=True):
+    """The job has skipped the samples with these names. Each worker records that."""
+
+    at: float
+    step: int
+    samples: list[str]
+    why: str
+
+
+class LeftOut(msgspec.Struct, tag=True):
+    """The job has ended a worker's group, because it takes the group's machine for bad."""
+
+    at: float
+    node: str
+    member: str
+
+
 class Failure(msgspec.Struct, tag=True):
     """One failure, from its beginning until all workers trained together again."""
 
     kind: str
-    # The victim. This is "" for a failure of the disk or of all nodes.
+    # The victim. This is "" for a failure of the disk, of a sample or of all nodes.
     node: str
     at: float
     # When all workers trained together again.
@@ -94,7 +130,7 @@ class Trouble(msgspec.Struct, tag=True):
     what: str
 
 
-WorkerRecord = Batch | Step | Abort
+WorkerRecord = Batch | Step | Abort | Spoilt | Skip | LeftOut
 Event = Failure | Usage | Trouble
 
 
@@ -105,6 +141,9 @@ class Records:
     batches: list[Batch] = dataclasses.field(default_factory=list)
     steps: list[Step] = dataclasses.field(default_factory=list)
     aborts: list[Abort] = dataclasses.field(default_factory=list)
+    spoilt: list[Spoilt] = dataclasses.field(default_factory=list)
+    skips: list[Skip] = dataclasses.field(default_factory=list)
+    left_out: list[LeftOut] = dataclasses.field(default_factory=list)
     failures: list[Failure] = dataclasses.field(default_factory=list)
     usages: list[Usage] = dataclasses.field(default_factory=list)
     troubles: list[Trouble] = dataclasses.field(default_factory=list)
@@ -126,10 +165,16 @@ def read(folder: Path) -> Records:
     found = [record for file in files for record in parse(file.read_bytes())]
     # A Usage has no time. The sort is stable, so those records keep the order of their file.
     found.sort(key=lambda record: getattr(record, "at", 0.0))
+    steps = [record for record in found if isinstance(record, Step)]
+    # Weights that are NaN keep their digest, so later steps cannot be told apart.
+    ruined_at = next((step.at for step in steps if step.is_ruined), math.inf)
     return Records(
         batches=[record for record in found if isinstance(record, Batch)],
-        steps=[record for record in found if isinstance(record, Step)],
+        steps=[step for step in steps if step.at <= ruined_at],
         aborts=[record for record in found if isinstance(record, Abort)],
+        spoilt=[record for record in found if isinstance(record, Spoilt)],
+        skips=[record for record in found if isinstance(record, Skip)],
+        left_out=[record for record in found if isinstance(record, LeftOut)],
         failures=[record for record in found if isinstance(record, Failure)],
         usages=[record for record in found if isinstance(record, Usage)],
         troubles=[record for record in found if isinstance(record, Trouble)],

@@ -74,7 +74,8 @@ def judge(folder: Path, retraining: Retraining) -> Verdict:
         # `history` has only the workers that hold part 0, and so lacks the batches of all others.
         samples = checks.Finding(checks.SAMPLES_ONCE, None, "the model is sharded")
     else:
-        samples = checks.samples_once(batches_of(history.main_line, records), dataset_size)
+        line = history.main_line
+        samples = checks.samples_once(batches_of(line, records), dataset_size, line)
     findings = [
         checks.recovers(records),
         checks.keeps_steps(history, records, costs),
@@ -84,6 +85,8 @@ def judge(folder: Path, retraining: Retraining) -> Verdict:
         checks.learns(retraining.losses, retraining.undisturbed),
         checks.no_leak(records.usages),
     ]
+    if records.spoilt:
+        findings += [checks.skips_bad_samples(records), checks.leaves_out_bad_gpus(records)]
     workers = usual_contributors(history)
     curve = []
     # `heads` has each commit that was once the job's newest, including those that were lost later.

@@ -34,14 +34,14 @@ class SampleDealer:
         return self._progress.stream.is_pending(number)
 
     def describe(self, numbers: Sequence[int]) -> str:
-        indices = ", ".join(map(str, self._indices(numbers)))
+        indices = ", ".join(map(str, self.indices_of(numbers)))
         return f"samples {indices}" if len(numbers) > 1 else f"sample {indices}"
 
-    def _indices(self, positions: Sequence[int]) -> list[int]:
+    def indices_of(self, positions: Sequence[int]) -> list[int]:
         return sorted(map(self._order.index, positions))
 
     def skip(self, numbers: Sequence[int], step: int, why: str, *, is_fatal: bool) -> None:  # noqa: ARG002
-        record = SkippedSamples(step, self._indices(numbers), why)
+        record = SkippedSamples(step, self.indices_of(numbers), why)
         self._progress.skip(set(numbers), record, self._blocks.share)
         self._blocks.deal_again()
 

@@ -1,0 +1,134 @@
+"""The probe's part in bad samples and bad GPUs: which pass gives NaN, and whom the job blames.
+
+The script does not say which samples it holds, so this asks Everstep's samplers and loaders. A
+sample's *name* is that of its source, with the number by which the source knows it.
+"""
+
+import contextlib
+import functools
+import time
+import weakref
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+from everstep.campaign.judge.records import LeftOut, Skip, Spoilt, WorkerRecord
+from everstep.errors import SuspectMachine
+
+# While a sample is bad, this file among the orders has its name. All workers read it.
+BAD_SAMPLE_FILE = "bad-sample"
+
+
+class Suspects:
+    def __init__(self, orders: Path, node: str, write: Callable[[WorkerRecord], None]) -> None:
+        self._bad_sample_file = orders / BAD_SAMPLE_FILE
+        self._node = node
+        self._write = write
+        # The dealer of each source, by the source's name (engine/suspects/sources.py).
+        self._dealers: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+        # This life of the worker's group. Each life begins with an inquiry, which tells it.
+        self._member = ""
+        # How often the attempt at hand has called `backward()` and `note_batch()`.
+        self._passes = 0
+        self._notes = 0
+        # The rest is about all attempts since the worker's last step.
+        self._noted_indices: dict[str, list[int]] = {}
+        self.skipped: list[int] = []
+        self.has_set_aside = False
+        self.has_spoilt = False
+
+    def watch_inquiries(self, inquest: Any, on_left_out: Callable[[], None]) -> None:
+        """Hook into the module engine/suspects/inquest.py."""
+        add_source = inquest.Inquest.add_source
+        hold = inquest.Inquest.hold
+        carry_out = inquest.Dealers.carry_out
+
+        @functools.wraps(add_source)
+        def watched_add_source(instance: Any, name: str, dealer: Any) -> None:
+            self._dealers[name] = dealer
+            add_source(instance, name, dealer)
+
+        @functools.wraps(hold)
+        def watched_hold(instance: Any, runtime: Any, stepper: Any) -> None:
+            self._member = str(runtime.view().member)
+            try:
+                hold(instance, runtime, stepper)
+            except SuspectMachine:
+                self._write(LeftOut(time.monotonic(), self._node, self._member))
+                on_left_out()
+                raise
+
+        @functools.wraps(carry_out)
+        def watched_carry_out(dealers: Any, name: str, ruling: Any, step: int, *more: Any) -> None:
+            carry_out(dealers, name, ruling, step, *more)
+            self.has_set_aside |= bool(ruling.set_aside)
+            for skip in ruling.skips:
+                self.skipped += self._indices_of(skip.samples, name)
+                names = [_name_of(*sample) for sample in sorted(skip.samples)]
+                self._write(Skip(time.monotonic(), step, names, skip.why))
+
+        inquest.Inquest.add_source = watched_add_source
+        inquest.Inquest.hold = watched_hold
+        inquest.Dealers.carry_out = watched_carry_out
+
+    def note_batch(self, indices: list[int]) -> None:
+        self._noted_indices.update(dict.fromkeys(self._batch(self._notes), indices))
+        self._notes += 1
+
+    def spoils_pass(self, order: str) -> bool:
+        """Return whether the backward pass that begins now gives NaN. probe.py lists the orders."""
+        number = self._passes
+        self._passes += 1
+        if order == "nan":
+            sample = ""
+        elif order == "spoil":
+            sample = next(iter(self._batch(number)), "")
+            # No other group can draw the sample before this pass has ended.
+            self._bad_sample_file.write_text(sample)
+        else:
+            sample = self._bad_sample()
+            if not sample or sample not in self._batch(number):
+                return False
+        self._write(Spoilt(time.monotonic(), self._member, order == "nan", sample))
+        self.has_spoilt = True
+        return True
+
+    def attempt_ended(self) -> None:
+        self._passes = 0
+        self._notes = 0
+
+    def step_ended(self) -> None:
+        self._noted_indices = {}
+        self.skipped = []
+        self.has_set_aside = False
+        self.has_spoilt = False
+
+    def _bad_sample(self) -> str:
+        with contextlib.suppress(FileNotFoundError):
+            return self._bad_sample_file.read_text()
+        return ""
+
+    def _batch(self, number: int) -> list[str]:
+        """Return the samples in this batch of the attempt, or in its last if it has fewer.
+
+        The newest batch would not do: a trainer may draw all of a step before its first pass.
+        """
+        names = []
+        for source, dealer in self._dealers.items():
+            if held := dealer.held(only_reduced=False):
+                names += [_name_of(source, it) for it in held[min(number, len(held) - 1)]]
+        return names
+
+    def _indices_of(self, samples: Iterable[tuple[str, int]], source: str) -> list[int]:
+        """Return the dataset's indices for those of the samples that are from this source."""
+        numbers = [number for name, number in samples if name == source]
+        dealer = self._dealers[source]
+        if hasattr(dealer, "indices_of"):
+            return list(dealer.indices_of(numbers))
+        # A ShardedLoader numbers whole batches. Only a worker that has tried one knows its content.
+        noted = self._noted_indices
+        return [index for it in numbers for index in noted.get(_name_of(source, it), [])]
+
+
+def _name_of(source: str, number: int) -> str:
+    return f"{source} {number}"
