@@ -259,6 +259,14 @@ def test_leaving_a_healthy_group_out_is_a_violation(run, is_bad_gpu, left_out, h
     assert (checks.LEAVES_OUT_BAD not in run.broken) is holds
 
 
+def test_a_bad_gpu_does_not_excuse_a_later_member_of_the_same_name(run):
+    run.write(Spoilt(run.now, "a:1", is_bad_gpu=True))
+    run.fail("everything", "abc")
+    run.train(6, 7)
+    run.write(LeftOut(run.now, "a", "a:1"))
+    assert run.broken == {checks.LEAVES_OUT_BAD: "a healthy group on a was left out"}
+
+
 @pytest.mark.parametrize(("sample", "said"), [("", "es.ShardedLoader"), ("data 7", "not named")])
 def test_a_bad_sample_that_was_not_skipped_is_not_said_to_be(run, sample, said):
     run.write(Spoilt(run.now, "a:1", is_bad_gpu=False, sample=sample))

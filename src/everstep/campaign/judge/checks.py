@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from .costs import Cost, steps_lost
 from .history import Commit, History
-from .records import Records, Usage
+from .records import LeftOut, Records, Spoilt, Usage
 
 # A replay's *error* is the distance between its weights and the job's, divided by how far the
 # weights have moved since the last comparison. Rounding stays far below this limit, and one wrong
@@ -177,8 +177,12 @@ def skips_bad_samples(records: Records) -> Finding:
 
 
 def leaves_out_bad_gpus(records: Records) -> Finding:
-    bad = {it.member for it in records.spoilt if it.is_bad_gpu}
-    node_of = {it.member: it.node for it in records.left_out}
+    def member_of(record: Spoilt | LeftOut) -> tuple[int, str]:
+        # Names come again once all nodes have restarted, so each holds within one failure only.
+        return sum(failure.at < record.at for failure in records.failures), record.member
+
+    bad = {member_of(it) for it in records.spoilt if it.is_bad_gpu}
+    node_of = {member_of(it): it.node for it in records.left_out}
     faults = [
         f"a healthy group on {node} was left out"
         for member, node in node_of.items()
