@@ -296,7 +296,18 @@ def reduces_on_rank_0_alone(manager, group):
     train(manager, model, optimizer, steps=3, after_step=after_step)
 
 
-def test_ranks_whose_scripts_differ_are_told_so_and_do_not_hang():
-    said = run_groups(0, reduces_on_rank_0_alone, on=FAILING)
+def makes_a_backward_pass_on_rank_0_alone(manager, group):
+    model, optimizer = wrapped(manager, make_net(UNSEEDED))
+
+    def after_step(_):
+        if rank() == 0:
+            model(torch.ones(4, 3)).sum().backward()
+
+    train(manager, model, optimizer, steps=3, after_step=after_step)
+
+
+@pytest.mark.parametrize("script", [reduces_on_rank_0_alone, makes_a_backward_pass_on_rank_0_alone])
+def test_ranks_whose_scripts_differ_are_told_so_and_do_not_hang(script):
+    said = run_groups(0, script, on=FAILING)
     assert all("on all ranks alike" in each or "GroupFailed" in each for each in said)
     assert any("on all ranks alike" in each for each in said)

@@ -90,7 +90,10 @@ def test_an_arrival_is_whole_or_no_state() -> None:
     for index in range(snapshot.chunk_count):
         with pytest.raises(RecoveryFailed, match="have not landed"):
             arrival.state()
-        assert not arrival.landed(index, snapshot.digest(index))  # nothing has come
+        # Memory that is new may happen to hold the right bytes, from an earlier test.
+        for piece in arrival.chunk(index):
+            piece[:] = b"\xa5" * len(piece)
+        assert not arrival.landed(index, snapshot.digest(index))
         for piece, source in zip(arrival.chunk(index), snapshot.chunk(index), strict=True):
             piece[:] = source
         for _ in range(2):

@@ -402,7 +402,7 @@ class Engine:
             # Begin the step before the collective within the group. Another rank may be waiting
             # for this one to enter a new quorum. If this rank went into the collective first, each
             # would wait for the other.
-            self.loop.be_in_step()
+            self.loop.get_ready()
             group_result = copies.reduce(tensor, reduce_op)
             if is_average:
                 group_result /= copies.siblings.size

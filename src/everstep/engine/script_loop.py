@@ -120,10 +120,14 @@ class ScriptLoop:
         if not self._participant.has_open_step:
             self.gate.iteration_starts.note_start()
         self.save_after_epoch()
+        self.get_ready()
+        self._rescuing.give_way()
+
+    def get_ready(self) -> None:
+        """Begin a step, and hold its inquiry if one is due."""
         self.be_in_step()
         if self._inquest.has_work and not self.gate.sits_out:
             self._participant.session.stepper.get_ready()
-        self._rescuing.give_way()
 
     def current_step(self) -> int:
         """Return the job's step. If the script has an optimizer, join the job to learn it."""

@@ -81,7 +81,8 @@ def test_a_group_that_begins_a_step_before_the_validation_is_not_left_waiting():
     has_begun = threading.Event()
 
     def script(manager, group):
-        train(manager, 1)
+        # A quorum's second step begins with an inquiry, in which the groups wait for each other.
+        train(manager, 2)
         if group > 0:
             assert has_begun.wait(60.0)
         if group == 2:

@@ -128,6 +128,15 @@ class Siblings:
                     meanwhile()
                 return client.take(key, self.size, _STORE_TIMEOUT_S)
 
+    def check_same_place(self, what: str) -> None:
+        """Raise ConfigError on all ranks if one is in a collective, and not about to do `what`.
+
+        A `gather` would not notice that rank, and each would wait for the other.
+        """
+        if self._is_connected:
+            with self.collectives() as group:
+                group.on_cpu.least(what, (), is_patient=True)
+
     def connect(self, key_prefix: str) -> StoreClient:
         """Open a connection to the leader's store. Any thread may call this."""
         membership = self._membership

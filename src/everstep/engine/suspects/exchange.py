@@ -35,6 +35,7 @@ def hear_all(
     """Exchange the testimonies. Return None if this group loses its place meanwhile."""
     ranks = [own]
     if runtime.siblings is not None:
+        runtime.siblings.check_same_place(INQUIRY)
         name = f"inquiry {stepper.current_beginning().attempt_id}"
         ranks = [_decode(each)[0] for each in runtime.siblings.gather(_encode(ranks), name=name)]
     relevant = of_group(ranks, suspects)
