@@ -6,7 +6,7 @@ import torch
 from tests.loops.habits import LOOPS
 from tests.loops.returns import STEPS_ALONE, kill_and_return
 
-SAMPLE = ("pruning", "a_gan")
+SAMPLE = ("pruning", "a_gan", "each_process_validates_and_lowers_the_learning_rate_by_its_own_loss")
 # A group that returns begins an iteration of several steps while the other is within one.
 OUT_OF_STEP = (
     "the_last_batch_of_an_epoch_counts_in_the_next",

@@ -119,15 +119,17 @@ class UnequalDigests:
     ) -> bool:
         """Make the settings equal, and return whether the weights need no investigation."""
         process_group, _ = self._along.without_learners(quorum)
-        if self._recovery.do_all_compare_fully:
-            settings = process_group.least("the settings", extremes(self._comparison.settings()))
-            if are_equal(*settings):
-                # So the vote was about the weights, perhaps about those of another rank.
-                are_weights_equal = self._comparison.compare_all(process_group, step)
-                if are_weights_equal:
-                    self._note_equal(step)
-                return are_weights_equal
+        is_about_weights = self._recovery.do_all_compare_fully and are_equal(
+            *process_group.least("the settings", extremes(self._comparison.settings()))
+        )
+        # A learner's settings may differ even if those of all full members are equal.
         self._take_over_settings(quorum)
+        if is_about_weights:
+            # The vote may have been about the weights of another rank.
+            are_weights_equal = self._comparison.compare_all(process_group, step)
+            if are_weights_equal:
+                self._note_equal(step)
+            return are_weights_equal
         # Perhaps only the settings differed. That may be so in every step, so only this step's part
         # of the weights is compared again.
         return are_equal(*process_group.least("the weights", extremes(weights_digest())))
