@@ -503,4 +503,9 @@ cudaError_t cudaLaunchKernelExC(const cudaLaunchConfig_t*, const void* kernel, v
   return cudaLaunchKernel(kernel, {}, {}, arguments, 0, nullptr);
 }
 
+// Each `kernel<<<...>>>()` begins with this call, and launches nothing if it fails.
+unsigned __cudaPushCallConfiguration(dim3 grid, dim3 block, size_t, cudaStream_t handle) {
+  return cudaLaunchKernel(nullptr, grid, block, nullptr, 0, handle);
+}
+
 }  // extern "C"

@@ -114,7 +114,9 @@ def digest_of(net: Net, optimizer: torch.optim.Optimizer) -> str:
     moments = [value for state in optimizer.state.values() for value in state.values()]
     digest = xxhash.xxh3_64()
     for tensor in (*(parameter.detach() for parameter in net.parameters()), *moments):
-        digest.update(bytes_of(local_part(tensor).cpu().contiguous()))
+        values = local_part(tensor).cpu().contiguous()
+        assert values.isfinite().all(), "the digests of NaN would be equal too"
+        digest.update(bytes_of(values))
     return digest.hexdigest()
 
 

@@ -23,6 +23,8 @@ LEFT_TO_TORCH = (
     *("as_strided", "view", "_reshape_alias", "unfold", "unbind", "split"),
     *("record_stream", "_pin_memory", "is_pinned", "_cudnn", "cudnn_", "_thnn"),
 )
+# These begin as one of those does, but launch a kernel.
+COMPUTED = ("aten::split_with_sizes_copy.out", "aten::unfold_backward")
 CPU = torch.device("cpu")
 META = torch.device("meta")
 CYCLES_PER_MICROSECOND = 1000
@@ -56,7 +58,7 @@ def install():
 
 
 def _is_replaced(name):
-    return (
+    return name in COMPUTED or (
         name.startswith("aten::")
         and not name.removeprefix("aten::").startswith(LEFT_TO_TORCH)
         and torch._C._dispatch_has_kernel_for_dispatch_key(name, "CUDA")
