@@ -262,6 +262,9 @@ def run(check: Check, device: str, environment: dict[str, str], left_s: float) -
             end_session(process)
         output.seek(0)
         lines = output.read().splitlines()
+    # A job whose weights have become NaN still exits with 0.
+    if code == 0 and any("the job has diverged" in line for line in lines):
+        code = 1
     row["seconds"] = round(time.monotonic() - began_at, 1)
     row["result"] = "works" if code == 0 else "too slow" if code is None else "fails"
     row["found"] = next((line for line in reversed(lines) if line.strip()), "")

@@ -14,6 +14,7 @@ milliseconds from the kill, min / median / max over the kills, each the slowest 
 
 and the seconds from a victim's restart to its first commit. `lost`: steps that a survivor computed and that did not
 commit; `moved`: transfers of state to survivors. `--with torchft` kills groups of the rival's job as well.
+The exit code is 1 if Everstep has lost a step.
 """
 
 import argparse
@@ -121,7 +122,12 @@ def main() -> None:
         ]
     if options.json:
         print(json.dumps(result))
-        return
+    else:
+        show(result)
+    sys.exit(any(row["lost"] for row in rows))
+
+
+def show(result: dict[str, Any]) -> None:
     print(
         f"{datetime.date.today()}, {platform.machine()}, {os.cpu_count()} cores; {' '.join(sys.argv)}"
     )
@@ -130,7 +136,7 @@ def main() -> None:
         f"{'groups':>6} {'killed in':>10} {'kills':>5} {'lost':>4} {'moved':>5}  "
         + "  ".join(f"{n:>20}" for n in names)
     )
-    for row in rows:
+    for row in result["rows"]:
         cells = "  ".join(f"{cell(row[name]):>20}" for name in names)
         head = f"{row['groups']:>6} {row['point']:>10} {row['kills']:>5} {row['lost']:>4} {row['moved']:>5}"
         print(f"{head}  {cells}")

@@ -34,7 +34,8 @@ class Group:
     started_at: float
     log: Path
     reports: list[dict[str, Any]] = dataclasses.field(default_factory=list)
-    takeovers: int = 0
+    # Until then the group is a joiner, which may step aside and fetch the state again.
+    has_contributed: bool = False
     has_ended: bool = False
     rest: bytes = b""
 
@@ -192,14 +193,15 @@ class Campaign:
 
     def _take(self, group: Group, report: dict[str, Any]) -> None:
         group.reports.append(report)
-        if report["event"] == "step" and not report["committed"]:
+        is_members_step = report["event"] == "step" and not report.get("ran_along")
+        group.has_contributed |= is_members_step
+        if is_members_step and not report["committed"]:
             self.lost += 1
             self.why_lost.append(
                 f"group {group.number} step {report['step'] + 1}: {report.get('why', '')}"
             )
-        if report.get("what") == "took state":
-            group.takeovers += 1
-            self.moved += group.takeovers > 1  # the first is how it joined
+        if report.get("what") == "took state" and group.has_contributed:
+            self.moved += 1
 
     # ---- questions
 

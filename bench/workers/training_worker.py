@@ -141,7 +141,7 @@ def main() -> None:
                     "committed": result.committed,
                     "participants": result.participants,
                 }
-                report("step", **fields, why=result.why)
+                report("step", **fields, why=result.why, ran_along=result.ran_along)
 
 
 if __name__ == "__main__":
