@@ -28,6 +28,9 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 # another would keep that one from running.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
+# Commands cut their lines to this width, which readline sets for the workers of a parallel run.
+os.environ.pop("COLUMNS", None)
+
 # Deadlines per example measure the machine, not the code. And the examples are the same each time, but for the soak's:
 # a failure must not depend on the day.
 hypothesis.settings.register_profile("default", deadline=None, derandomize=True, print_blob=True)
