@@ -1,5 +1,6 @@
 """What Everstep replaces in torch is back in its place when the last Manager has ended."""
 
+import contextlib
 import inspect
 import signal
 import types
@@ -8,6 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch.optim import lr_scheduler
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
 
 import everstep as es
@@ -137,3 +139,15 @@ def test_a_registered_optimizers_scheduler_resumes_whether_or_not_a_manager_saw_
         return scheduler.last_epoch
 
     assert [three_steps(), three_steps()] == [3, 6]
+
+
+def test_a_manager_may_end_while_torch_runs_the_hooks_of_another_ones_optimizer():
+    with es.Manager(), contextlib.ExitStack() as stack:
+        # This hook stands for the thread of the second Manager, which may run at any moment.
+        hook = register_optimizer_step_pre_hook(lambda *_: stack.close())
+        stack.enter_context(es.Manager())
+        with hook:
+            weight = torch.nn.Parameter(torch.ones(1))
+            weight.grad = torch.ones(1)
+            torch.optim.SGD([weight], lr=1.0).step()
+    assert weight.item() == 0.0

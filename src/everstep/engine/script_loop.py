@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator
 from types import CodeType
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from everstep.collectives.torch_private.backward import backward_pass_id
 from everstep.collectives.torch_private.new_schedulers import NEW_SCHEDULERS
+from everstep.collectives.torch_private.optimizer_steps import before_optimizer_steps
 from everstep.core.member.learners import Setback
 from everstep.engine.advice import SkipReason
 from everstep.engine.divergence.optimizer_settings import has_zero_rate
@@ -90,8 +90,7 @@ class ScriptLoop:
 
     def session_begins(self, session: Session) -> None:
         self.gate.manager_starts()
-        hook = register_optimizer_step_pre_hook(self._before_any_optimizer_steps)
-        session.at_end.callback(hook.remove)
+        session.at_end.callback(before_optimizer_steps(self._before_any_optimizer_steps))
         session.at_end.callback(NEW_SCHEDULERS.watch())
         if session.can_run_along and self._join_mode is not JoinMode.WAIT:
             # If the job is running already, the first forward pass fetches the job's weights.
@@ -165,7 +164,7 @@ class ScriptLoop:
         if is_top_of_loop:
             self._begin_unless_start_follows()
 
-    def _before_any_optimizer_steps(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+    def _before_any_optimizer_steps(self, optimizer: torch.optim.Optimizer) -> None:
         """Raise ConfigError if the optimizer would change wrapped weights before the vote.
 
         torch calls this hook before the step of every optimizer in the process, wrapped or not.
