@@ -7,6 +7,8 @@ import pytest
 from everstep.core.failover.messages import Peer
 from everstep.core.failover.voters import next_voters, wanted_voters
 from everstep.errors import ConfigError
+from everstep.launcher.agent import link_target
+from everstep.launcher.config.automatic_groups import assignment_client
 from everstep.launcher.config.endpoints import Failover
 from everstep.launcher.hosting.failover_news import log_which_node_is_needed
 from everstep.settings.host_lists import scheduled_hosts
@@ -38,6 +40,16 @@ AUTO = f"--replica-groups auto {MEETING}"
 def test_failover_is_the_default_only_for_three_automatic_groups(line, variable, failover):
     environ = TOKEN | {"EVERSTEP_FAILOVER": variable}
     assert settings(f"{line} x.py", environ).endpoints.failover is failover
+
+
+@pytest.mark.parametrize(
+    ("option", "is_patient"),
+    [("", True), ("--no-failover", False), ("--rdzv-conf join_timeout=60", False)],
+)
+def test_under_failover_a_node_without_a_group_outwaits_a_repair_too(option, is_patient):
+    world = settings(f"--nnodes 3 {AUTO} {option} x.py", TOKEN)
+    client = assignment_client(world, link_target(world, "http://127.0.0.1:1"))
+    assert client.outwaits_lighthouse is is_patient
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,6 @@ from everstep.core.restarts.restart_events import (
     RoundOver,
 )
 from everstep.errors import EverstepError, NodeNeededElsewhere, RendezvousEnded, RendezvousTimedOut
-from everstep.launcher.config.endpoints import Failover
 from everstep.launcher.config.launched import launched
 from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.health.health_verdict import NodeHealth
@@ -99,8 +98,7 @@ class GroupRendezvous(NodeClient):
         self._on_event = on_event
         # The default join timeout does not end a replica group's node while its job lives.
         self._is_patient = bool(group) and not settings.rendezvous.is_join_timeout_given
-        has_failover = settings.endpoints.failover is not Failover.OFF
-        self.outwaits_lighthouse = self._is_patient and has_failover
+        self.outwaits_lighthouse = bool(group) and settings.outwaits_lighthouse
         # `join_next` asks the thread for a round by putting the agent's count of restarts in here.
         # None ends the thread.
         self._round_requests: queue.SimpleQueue[int | None] = queue.SimpleQueue()

@@ -83,7 +83,7 @@ class NodeClient:
         self.on_incident: Callable[[Incident], object] = lambda _: None
         self.on_order: Callable[[Order], object] = lambda _: None
         self.show_logs: Callable[[], str] = lambda: ""
-        # If this is set, `next_round` waits without a limit for a lighthouse that has gone away.
+        # If this is set, this node waits without a limit for a lighthouse that has gone away.
         self.outwaits_lighthouse = False
         self._changed = threading.Condition()
         # The condition's lock guards this state machine and the fields below it.

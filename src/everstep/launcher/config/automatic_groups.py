@@ -89,7 +89,9 @@ def assignment_client(world: JobSettings, target: LinkTarget) -> AssignmentClien
         preferred = 0
     # The nonce is a random id by which the lighthouse knows this process. `world.node` has none.
     spec = msgspec.structs.replace(world.node, nonce=secrets.token_hex(8), is_of_replica_group=True)
-    return AssignmentClient(target, world.rendezvous.group, spec, preferred)
+    client = AssignmentClient(target, world.rendezvous.group, spec, preferred)
+    client.outwaits_lighthouse = world.outwaits_lighthouse
+    return client
 
 
 @contextlib.contextmanager

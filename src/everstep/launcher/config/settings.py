@@ -21,7 +21,7 @@ from everstep.core.restarts.restart_config import RestartPolicyName
 from everstep.core.types import WORKERS_MAX
 from everstep.errors import ConfigError
 from everstep.launcher.config.command_line import completion, make_parser
-from everstep.launcher.config.endpoints import Endpoints, where_to_meet
+from everstep.launcher.config.endpoints import Endpoints, Failover, where_to_meet
 from everstep.launcher.config.machine import Machine, this_machine
 from everstep.launcher.config.named_groups import (
     group_ids,
@@ -123,6 +123,15 @@ class JobSettings:
     def workers_on_node(self) -> int:
         """The number of workers on this node, in all its groups together."""
         return self.node.local_world_size * max(1, len(self.replica_groups))
+
+    @property
+    def outwaits_lighthouse(self) -> bool:
+        """Whether a replica group's node waits without a limit for a lighthouse that has gone.
+
+        Under failover the missing voters may be in repair, and the survivors need this node then.
+        """
+        has_failover = self.endpoints.failover is not Failover.OFF
+        return has_failover and not self.rendezvous.is_join_timeout_given
 
     @property
     def token_file(self) -> Path | None:
