@@ -46,6 +46,18 @@ def test_each_member_gets_what_all_have_brought_by_rank_and_can_vote_then() -> N
     assert answers == [([b"0", b"1", b"2"], [5, -2])] * size
 
 
+@pytest.mark.parametrize("size", [1, 3])
+def test_an_all_to_all_gives_each_member_its_row_of_every_member(size: int) -> None:
+    rows = torch.arange(size * size * 5, dtype=torch.int8).view(size, size, 5)
+
+    def exchange(group: ProcessGroupWithVotes) -> torch.Tensor:
+        received = torch.empty_like(rows[0])
+        group.all_to_all(received, rows[group.rank], "rows").wait()
+        return received
+
+    assert torch.equal(torch.stack(together(size, exchange)), rows.transpose(0, 1))
+
+
 def test_a_group_of_one_gets_its_own() -> None:
     group = ProcessGroupWithVotes(GlooProcessGroup(bind_host=HOST))
     with group:

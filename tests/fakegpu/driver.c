@@ -66,7 +66,6 @@ REFUSE(cuOccupancyMaxActiveBlocksPerMultiprocessor, CUDA_NOT_SUPPORTED)
 REFUSE(cuTensorMapEncodeTiled, CUDA_NOT_SUPPORTED)
 
 // Without these the real NCCL would be handed an emulated communicator, and crash.
-REFUSE(ncclAlltoAll, NCCL_INVALID_USAGE)
 REFUSE(ncclCommShrink, NCCL_INVALID_USAGE)
 REFUSE(ncclCommSplit, NCCL_INVALID_USAGE)
 REFUSE(ncclGather, NCCL_INVALID_USAGE)

@@ -449,6 +449,16 @@ ncclResult_t ncclAllGather(const void* input, void* output, size_t count, ncclDa
   });
 }
 
+ncclResult_t ncclAlltoAll(const void* input, void* output, size_t count, ncclDataType_t type,
+                          ncclComm_t comm, cudaStream_t stream) {
+  size_t row = bytes_of(count, type), bytes = row * comm->size;
+  return comm->launch(stream, input, bytes, output, bytes, [=](auto& inputs) {
+    for (int rank = 0; rank < comm->size; ++rank) {
+      memcpy(static_cast<char*>(output) + rank * row, inputs[rank].data() + comm->rank * row, row);
+    }
+  });
+}
+
 ncclResult_t ncclBroadcast(const void* input, void* output, size_t count, ncclDataType_t type,
                            int root, ncclComm_t comm, cudaStream_t stream) {
   size_t bytes = bytes_of(count, type);

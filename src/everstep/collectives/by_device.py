@@ -48,6 +48,9 @@ class ProcessGroupByDevice(ReconfigurableProcessGroup):
     def allreduce(self, tensor: Tensor, op: ReduceOp = ReduceOp.SUM, what: str | None = "") -> Work:
         return (self._cuda if tensor.is_cuda else self._cpu).allreduce(tensor, op, what)
 
+    def all_to_all(self, received: Tensor, sent: Tensor, what: str | None) -> Work:
+        return (self._cuda if sent.is_cuda else self._cpu).all_to_all(received, sent, what)
+
     @property
     def wires(self) -> Wires:
         return self._cpu.wires

@@ -124,6 +124,9 @@ class GlooGroup(QuorumGroup[GlooWork]):
     def broadcast(self, tensor: Tensor, root: int) -> GlooWork:
         return self._issue(lambda gloo: gloo.broadcast([tensor], backends.broadcast_options(root)))
 
+    def all_to_all(self, received: Tensor, sent: Tensor) -> GlooWork:
+        return self._issue(lambda gloo: backends.all_to_all(gloo, received, sent))
+
     def _issue(self, start: Callable[[TorchGloo], TorchWork]) -> GlooWork:
         if self._gloo is None or self._failure is not None:
             raise self.failure()

@@ -152,6 +152,12 @@ class NcclGroup(QuorumGroup[NcclWork]):
         return self._nccl
 
     def allreduce(self, tensor: Tensor, op: ReduceOp) -> Work:
+        return self._check_and_issue(tensor, lambda nccl: nccl.allreduce([tensor], _OPTIONS[op]))
+
+    def all_to_all(self, received: Tensor, sent: Tensor) -> Work:
+        return self._check_and_issue(sent, lambda nccl: backends.all_to_all(nccl, received, sent))
+
+    def _check_and_issue(self, tensor: Tensor, start: Callable[[TorchNccl], TorchWork]) -> Work:
         nccl = self._nccl
         if nccl is None or self._failure is not None:
             raise self.failure()
@@ -159,7 +165,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
             return Ended()
         check_tensor(tensor, self.gpu.device)
         try:
-            return self._issue(nccl, tensor, op)
+            return self._issue(lambda: start(nccl))
         except RuntimeError as error:
             # Not every release of torch has an exception type for a communicator's errors.
             if "NCCL" not in str(error) and not self.is_condemned:
@@ -167,12 +173,12 @@ class NcclGroup(QuorumGroup[NcclWork]):
             self.fail_with(str(error))
             raise self.failure() from None
 
-    def _issue(self, nccl: TorchNccl, tensor: Tensor, op: ReduceOp) -> NcclWork:
+    def _issue(self, start: Callable[[], TorchWork]) -> NcclWork:
         assert self._stream is not None
         with self._issue_lock:
             if self.is_condemned:
                 raise self.failure()
-            work = nccl.allreduce([tensor], _OPTIONS[op])
+            work = start()
         return self._add_pending(NcclWork(self, work, self.gpu.end_of(work, self._stream)))
 
     def confirm_beside(self, votes: Wires) -> None:
@@ -343,7 +349,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         # From torch 2.15 on, the communicator connects only during its first operation. So that
         # operation's error must reach `_build` as it is.
         present = torch.ones(1, dtype=torch.int32, device=gpu.device)
-        self._issue(nccl, present, ReduceOp.SUM).wait()
+        self._issue(lambda: nccl.allreduce([present], _OPTIONS[ReduceOp.SUM])).wait()
         count = int(present.item())
         if count != me.size:
             raise PeerLost(

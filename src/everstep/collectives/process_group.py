@@ -139,6 +139,13 @@ class ReconfigurableProcessGroup(ABC):
         If the group is lost already, this raises StepInterrupted or PeerLost at once.
         """
 
+    def all_to_all(self, received: Tensor, sent: Tensor, what: str | None) -> Work:
+        """Send row r of `sent` to rank r, and fill row r of `received` with what rank r sends.
+
+        Both tensors have the same shape, and share no memory. All else is as for `allreduce`.
+        """
+        raise NotImplementedError
+
     @property
     def wires(self) -> Wires:
         """The TCP connections beside the current group, over which the members vote on a step.

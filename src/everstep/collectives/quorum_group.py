@@ -75,6 +75,10 @@ class QuorumGroup(ABC, Generic[WorkT]):
     @abstractmethod
     def allreduce(self, tensor: Tensor, op: ReduceOp) -> Work: ...
 
+    @abstractmethod
+    def all_to_all(self, received: Tensor, sent: Tensor) -> Work:
+        """Exchange rows among at least two members."""
+
     def failure(self) -> BaseException:
         """Return the exception that says why the group cannot be used.
 

@@ -18,7 +18,7 @@ from typing import Any
 from torch import Tensor
 
 from everstep.collectives.membership import Membership
-from everstep.collectives.process_group import ReconfigurableProcessGroup, ReduceOp, Work
+from everstep.collectives.process_group import Ended, ReconfigurableProcessGroup, ReduceOp, Work
 from everstep.collectives.quorum_group import QuorumGroup
 from everstep.collectives.store import MEMBERS_MAX
 from everstep.collectives.wires import Wires
@@ -140,6 +140,16 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         if group is None:
             raise LocalProtocolError("an operation before the first configure")
         work: Work = group.allreduce(tensor, op)
+        return work
+
+    def all_to_all(self, received: Tensor, sent: Tensor, what: str | None) -> Work:  # noqa: ARG002
+        group = self._current
+        if group is None:
+            raise LocalProtocolError("an operation before the first configure")
+        if self.size == 1:
+            received.copy_(sent)
+            return Ended()
+        work: Work = group.all_to_all(received, sent)
         return work
 
     @property

@@ -138,6 +138,13 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
         self._successor_of[previous] = what
         return self._inner.allreduce(tensor, op)
 
+    def all_to_all(self, received: Tensor, sent: Tensor, what: str | None) -> Work:
+        """Compare the operation among the members unless `what` is None, and then issue it."""
+        if what is not None and self.size > 1:
+            with self._waiting():
+                self._inner.wires.exchange(f"{what} of {sent.nbytes} bytes (all-to-all)", ())
+        return self._inner.all_to_all(received, sent, what)
+
     def least(
         self, what: str, numbers: Sequence[int], *, is_patient: bool = False
     ) -> Sequence[int]:

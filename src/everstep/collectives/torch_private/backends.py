@@ -9,7 +9,7 @@ import ctypes
 import threading
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Protocol, cast
+from typing import Any, Protocol, cast
 
 import torch
 import torch.distributed
@@ -213,6 +213,14 @@ def broadcast_options(root: int) -> object:
     options = _c10d.BroadcastOptions()
     options.rootRank = root
     return options
+
+
+def all_to_all(group: Any, received: Tensor, sent: Tensor) -> TorchWork:
+    """Start an all-to-all of equal rows on torch's Gloo or NCCL group."""
+    # Older releases of torch have only the second name.
+    start = getattr(group, "all_to_all_single", None) or group.alltoall_base
+    work: TorchWork = start(received, sent, [], [], _c10d.AllToAllOptions())
+    return work
 
 
 def leak_group(group: TorchGloo | TorchNccl) -> None:
