@@ -39,6 +39,7 @@ from everstep.train.checkpoints.reading import Checkpoint
 from everstep.train.checkpoints.rollback import leave_out_data
 from everstep.train.checkpoints.saving import Writer
 from everstep.train.checkpoints.schedule import Schedule
+from everstep.train.checkpoints.slices import Exchange
 from everstep.train.checkpoints.storage import RETRY_S, Storage, StorageFailed
 from everstep.train.checkpoints.tree import StateCopy
 from everstep.train.manager import Manager, engine_of
@@ -415,8 +416,38 @@ class Checkpointer(Checkpoints):
     def _begin_regular_save(self, state: Mapping[str, object], *, is_last: bool) -> None:
         assert self._step_to_save is not None
         assert self._writer is not None
-        copy = StateCopy(state, self._engine.registry, self._rank, is_last=is_last)
+        # At the job's end the ranks are no longer connected, and copy only one tensor at a time.
+        exchange = None if is_last else self._exchange_for(self._writer, self._step_to_save)
+        copy = StateCopy(
+            state, self._engine.registry, self._rank, is_last=is_last, exchange=exchange
+        )
         self._begin_save(self._writer, self._step_to_save, copy, is_last=is_last)
+
+    def _exchange_for(
+        self, writer: Writer, step: int, *, is_rescue: bool = False
+    ) -> Exchange | None:
+        """Return how the ranks compare their tensors for this save, if they hold copies.
+
+        Other ranks share little, and a pipeline's stages may come here only one after the other.
+        """
+        if not self._engine.rank_layout.has_copies:
+            return None
+        rank_exchange = self._engine.live_state.rank_exchange
+        assert rank_exchange is not None
+
+        def exchange(value: bytes) -> list[bytes] | None:
+            name = f"slices {writer.name} {step}"
+            values = rank_exchange.try_exchange(name, value, is_rescue=is_rescue)
+            if values is None:
+                self._warn_on_rank_0(
+                    "the ranks have not come to the checkpoint of step %d together, so each copies "
+                    "the whole state into host memory. If one rank has work of its own between "
+                    "two steps, call torch.distributed.barrier() after it",
+                    step,
+                )
+            return values
+
+        return exchange
 
     def _begin_save(self, writer: Writer, step: int, copy: StateCopy, *, is_last: bool) -> None:
         # The previous save may still run, for example when the job ends. The new save then gets the
@@ -471,9 +502,12 @@ class Checkpointer(Checkpoints):
         self._rescues_begun += 1
         name = files.digest_of(f"{self._writer.name} {self._rescues_begun}".encode())
         writer = dataclasses.replace(self._writer, name=name, pruner=None)
+        exchange = self._exchange_for(writer, step, is_rescue=True)
         try:
             with reading as state:
-                copy = StateCopy(state, self._engine.registry, self._rank, is_last=False)
+                copy = StateCopy(
+                    state, self._engine.registry, self._rank, is_last=False, exchange=exchange
+                )
             self._begin_save(writer, step, copy, is_last=False)
         except Exception as error:
             # The script's own `state_dict` functions run here, and may raise anything.

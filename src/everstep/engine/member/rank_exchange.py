@@ -1,12 +1,22 @@
 """Lets the ranks of a replica group agree on a checkpoint, without torch.distributed."""
 
+import contextlib
+import select
 import time
 
+import torch.distributed as dist
+
 from everstep.engine.member.runtime import MemberRuntime
-from everstep.errors import GroupDrained, GroupFailed, StepInterrupted
+from everstep.errors import EverstepError, GroupDrained, GroupFailed, StepInterrupted
 
 # The wait has no limit: one rank may read its part of a checkpoint for much longer than another.
 WARN_AFTER_S = 30.0
+# In `try_exchange`, a rank waits this long for one that may be validating or exporting the model.
+PATIENCE_S = 1800.0
+# It waits only this long where the other rank may never come, or may be waiting for this one. That
+# is half of the shortest time after which a rank counts as hung.
+BRIEF_PATIENCE_S = 5.0
+_POLL_MS = 50
 
 
 class RankExchange:
@@ -64,6 +74,39 @@ class RankExchange:
             if runtime.replica.departure.has_left:
                 raise GroupDrained from None
             raise
+
+    def try_exchange(self, name: str, value: bytes, *, is_rescue: bool) -> list[bytes] | None:
+        """Return the `value` of every rank, or None if one does not come in time.
+
+        One rank may get None while the others get the values. The training thread calls this, or
+        with `is_rescue` the rescue thread. Raises GroupFailed if a rank is known to be lost.
+        """
+        runtime = self._runtime
+        assert runtime.siblings is not None
+        began_at = time.monotonic()
+        try:
+            with (
+                contextlib.nullcontext() if is_rescue else runtime.waiting(),
+                contextlib.closing(runtime.siblings.connect(name)) as client,
+            ):
+                client.bring(name, runtime.group_rank, runtime.group_size, value, BRIEF_PATIENCE_S)
+                poll = select.poll()
+                poll.register(client.fileno(), select.POLLIN)
+                while not poll.poll(_POLL_MS):
+                    runtime.check()
+                    if time.monotonic() - began_at > self._patience_s(is_rescue=is_rescue):
+                        return None
+                return client.take(name, runtime.group_size, BRIEF_PATIENCE_S)
+        except GroupFailed:
+            raise
+        except (EverstepError, TimeoutError):
+            return None
+
+    def _patience_s(self, *, is_rescue: bool) -> float:
+        departure = self._runtime.replica.departure
+        is_ending = departure.has_left or departure.has_some_script_ended
+        # With a process group, the other rank may be in a collective of the script's own.
+        return BRIEF_PATIENCE_S if is_rescue or is_ending or dist.is_initialized() else PATIENCE_S
 
 
 class _Interrupted(Exception):

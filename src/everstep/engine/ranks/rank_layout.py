@@ -171,6 +171,11 @@ class RankLayout:
         return self._copies if all(decided) else None
 
     @property
+    def has_copies(self) -> bool:
+        """Whether the ranks have been found to hold copies of some module."""
+        return any(held.replication is Replication.COPIES for held in self._held.values())
+
+    @property
     def are_copies_assumed(self) -> bool:
         """Whether a module counts as a copy, though neither `ranks` nor `auto` has asked for it."""
         return grouping() is not Grouping.AUTOMATIC and any(
@@ -210,7 +215,7 @@ class RankLayout:
         if self._copies is None:
             return
         self._commits += 1
-        if any(held.replication is Replication.COPIES for held in self._held.values()):
+        if self.has_copies:
             self._copies.compare(step)
         if self._must_compare_unclear and self._commits in COMPARE_AFTER_STEPS:
             self._compare_unclear(self._copies.siblings)

@@ -8,6 +8,8 @@ Begin with files.py, and then saving.py. A *part* is the bytes of one value or s
 | files.py | the names of a checkpoint's files, and the contents of those that Everstep adds |
 | dcp_format.py | torch.distributed.checkpoint's format |
 | tree.py | splits a state into its tensors and a tree of the rest, and rebuilds it |
+| slices.py | which rank saves a tensor that all ranks of the group hold |
+| host_copies.py | the copy into host memory, for which the training waits |
 | ownership.py | which job may write and delete in a folder that several jobs use |
 | saving.py | how the ranks of a group write one checkpoint |
 | background.py, time_limit.py | the threads that run a save, and its timeout |

@@ -80,6 +80,10 @@ def leaves(state: Mapping[str, object]) -> list[tuple[KeyPath, object]]:
     return found
 
 
+def name_of(keys: KeyPath) -> str:
+    return ".".join(map(str, keys))
+
+
 def _add_leaves(value: object, path: KeyPath, found: list[tuple[KeyPath, object]]) -> bool:
     """Append the value's leaves to `found`, and return whether one of them is a tensor.
 

@@ -98,6 +98,8 @@ class Intent(msgspec.Struct, frozen=True):
     job: str
     tensors: dict[str, str]
     history: str = ""
+    # The rank that writes each tensor of the slices (slices.py). Those are not among `tensors`.
+    writers: dict[str, int] = {}
 
 
 class Receipt(msgspec.Struct, frozen=True):

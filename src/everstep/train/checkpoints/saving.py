@@ -97,7 +97,9 @@ class Saving:
         self._subfolder = self._current_subfolder()
         try:
             self._written.append(files.intent_name(writer.name))
-            intent = Intent(files.VERSION, self._job, digests, writer.ownership.history)
+            intent = Intent(
+                files.VERSION, self._job, digests, writer.ownership.history, self._copy.writers
+            )
             self._put(files.intent_name(writer.name), intent)
             wait_for_previous()
             receipts = [self._write_data(), *self._await_receipts()]
@@ -230,10 +232,14 @@ class Saving:
         try:
             intent = self._poll(self._find_intent)
             self._job = intent.job
-            # Rank 0 writes each unsharded tensor. This rank writes it too, as `rankN.NAME`, only if
-            # its values differ.
+            # Rank 0 writes each unsharded tensor outside of the slices. This rank writes it too, as
+            # `rankN.NAME`, only if its values differ.
             for path, digest in digests.items():
-                if intent.tensors.get(path) == digest:
+                if path in intent.writers:
+                    # The ranks have divided their tensors just as this one gave up waiting.
+                    if intent.writers[path] != writer.rank:
+                        self._copy.skip_duplicate(path)
+                elif intent.tensors.get(path) == digest:
                     self._copy.skip_duplicate(path)
                 else:
                     self._copy.rename_for_rank(path)
@@ -259,7 +265,7 @@ class Saving:
         return files.step_folder(self._subfolder, self._step)
 
     def _digests(self) -> list[tuple[str, str]]:
-        """Return (path, checksum) for each unsharded tensor. Each checksum counts as progress."""
+        """Return what `StateCopy.digests` yields. Each checksum counts as progress."""
         digests = []
         for item in self._copy.digests():
             self._progress.record()

@@ -8,7 +8,8 @@ Each rank of a group has a tree of its own: rank 1 has `everstep.tree.1`, and so
 resumes with more ranks than it was saved with, the additional ranks read rank 0's tree.
 
 A tensor that is not sharded is stored under its name, with rank 0's values. If rank 1 has other
-values, they are stored under `rank1.NAME`, and likewise for the other ranks.
+values, they are stored under `rank1.NAME`, and likewise for the other ranks. A tensor that is equal
+on all ranks may lie in the file of any of them (slices.py).
 """
 
 import dataclasses
@@ -42,6 +43,8 @@ from everstep.recovery.snapshot import memory_of
 from everstep.train.checkpoints import dcp_format
 from everstep.train.checkpoints.files import Shard, newer_version
 from everstep.train.checkpoints.finite import is_finite, weights_among
+from everstep.train.checkpoints.host_copies import HostValues, copy_later, copy_now
+from everstep.train.checkpoints.slices import Exchange, choose_writers
 from everstep.train.checkpoints.storage import GivenUp
 
 # The version of the trees on disk. Raise it only together with code that reads the older versions.
@@ -58,16 +61,15 @@ def tree_name(rank: int) -> str:
 # ---- from a state
 
 
-@dataclasses.dataclass
+@dataclasses.dataclass(frozen=True)
 class _LocalTensor:
-    """This rank's part of a tensor. `values` is None if another rank writes it, or once freed."""
+    """Describes this rank's part of a tensor."""
 
-    # `shard` and `values` are as they are stored, which may be with another dtype than this.
+    # `shard` is as it is stored, which may be with another dtype than this.
     dtype: str
     shard: Shard
     strides: tuple[int, ...]
     is_sharded: bool
-    values: torch.Tensor | None
 
 
 class StateCopy:
@@ -75,15 +77,33 @@ class StateCopy:
 
     Normally all tensors are copied at once. With `is_last` the state will not change any more, so
     each is copied only when it is written. Raises ConfigError for a value that cannot be saved.
+
+    With an `exchange`, this rank copies only its slice of the tensors that all ranks share.
     """
 
     def __init__(
-        self, state: Mapping[str, object], registry: Registry, rank: int, *, is_last: bool
+        self,
+        state: Mapping[str, object],
+        registry: Registry,
+        rank: int,
+        *,
+        is_last: bool,
+        exchange: Exchange | None,
     ) -> None:
         self._rank = rank
-        self._copies_at_once = not is_last
         self._tree, tensors = flatten(state)
-        self._tensors = {path: self._hold(tensor) for path, tensor in tensors.items()}
+        self._tensors = {path: _described(tensor) for path, tensor in tensors.items()}
+        writers = {} if exchange is None else choose_writers(state, tensors, exchange)
+        self.writers = writers or {}
+        own = {
+            path: local_of(dcp_format.storable(tensor))
+            for path, tensor in tensors.items()
+            if _is_written_here(tensor) and self.writers.get(path, rank) == rank
+        }
+        # Ranks that have not met copy far more than usual, which must not stay pinned for good.
+        self._values: dict[str, HostValues] = (
+            copy_later(own) if is_last else copy_now(own, may_pin=writers is not None)
+        )
         self._weights = weights_among(tensors, registry)
         # The paths of the weights that `contents` has yielded, and that are not finite.
         self.nonfinite: set[str] = set()
@@ -98,35 +118,20 @@ class StateCopy:
         # the dict on rank 0, only for other tools that read torch's format.
         self.key_paths: dict[str, dcp_format.KeyPath] = {}
 
-    def _hold(self, tensor: torch.Tensor) -> _LocalTensor:
-        """Keep this rank's part of the tensor until it is written: as a copy, unless `is_last`."""
-        stored = dcp_format.storable(tensor)
-        local = local_of(stored)
-        # Record the strides that a copy would have, since a view's own strides may leave gaps. The
-        # copy is made on the meta device, where it takes no memory.
-        strides = tuple(torch.empty_like(local, device="meta").stride())
-        values = None
-        if _is_written_here(tensor):
-            values = _on_host(local) if self._copies_at_once else local
-        # Another thread will copy this tensor, so the GPU must have finished computing it.
-        if local.is_cuda and not self._copies_at_once:
-            torch.cuda.synchronize(local.device)
-        shard = dcp_format.shard_of(stored)
-        return _LocalTensor(dtype_name(tensor.dtype), shard, strides, is_sharded(tensor), values)
-
     def digests(self) -> Iterator[tuple[str, str]]:
-        """Yield a digest of each tensor that is not sharded, with its path."""
+        """Yield a digest of each tensor that is neither sharded nor in a slice, with its path."""
         for path, local in self._tensors.items():
-            if not local.is_sharded and local.values is not None:
+            read = self._values.get(path)
+            if read is not None and not local.is_sharded and path not in self.writers:
                 digest = xxhash.xxh3_128(repr(local.shard).encode())
-                values = self._host_copy(local.values)
+                values = read()
                 if values.numel():
                     digest.update(memory_of(as_bytes(values)))
                 yield path, digest.hexdigest()
 
     def skip_duplicate(self, path: str) -> None:
-        """Do not write this tensor, because rank 0 writes the same values."""
-        self._tensors[path].values = None
+        """Do not write this tensor, because another rank writes the same values."""
+        self._values.pop(path, None)
 
     def rename_for_rank(self, path: str) -> None:
         """Write this tensor under a name of this rank's own, because rank 0 has other values."""
@@ -140,16 +145,15 @@ class StateCopy:
             for name, value in self._export_plain_values(manifest).items():
                 yield name, None, dcp_format.serialized_leaf(value)
         for path, local in self._tensors.items():
-            if local.values is not None:
-                values = self._host_copy(local.values)
+            if (read := self._values.get(path)) is not None:
+                values = read()
                 if path in self._weights and not is_finite(values):
                     self.nonfinite.add(path)
                 yield self._names[path], local.shard, values
 
     def release(self) -> None:
         """Free the tensors, from any thread. A file that is being written may then lack some."""
-        for local in self._tensors.values():
-            local.values = None
+        self._values.clear()
 
     def _export_plain_values(self, manifest: Manifest) -> dict[str, object]:
         """Return the values that are no tensors, by name, and fill `key_paths`.
@@ -158,19 +162,23 @@ class StateCopy:
         The state is rebuilt from the tree, so that the training need not wait for this work.
         """
 
-        def held_values(node: TensorNode) -> torch.Tensor:
-            local = self._tensors[node.path]
-            values = local.values
-            if values is None and not local.is_sharded:
-                raise GivenUp
-            # A shard that this rank does not write has no values here.
-            return torch.empty(0, device="cpu") if values is None else values
+        # A leaf may have tensors within it, as a deque or a large numpy array does. Only those need
+        # their values here, so the state is first built with a stand-in for each tensor.
+        stand_ins = {node.path: _stand_in(node) for node in manifest.tensors}
 
-        state = build(manifest, held_values, make_sharded=lambda _, local: local)
+        def find_leaves() -> list[tuple[dcp_format.KeyPath, object]]:
+            state = build(manifest, lambda node: stand_ins[node.path], lambda _, local: local)
+            return dcp_format.leaves(state)
+
+        leaves = find_leaves()
+        leaf_ids = {id(value) for _, value in leaves}
+        if contained := [path for path, it in stand_ins.items() if id(it) not in leaf_ids]:
+            stand_ins.update({path: self._held_values(path) for path in contained})
+            leaves = find_leaves()
         plain_values: dict[str, object] = {}
         self.key_paths = {}
-        for keys, value in dcp_format.leaves(state):
-            name = ".".join(map(str, keys))
+        for keys, value in leaves:
+            name = dcp_format.name_of(keys)
             is_plain = not isinstance(value, torch.Tensor)
             # Skip a name that is taken already: by an earlier value, by the tree, or by a tensor.
             is_taken = name in self.key_paths or name == tree_name(0)
@@ -181,9 +189,12 @@ class StateCopy:
                 plain_values[name] = value
         return plain_values
 
-    def _host_copy(self, values: torch.Tensor) -> torch.Tensor:
-        # With `_copies_at_once`, `values` is such a copy already.
-        return values if self._copies_at_once else _on_host(values)
+    def _held_values(self, path: str) -> torch.Tensor:
+        read = self._values.get(path)
+        if read is None and not self._tensors[path].is_sharded:
+            raise GivenUp
+        # A shard that this rank does not write has no values here.
+        return torch.empty(0, device="cpu") if read is None else read()
 
     def _manifest(self) -> Manifest:
         """Return this rank's tree as a Manifest.
@@ -206,8 +217,19 @@ class StateCopy:
         )
 
 
-def _on_host(tensor: torch.Tensor) -> torch.Tensor:
-    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor)
+def _stand_in(node: TensorNode) -> torch.Tensor:
+    """Return a tensor without values. The bytes of a numpy array must have their true size."""
+    may_be_array = node.dtype == "uint8" and len(node.shape) == 1
+    return torch.empty(node.shape if may_be_array else (0,), dtype=torch.uint8, device="cpu")
+
+
+def _described(tensor: torch.Tensor) -> _LocalTensor:
+    stored = dcp_format.storable(tensor)
+    # Record the strides that a copy would have, since a view's own strides may leave gaps. The
+    # copy is made on the meta device, where it takes no memory.
+    strides = tuple(torch.empty_like(local_of(stored), device="meta").stride())
+    shard = dcp_format.shard_of(stored)
+    return _LocalTensor(dtype_name(tensor.dtype), shard, strides, is_sharded(tensor))
 
 
 def _is_written_here(tensor: Any) -> bool:
