@@ -154,7 +154,7 @@ def test_groups_that_average_rarely_do_so_in_a_with_block(kind: str) -> None:
     else:
         outer = torch.optim.SGD(net.parameters(), lr=0.7, momentum=0.9, nesterov=True)
         rarely = torchft.local_sgd.DiLoCo(
-            manager, [net], sgd, outer, sync_every=3, should_quantize=False
+            manager, [net], sgd, outer, sync_every=3, should_quantize=True
         )
     with rarely:
         for _ in range(7):

@@ -65,9 +65,12 @@ class Run:
         elif result and self._plan["was_short"]:
             self.end_at(result.step + STEPS_TOGETHER)
         if self._dies and result.step >= DIES_AFTER:
-            self._death.touch()
-            raise Crash
+            self.die()
         return result
+
+    def die(self):
+        self._death.touch()
+        raise Crash
 
     def end_at(self, step):
         self._plan["end"] = min(self.end, step)

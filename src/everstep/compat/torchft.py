@@ -131,7 +131,8 @@ class Manager(everstep.train.manager.Manager):
         op: str = "",
     ) -> AllReduce:
         """Reduce `tensor` over the groups, with torchft's `reduce_op` or with Everstep's `op`."""
-        _refuse_quantization(should_quantize)
+        if should_quantize:
+            raise ConfigError("only DiLoCo sends 8 bits: leave out should_quantize=True here")
         return super().allreduce(tensor, op or reduce_op.name.lower())
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:  # noqa: ARG002
@@ -226,7 +227,6 @@ class DiLoCo(_CountsSteps):
         **not_needed: object,
     ) -> None:
         _check_options("DiLoCo", not_needed)
-        _refuse_quantization(should_quantize)
         # torchft allows an outer optimizer for each fragment. Here the first one updates all
         # fragments, so all must have the same settings.
         outer = outer_optimizer if isinstance(outer_optimizer, list) else [outer_optimizer]
@@ -248,6 +248,7 @@ class DiLoCo(_CountsSteps):
             fragments=model_fragments,
             delay=fragment_sync_delay,
             alpha=fragment_update_alpha,
+            should_quantize=should_quantize,
         )
 
 
@@ -263,11 +264,6 @@ def _with_parameters(
     """Make the script's outer optimizer update `parameters`, DiLoCo's copy of the weights."""
     optimizer.param_groups[0]["params"] = parameters
     return optimizer
-
-
-def _refuse_quantization(is_wanted: bool) -> None:
-    if is_wanted:
-        raise ConfigError("Everstep reduces tensors as they are: leave out should_quantize=True")
 
 
 def _check_options(name: str, options: Mapping[str, object]) -> None:

@@ -363,6 +363,14 @@ class Engine:
         if self.live_state.is_from_checkpoint or not is_first_step:
             self.report_error(RuntimeError(_STALE_GRADIENTS))
 
+    def defer(self, reduction: Reduction) -> None:
+        """Add a reduction that waits for earlier ones of its unit (`Stepper.defer`)."""
+        if not self._gate.sits_out:
+            self.participant.session.stepper.defer(reduction)
+
+    def issue_deferred(self) -> None:
+        self.participant.session.stepper.issue_deferred()
+
     def complete_reductions(self) -> None:
         """Block until every reduction so far has its result, or the step is aborted."""
         if not self._gate.sits_out:

@@ -63,6 +63,8 @@ def over_groups(config: Any) -> Any:
         """Training goes on for this many steps while a part is being averaged."""
         fragment_update_alpha: float = 0.0
         """How much of its own weights a group keeps when it takes over the others'."""
+        should_quantize: bool = False
+        """An average sends 8 bits for each weight."""
 
     # A configuration's `_owner` is the trainer class that torchtitan builds from it. torchtitan
     # sets it whenever a class with a `Config` attribute is defined. So this call derives a trainer

@@ -158,6 +158,7 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
             fragments=named_fragments or config.num_fragments,
             delay=config.fragment_sync_delay,
             alpha=config.fragment_update_alpha,
+            should_quantize=config.should_quantize,
         )
         checkpoint_interval = config.checkpoint.interval if config.checkpoint.enable else 0
         if config.training.steps % diloco.interval or checkpoint_interval % diloco.interval:

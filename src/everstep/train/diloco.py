@@ -5,23 +5,24 @@ variant of 2025 (arXiv 2501.18512) averages fragments of the model while trainin
 
 Each average counts as one step of the job. Every group has two sets of weights: the *local* ones,
 which it trains, and the *agreed* ones from the last average. Their difference is the outer
-optimizer's gradient, and is averaged like any other gradient.
+optimizer's gradient, and diloco_fragment.py averages it.
 """
 
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
-from everstep.engine.engine import Engine
+from everstep.engine.member.siblings import Siblings
 from everstep.engine.ranks.copied_gradients import CopiedGradients
-from everstep.engine.reductions.buckets import Bucket, GradientReduction, make_buckets
+from everstep.engine.reductions.buckets import make_buckets
 from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.state.registry import Part
 from everstep.errors import ConfigError
 from everstep.settings.checks import check_count
 from everstep.train.ddp import DistributedDataParallel
+from everstep.train.diloco_fragment import Fragment, Weight
 from everstep.train.gradients.reducer import BeforeForward
 from everstep.train.manager import Manager, engine_of
 from everstep.train.optim.registered_optimizer import register_optimizer
@@ -55,6 +56,7 @@ class DiLoCo:
       the parts. They are averaged in turn, one every `sync_every / fragments` steps.
     - `delay`: how many steps a group trains on while a part is averaged in the background.
     - `alpha`: after an average, a group continues from `alpha * own + (1 - alpha) * agreed`.
+    - `should_quantize`: send 8 bits for each weight, with a scale for each block of 256.
     - `ranks`: as for DistributedDataParallel. Ranks that hold copies average their gradients within
       the group in `step()`.
 
@@ -74,6 +76,7 @@ class DiLoCo:
         fragments: int | Sequence[torch.nn.Module] = 1,
         delay: int = 0,
         alpha: float = 0.0,
+        should_quantize: bool = False,
         name: str = "diloco",
         ranks: str | None = None,
     ) -> None:
@@ -88,6 +91,8 @@ class DiLoCo:
         check_count("delay", delay, 0, self.interval - 1)
         if not 0.0 <= alpha < 1.0:
             raise ConfigError(f"alpha={alpha} must be at least 0 and less than 1")
+        if should_quantize not in (True, False):
+            raise ConfigError(f"should_quantize={should_quantize!r} must be True or False")
         if isinstance(module, DistributedDataParallel) or isinstance(optimizer, Optimizer):
             raise ConfigError(
                 "Everstep's own wrappers average in every step: pass torch's module and optimizer"
@@ -98,10 +103,7 @@ class DiLoCo:
         self._engine = engine
         self._name = name
         self._optimizer = optimizer
-        # If this group has several ranks that each hold a copy of the module, `_group_gradients`
-        # averages their gradients in every inner step. `_before_forward` finds that out, once.
         self._has_looked_for_copies = False
-        self._group_gradients: CopiedGradients | None = None
         self._delay = delay
         self._alpha = alpha
         # The number of inner steps since the last average.
@@ -120,7 +122,8 @@ class DiLoCo:
         self._local_buckets = make_buckets(self._local)
         self.outer_optimizer = outer_optimizer([*self._agreed])
         self._fragments = [
-            _Fragment(*parameters) for parameters in _split(self._local, [*self._agreed], fragments)
+            Fragment(weights, should_quantize=should_quantize)
+            for weights in _split(self._local, [*self._agreed], fragments)
         ]
         # The first forward pass joins the job, and fetches the job's state.
         start_step_hook = BeforeForward(weakref.ref(engine), self._before_forward, module)
@@ -154,17 +157,26 @@ class DiLoCo:
         self._before_forward()
         self._init_agreed()
         self._is_before_first_step = False
-        if self._group_gradients is not None:
-            # Average the gradients among the ranks of this group.
-            for bucket in self._local_buckets:
-                self._group_gradients.add(bucket)
-            self._group_gradients.flush_last_bucket()
-            self._group_gradients.gather()
+        siblings = self._siblings_with_copies()
+        if siblings is None:
+            return
+        # Average the gradients among this group's ranks only, so `reduce` does nothing. Each
+        # bucket's buffer is freed before the next one is filled.
+        for bucket in self._local_buckets:
+            gradients = CopiedGradients(siblings, reduce=lambda _: None)
+            gradients.add(bucket)
+            gradients.flush_last_bucket()
+            gradients.gather()
+
+    def _siblings_with_copies(self) -> Siblings | None:
+        """Return the group's ranks if there are several, and each holds a copy of the module."""
+        copies = self._engine.rank_layout.copies_of(self._name)
+        return None if copies is None else copies.siblings
 
     def _before_forward(self) -> None:
         """Begin the job's step, unless it is under way. That step lasts until the next average.
 
-        On the first call, also set up the averaging within this group.
+        On the first call, also make the copies within this group equal.
         """
         self._engine.loop.start_step()
         if self._has_looked_for_copies:
@@ -174,9 +186,6 @@ class DiLoCo:
         if copies is not None:
             # Each rank of this group holds a copy of the module. All take rank 0's agreed weights.
             copies.share([*self._agreed])
-            # Gradients are averaged only among the group's ranks, the `siblings`. So `reduce`,
-            # which would average them with the other groups, does nothing.
-            self._group_gradients = CopiedGradients(copies.siblings, reduce=lambda _: None)
 
     def note_step(self) -> StepResult | None:
         """Do what `step` does after the optimizer's step."""
@@ -189,17 +198,18 @@ class DiLoCo:
         # in the background, and is applied after inner step 100.
         is_send_due = self.inner_steps == self.interval - self._delay
         if is_send_due:
-            fragment.send(self._engine)
+            fragment.send(self._engine, self._siblings_with_copies(), trains_on=self._delay > 0)
+        # An average in 8 bits has two halves, and each gets half of the delay.
+        if self.inner_steps == self.interval - self._delay // 2:
+            self._engine.issue_deferred()
         if self.inner_steps < self.interval:
             return None
         self.inner_steps = 0
         # The groups vote on whether this average commits.
         decision = self._engine.decide()
         if decision.committed:
-            # This moves only the fragment's agreed weights, since the others have no gradient.
-            self.outer_optimizer.step()
-            fragment.update_local(self._alpha)
-        self.outer_optimizer.zero_grad()
+            fragment.apply(self.outer_optimizer, self._alpha)
+        fragment.discard()
         return decision
 
     def _init_agreed(self) -> None:
@@ -230,6 +240,7 @@ class LocalSGD(DiLoCo):
         optimizer: torch.optim.Optimizer,
         *,
         sync_every: int,
+        should_quantize: bool = False,
         name: str = "local_sgd",
         ranks: str | None = None,
     ) -> None:
@@ -239,6 +250,7 @@ class LocalSGD(DiLoCo):
             optimizer,
             sync_every=sync_every,
             outer_optimizer=plain_average,
+            should_quantize=should_quantize,
             name=name,
             ranks=ranks,
         )
@@ -250,38 +262,10 @@ def plain_average(parameters: Parameters) -> torch.optim.Optimizer:
     return torch.optim.SGD(parameters, lr=1.0)
 
 
-class _Fragment:
-    """Parameters that are averaged together: the group's own, and those agreed on."""
-
-    def __init__(self, local: Parameters, agreed: Parameters) -> None:
-        self._local = local
-        self._agreed = agreed
-        self._buckets: list[Bucket] = make_buckets(agreed)
-
-    def send(self, engine: Engine) -> None:
-        """Begin to average the difference between the agreed weights and each group's own."""
-        with torch.no_grad():
-            for local, agreed in zip(self._local, self._agreed, strict=True):
-                agreed.grad = agreed - local
-        for bucket in self._buckets:
-            engine.reduce(GradientReduction(bucket, engine.inquest.probes))
-
-    def update_local(self, alpha: float) -> None:
-        """Set the group's own weights to `alpha * local + (1 - alpha) * agreed`."""
-        with torch.no_grad():
-            for local, agreed in zip(self._local, self._agreed, strict=True):
-                local.copy_(agreed if alpha == 0.0 else local * alpha + agreed * (1.0 - alpha))
-
-
-class _FragmentParameters(NamedTuple):
-    local: Parameters
-    agreed: Parameters
-
-
 def _split(
     local: Parameters, agreed: Parameters, fragments: int | Sequence[torch.nn.Module]
-) -> Sequence[_FragmentParameters]:
-    """Return the parameters of each fragment.
+) -> list[list[Weight]]:
+    """Return the weights of each fragment.
 
     Raises ConfigError if a fragment would be empty, or a parameter would be in none.
     """
@@ -291,13 +275,12 @@ def _split(
     else:
         count = len(fragments)
         fragment_numbers = _assign_by_module(local, fragments)
-    parts = [_FragmentParameters(local=[], agreed=[]) for _ in range(count)]
+    parts: list[list[Weight]] = [[] for _ in range(count)]
     for local_parameter, agreed_parameter, number in zip(
         local, agreed, fragment_numbers, strict=True
     ):
-        parts[number].local.append(local_parameter)
-        parts[number].agreed.append(agreed_parameter)
-    if not all(part.local for part in parts):
+        parts[number].append(Weight(local_parameter, agreed_parameter))
+    if not all(parts):
         raise ConfigError(
             f"the model cannot be split into {count} fragments that each have a parameter to "
             "train: use fewer"

@@ -49,6 +49,7 @@ from everstep.engine.reductions.buckets import GradientReduction
 from everstep.engine.reductions.header import Contribution, Contributions, StepHeader, merge_headers
 from everstep.engine.reductions.reduction_log import Reduction, ReductionLog
 from everstep.engine.reductions.step_result import StepResult
+from everstep.engine.reductions.weight_changes import ChangeReduction
 from everstep.engine.step.differing_scripts import agree_to_give_up_optional, blame_odd_script
 from everstep.engine.step.running_along import RunningAlong
 from everstep.engine.step.unequal_digests import UnequalDigests
@@ -57,6 +58,7 @@ from everstep.errors import GroupDrained, OperationsDiffer, ReplicasDiffer, Step
 
 # After a wait of this length, the log says what the script waits for.
 LOG_WAIT_AFTER_S = 1.0
+_GRADIENTS = (GradientReduction, ChangeReduction)
 
 _OTHER_FORWARD_PASSES = (
     "the replica groups make different numbers of forward passes with gradients, so these passes "
@@ -127,6 +129,7 @@ class Stepper:
         # These belong to the current attempt. `_begun` is None between two attempts.
         self._begun: Beginning | None = None
         self._reduction_log = ReductionLog(self._note_reduction)
+        self._deferred: list[Reduction] = []
         self._attempt = AttemptRecord()
 
         self.has_ever_begun = False
@@ -265,10 +268,31 @@ class Stepper:
         self._reduction_log.append(reduction)
         self._issue_if_possible()
 
+    def defer(self, reduction: Reduction) -> None:
+        """Keep a reduction back whose `issue` waits for earlier ones of the current unit.
+
+        It is added by `issue_deferred`, and at the latest when the unit ends. So it has the same
+        place on all members, and after a failure it is repeated together with those earlier ones.
+        """
+        self._deferred.append(reduction)
+
+    def issue_deferred(self) -> None:
+        if not self._deferred:
+            return
+        deferred, self._deferred = self._deferred, []
+        for reduction in deferred:
+            self._reduction_log.append(reduction)
+        if self._runtime.gpu is not None:
+            # A GPU that hangs must not look like a wait for the other members.
+            with self._runtime.parking:
+                self._runtime.gpu.wait(meanwhile=self._runtime.check)
+        with self._timekeeper.waiting():
+            self._issue_if_possible()
+
     def _provide_header(self, reduction: Reduction) -> None:
         """Add a header if this reduction is the first of the step, or of a backward pass."""
         headers = self._attempt.headers
-        bucket = reduction if isinstance(reduction, GradientReduction) else None
+        bucket = reduction if isinstance(reduction, _GRADIENTS) else None
         begins_backward = bucket is not None and self._reduction_log.is_between_units
         if not headers or begins_backward:
             header = self._add_header(is_of_backward=begins_backward)
@@ -312,8 +336,8 @@ class Stepper:
         at this point, all members skip the optional reduction.
         """
         self.get_ready()
-        # `close` ends the current unit, since an optional reduction is a unit of its own.
-        self._reduction_log.close(is_awaited=False)
+        # An optional reduction is a unit of its own.
+        self.end_unit(is_awaited=False)
         self._reduction_log.append_optional(reduction)
         # `is_given` is True once the script has been given every result.
         self._drive(lambda _: self._reduction_log.is_given)
@@ -323,11 +347,12 @@ class Stepper:
 
         `is_awaited` is True if the script waits for those results before it reduces anything else.
         """
+        self.issue_deferred()
         self._reduction_log.close(is_awaited=is_awaited)
 
     def complete(self) -> None:
         """Block until the script has every result so far, or this attempt has been decided."""
-        self._reduction_log.close(is_awaited=True)
+        self.end_unit(is_awaited=True)
         if not self._reduction_log.is_given:
             self._drive(lambda _: self._reduction_log.is_given)
 
