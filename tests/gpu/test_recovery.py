@@ -12,7 +12,11 @@ from everstep.recovery import Arrival, Meeting, Peer, Place, Snapshot, Transfer
 from everstep.recovery.layout import flatten
 from everstep.recovery.staging import UPLOADS_MAX
 from everstep.recovery.transports import transport_for
+from tests.engine.joining.returning_copies import train
 from tests.gpu import EMULATED
+from tests.kit.groups import Processes
+from tests.kit.loop import assert_same_weights
+from tests.kit.returns import with_a_return
 
 pytestmark = EMULATED
 
@@ -123,3 +127,14 @@ def test_a_few_chunks_of_pinned_memory_are_enough_while_the_gpu_is_busy() -> Non
     arrival.adopt(snapshot.manifest)
     assert all(arrival.landed(index, digest) for index, digest in enumerate(digests))
     assert_equal(arrival.state(), theirs)
+
+
+@pytest.mark.parametrize(("join", "states_max"), [("wait", 1.1), ("run_along", 2.5)])
+def test_ranks_that_fetch_slices_need_no_more_of_their_gpus_than_those_that_train(
+    join: str, states_max: float
+) -> None:
+    lives = with_a_return(train, "cuda", on=Processes(ranks=2), join=join, backend="nccl")
+    member, _, *joiners = seen = [life.seen for life in lives]
+    assert_same_weights([each.weights for each in seen])
+    assert sum(joiner.fetched_states for joiner in joiners) <= states_max
+    assert max(joiner.gpu_peak_bytes for joiner in joiners) <= 1.01 * member.gpu_peak_bytes

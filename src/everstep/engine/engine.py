@@ -24,6 +24,7 @@ from everstep.engine.advice import Advice
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.evaluation.evaluator import Evaluator
 from everstep.engine.joining.recovering import Recovery
+from everstep.engine.joining.sliced_fetches import SlicedFetches
 from everstep.engine.last_checkpoint import LastCheckpoint
 from everstep.engine.loop.optimizer_order import BY_SCRIPT
 from everstep.engine.member.drain_on_sigterm import DrainOnSigterm
@@ -94,7 +95,9 @@ class Engine:
         )
         self.live_state = LiveState(self.registry)
         self.modules = WrappedModules(self.registry)
-        self.rank_layout = RankLayout(self.registry, comparison)
+        self.rank_layout = RankLayout(
+            self.registry, comparison, runs_along=lambda: self.participant.runs_along_now
+        )
         self.samples = SampleSources()
         self.rescuing = Rescuing(self.live_state, comparison, self._poll_signals)
         self.inquest = Inquest(self.live_state, max_skips, self.participant.is_main)
@@ -141,7 +144,9 @@ class Engine:
         runtime = connect(
             settings, self._host, init_sync=self._init_sync, start_step=participant.known_step()
         )
-        recovery = Recovery(runtime, self.live_state, self._comparison)
+        fetches = SlicedFetches(runtime, self.rank_layout.may_hold_copies)
+        fetches.open()
+        recovery = Recovery(runtime, self.live_state, self._comparison, fetches)
         stepper = Stepper(
             runtime,
             recovery,

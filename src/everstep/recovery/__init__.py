@@ -11,6 +11,7 @@ Begin with transport.py for the interface, and then http_transport.py, the defau
 - A chunk's *digest* is its xxh3_64, and its *sample* is the digest of its first bytes.
 - Where donors differ, the bytes of the *primary* donor count. A chunk from anywhere else needs a
   *check*: its digest must equal the primary's.
+- Ranks that hold copies each fetch one *slice* of the chunks, and get the rest from each other.
 """
 
 import torch

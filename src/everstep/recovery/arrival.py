@@ -11,6 +11,7 @@ import msgspec
 import torch
 
 from everstep.errors import RecoveryFailed
+from everstep.recovery.chunk_plan import RUN_CHUNKS_MAX
 from everstep.recovery.fit import SAME_KEYS_UNDER, check_fit
 from everstep.recovery.layout import as_bytes, lay_out
 from everstep.recovery.manifest import (
@@ -28,6 +29,8 @@ from everstep.recovery.snapshot import SAMPLE_BYTES, digest_of, memory_of, sampl
 from everstep.recovery.staging import Staging
 
 TensorsOfRegion = tuple[TensorNode, ...]
+# Identifies a chunk across steps and ranks. It has (path, begin byte, end byte) for each piece.
+ChunkName = tuple[tuple[str, int, int], ...]
 
 
 class FetchReport(msgspec.Struct):
@@ -136,6 +139,20 @@ class Arrival:
     def wanted(self) -> Sequence[int]:
         """Return the chunks to fetch, in the order in which to fetch them. Call `begin` first."""
         return range(self.chunk_count)
+
+    def lot_of(self, index: int, name: ChunkName) -> object:  # noqa: ARG002
+        """Return a value that is equal for chunks which belong in the same slice (slices.py).
+
+        These are as many consecutive chunks of a tensor as one request can ask for. None means
+        that the chunk belongs in no slice, and that each rank fetches it from its donors.
+        """
+        assert self._manifest is not None
+        path, begin, _ = name[0]
+        return path, begin // (RUN_CHUNKS_MAX * self._manifest.chunk_bytes)
+
+    def destination(self) -> tuple[Sequence[torch.Tensor], Staging | None]:
+        """Return the memory of each region, and what reads those on a GPU. Call `begin` first."""
+        return self._regions, self._staging
 
     def adopt(self, manifest: Manifest) -> None:
         """Switch to another donor's manifest. Every chunk must then be verified against that donor.
@@ -310,6 +327,11 @@ class Arrival:
         tensor = torch.empty(0, dtype=DTYPES[node.dtype], device=region.device)
         offset = int(region.storage_offset()) // tensor.element_size() + node.offset
         return tensor.set_(region.untyped_storage(), offset, node.shape, node.strides)
+
+
+def chunk_name(chunks: Chunks, tensors: Sequence[TensorsOfRegion], index: int) -> ChunkName:
+    # Tied tensors share a region, and the first of them gives it its name.
+    return tuple((tensors[region][0].path, low, high) for region, low, high in chunks.pieces(index))
 
 
 def tensors_by_region(manifest: Manifest) -> list[TensorsOfRegion]:

@@ -10,10 +10,13 @@ it is fetched again. A chunk has these states:
 
 A chunk *lands* when it arrives intact. A damaged one is free again. A chunk that the joiner already
 held begins as unchecked, and becomes free if it differs.
+
+A chunk of a sibling's slice (slices.py) waits for that sibling instead of being free. It lands as
+unchecked too, and becomes free only if the sibling cannot send it.
 """
 
-from collections import deque
-from collections.abc import Iterable, Sequence
+from collections import defaultdict, deque
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -62,11 +65,16 @@ class ChunkPlan:
     """The state of one fetch. Chunks and donors are identified by their numbers."""
 
     def __init__(
-        self, wanted: int | Sequence[int], donor_count: int, held: Iterable[int] = ()
+        self,
+        wanted: int | Sequence[int],
+        donor_count: int,
+        held: Iterable[int] = (),
+        sibling_of: Mapping[int, int] | None = None,
     ) -> None:
         """`wanted` lists the chunks in the order of fetching, or is a number n for `range(n)`.
 
-        `held` lists the wanted chunks that the joiner seems to have already.
+        `held` lists the wanted chunks that the joiner seems to have already. `sibling_of` has the
+        chunks that are to come from a sibling.
         """
         chunks = range(wanted) if isinstance(wanted, int) else wanted
         self._position = {chunk: position for position, chunk in enumerate(chunks)}
@@ -76,7 +84,14 @@ class ChunkPlan:
         self._count = len(chunks)
         # The number of chunks that are not done yet.
         self._remaining = self._count
-        self._free = deque(chunk for chunk in chunks if chunk not in self.digests)
+        self._free: deque[int] = deque()
+        self._sibling_of = dict(sibling_of or {})
+        # The chunks that each sibling has yet to send, and those that siblings have sent.
+        self._due_from: defaultdict[int, deque[int]] = defaultdict(deque)
+        self._unchecked_from_siblings: list[int] = []
+        for chunk in chunks:
+            if chunk not in self.digests:
+                self._queue_for(chunk).append(chunk)
         # The joiner has these chunks, but has yet to compare their digests with the primary's.
         # The held chunks are added when a primary is appointed.
         self._unchecked: deque[int] = deque()
@@ -96,6 +111,7 @@ class ChunkPlan:
             if donor.work.is_check:
                 donor.work = NOTHING
         self._unchecked = deque(sorted(self.digests))
+        self._unchecked_from_siblings.clear()
         unfetched = (*self._free, *self._only_from_primary)
         self._free = deque(sorted(unfetched, key=self._position.__getitem__))
         self._only_from_primary.clear()
@@ -110,6 +126,10 @@ class ChunkPlan:
     def claim(self, donor: int, now: float) -> Work | None:
         """Return the donor's next work, or None if there is nothing for it at the moment."""
         is_primary = donor == self.primary
+        if not self._free and not self._unchecked:
+            # The siblings wait for this rank's slice, so their chunks are checked after that.
+            self._unchecked.extend(sorted(self._unchecked_from_siblings))
+            self._unchecked_from_siblings.clear()
         # Unchecked chunks are collected until they fill a request, or nothing is left to fetch.
         is_check_due = len(self._unchecked) >= RUN_CHUNKS_MAX or not self._free
         if is_primary and self._only_from_primary:
@@ -159,7 +179,7 @@ class ChunkPlan:
         # The chunk differs. If the joiner only held it, any donor may send it. If another donor
         # sent it, the donors differ in this chunk, and so it must come from the primary.
         was_held = self.digests.pop(chunk) is None
-        queue = self._free if was_held else self._only_from_primary
+        queue = self._queue_for(chunk) if was_held else self._only_from_primary
         queue.append(chunk)
         return False
 
@@ -175,6 +195,39 @@ class ChunkPlan:
         idle_chunk_s = self._donors[donor].chunk_s or _ASSUMED_CHUNK_S
         limit_s = SLOW_RATIO * len(slowest.work.chunks) * idle_chunk_s + SLOW_S
         return slowest_index if slowest.remaining_s(now) > limit_s else None
+
+    @property
+    def has_free_chunks(self) -> bool:
+        return bool(self._free)
+
+    def next_from(self, sibling: int) -> int | None:
+        """Return the chunk to ask this sibling for, or None if there is none at the moment."""
+        return next(iter(self._due_from[sibling]), None)
+
+    def arrived_from(self, sibling: int, digest: bytes, *, needs_check: bool) -> None:
+        """Note that the chunk of `next_from` has arrived intact."""
+        chunk = self._due_from[sibling].popleft()
+        self.digests[chunk] = digest
+        if needs_check:
+            self._unchecked_from_siblings.append(chunk)
+        else:
+            self._remaining -= 1
+
+    def limit_sibling(self, sibling: int, available: Container[int]) -> None:
+        """Leave this sibling's chunks to the donors, except those that are `available` from it."""
+        self._sibling_of = {
+            chunk: sender
+            for chunk, sender in self._sibling_of.items()
+            if sender != sibling or chunk in available
+        }
+        for chunk in self._due_from.pop(sibling, ()):
+            self._queue_for(chunk).append(chunk)
+        self._free = deque(sorted(self._free, key=self._position.__getitem__))
+
+    def _queue_for(self, chunk: int) -> deque[int]:
+        """Return where a chunk waits that has to be fetched."""
+        sibling = self._sibling_of.get(chunk)
+        return self._free if sibling is None else self._due_from[sibling]
 
     def _finish_chunk(self, donor: int, chunk: int, now: float) -> bool:
         """Remove the chunk from the donor's work. Return False if it was no longer part of it."""

@@ -16,7 +16,7 @@ import logging
 import socket
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 from everstep.errors import (
     ConfigError,
@@ -29,6 +29,7 @@ from everstep.net.call import Call
 from everstep.recovery.arrival import Arrival
 from everstep.recovery.chunk_plan import ChunkPlan, Work
 from everstep.recovery.manifest import Manifest
+from everstep.recovery.slices import Slices
 
 # The interval at which an idle donor's thread polls for work, and for a slow donor to replace.
 POLL_S = 0.02
@@ -39,7 +40,7 @@ log = logging.getLogger("everstep.recovery")
 
 
 class Donor:
-    """One donor, and the current connection to it."""
+    """One donor or sibling, and the current connection to it."""
 
     def __init__(self, number: int, url: str) -> None:
         self.number = number
@@ -60,12 +61,17 @@ class Donor:
 class DonorPool:
     """The donors of one fetch, and its progress. Any thread may call it."""
 
-    def __init__(self, urls: Sequence[str], arrival: Arrival, retries: int) -> None:
+    def __init__(
+        self, urls: Sequence[str], arrival: Arrival, retries: int, slices: Slices | None = None
+    ) -> None:
         """A donor is dropped after more than `retries` failures in a row."""
         self._arrival = arrival
         self._retries = retries
         self._changed = threading.Condition(threading.RLock())
         self.donors = [Donor(number, url) for number, url in enumerate(dict.fromkeys(urls))]
+        self._slices = slices
+        addresses = {} if slices is None else slices.siblings
+        self.siblings = [Donor(position, url) for position, url in addresses.items()]
         # These two are set when the first manifest (a donor's description of its state) arrives.
         # Each later manifest must lay out the tensors as the first one does.
         self._plan: ChunkPlan | None = None
@@ -94,7 +100,7 @@ class DonorPool:
         """End the fetch. Shut down all connections, and wake the donors' threads."""
         with self._changed:
             self.is_over = True
-            for donor in self.donors:
+            for donor in (*self.donors, *self.siblings):
                 _shut_down_socket(donor)
             self._changed.notify_all()
 
@@ -144,7 +150,7 @@ class DonorPool:
         with self._changed:
             if donor.sock is not None:
                 donor.sock.close()
-            if self._plan is not None:
+            if self._plan is not None and donor not in self.siblings:
                 self._plan.give_back(donor.number)
             self._changed.notify_all()
 
@@ -189,8 +195,16 @@ class DonorPool:
     # ---- manifests and chunks
 
     def add_manifest(self, donor: Donor, manifest: Manifest, snapshot_id: str) -> None:
-        """Record a donor's manifest. The first donor to send one becomes the primary."""
+        """Record a donor's manifest. The first donor to send one becomes the primary.
+
+        In a fetch in slices it is the first of the list that works. Groups may differ, as DiLoCo's
+        inner optimizers do, and all ranks must get the state of the same one.
+        """
         with self._changed:
+            while self._slices is not None and self._plan is None and not self.is_over:
+                if all(earlier.is_lost for earlier in self.donors[: donor.number]):
+                    break
+                self._changed.wait(POLL_S)
             self.raise_if_cut_off(donor)
             donor.manifest = manifest
             donor.snapshot_id = snapshot_id
@@ -200,7 +214,10 @@ class DonorPool:
                 wanted = self._arrival.wanted()
                 # `may_have` judges by a chunk's first bytes whether the joiner holds the chunk.
                 held = [chunk for chunk in wanted if self._arrival.may_have(chunk)]
-                self._plan = ChunkPlan(wanted, len(self.donors), held)
+                sibling_of = None
+                if self._slices is not None:
+                    sibling_of = self._slices.begin(manifest, self._arrival, wanted)
+                self._plan = ChunkPlan(wanted, len(self.donors), held, sibling_of)
                 self._make_primary(donor)
             elif not manifest.is_laid_out_as(self._first_manifest):
                 raise RecoveryFailed(f"{donor.url} offers a state with a different layout")
@@ -287,9 +304,44 @@ class DonorPool:
         """
         if is_done:
             self._arrival.verified(chunk)
+            if self._slices is not None:
+                self._slices.note_done(chunk)
         # Wake the other threads only at the end, since doing so for each chunk would slow the
         # fetch. Idle threads look for new work every POLL_S anyway.
         if self.is_complete:
+            self._changed.notify_all()
+
+    # ---- siblings
+
+    @property
+    def has_work_for_donors(self) -> bool:
+        return self._plan is not None and self._plan.has_free_chunks
+
+    def next_from(self, sibling: Donor) -> int | None:
+        """Wait for the next chunk to ask this sibling for. Return None when the fetch is over."""
+        with self._changed:
+            while not (self.is_over or self.is_complete):
+                chunk = None if self._plan is None else self._plan.next_from(sibling.number)
+                if chunk is not None:
+                    return chunk
+                self._changed.wait(POLL_S)
+            return None
+
+    def note_from_sibling(self, sibling: Donor, chunk: int, digest: bytes) -> None:
+        """Note that the chunk of `next_from` has arrived, and matches the digest it came with."""
+        assert self._plan is not None
+        assert self._slices is not None
+        needs_check = self._slices.needs_check
+        with self._changed:
+            sibling.failures = 0
+            self._plan.arrived_from(sibling.number, digest, needs_check=needs_check)
+            self._note_progress(chunk, is_done=not needs_check)
+
+    def limit_sibling(self, sibling: Donor, available: Container[int]) -> None:
+        """Ask the sibling only for these chunks. Only that sibling's thread may call this."""
+        assert self._plan is not None
+        with self._changed:
+            self._plan.limit_sibling(sibling.number, available)
             self._changed.notify_all()
 
 

@@ -2,11 +2,13 @@
 
 http_transport.py is the donor's side. This file runs one thread for each donor. The thread
 connects, gets the donor's manifest, and then fetches chunks into an `Arrival` (arrival.py).
+A fetch in slices (slices.py) also has a thread for each sibling.
 
 The requests are in http_requests.py. What the threads share is in donor_pool.py, with its lock.
 """
 
 import http.client
+import logging
 import threading
 import time
 from collections.abc import Sequence
@@ -23,8 +25,15 @@ from everstep.net.fork_guard import guard
 from everstep.net.peer_auth import Badge, NotProven
 from everstep.recovery.arrival import Arrival, FetchReport
 from everstep.recovery.donor_pool import POLL_S, Donor, DonorPool
-from everstep.recovery.http_requests import read_chunk, read_digest, request_manifest, request_work
+from everstep.recovery.http_requests import (
+    read_chunk,
+    read_digest,
+    request_from_sibling,
+    request_manifest,
+    request_work,
+)
 from everstep.recovery.manifest import Manifest
+from everstep.recovery.slices import Slices
 
 # Both ends name this purpose when they authenticate the connection.
 PURPOSE = "recovery"
@@ -35,6 +44,11 @@ RETRY_S = 0.05
 # A donor is dropped if it sends nothing for STALL_S, or offers no state within OFFER_S.
 STALL_S = 15.0
 OFFER_S = 60.0
+# A sibling that has not begun its fetch is waited for until the donors have nothing else to send,
+# and at least this long. Its script may be elsewhere, and may even wait for this rank's.
+SIBLING_OFFER_S = 5.0
+
+log = logging.getLogger("everstep.recovery")
 
 
 class Fetch:
@@ -53,13 +67,16 @@ class Fetch:
         stall_s: float = STALL_S,
         offer_s: float = OFFER_S,
         retries: int = RETRIES,
+        slices: Slices | None = None,
     ) -> None:
-        self._badge = Badge(secret=token, purpose=PURPOSE, about=key.encode())
+        self._key = key
+        self._token = token
+        self._slices = slices
         self._arrival = arrival
         self._stall_s = stall_s
         self._offer_s = offer_s
         self._retries = retries
-        self._pool = DonorPool(urls, arrival, retries)
+        self._pool = DonorPool(urls, arrival, retries, slices)
         self._is_aborted = False
 
     @property
@@ -82,9 +99,10 @@ class Fetch:
         unguard = guard(self.list_fds)
         threads: list[threading.Thread] = []
         try:
-            for donor in self._pool.donors:
+            for donor in (*self._pool.donors, *self._pool.siblings):
+                run = self._run_sibling if donor in self._pool.siblings else self._run_donor
                 thread = threading.Thread(
-                    target=self._run_donor, args=(donor,), name="everstep-fetch", daemon=True
+                    target=run, args=(donor,), name="everstep-fetch", daemon=True
                 )
                 thread.start()
                 threads.append(thread)
@@ -101,6 +119,9 @@ class Fetch:
                     f"fetching live state from {self._pool.donors[0].url} was aborted"
                 )
             if not self._pool.is_complete:
+                if self._slices is not None:
+                    # The siblings must not wait for the rest of this rank's slice.
+                    self._slices.withdraw()
                 raise self._pool.failure()
             return self._arrival.state()
         finally:
@@ -122,7 +143,7 @@ class Fetch:
         """
         sockets = [
             sock
-            for donor in self._pool.donors
+            for donor in (*self._pool.donors, *self._pool.siblings)
             for sock in (donor.call, donor.sock)
             if sock is not None
         ]
@@ -166,7 +187,7 @@ class Fetch:
 
     def _fetch_from(self, donor: Donor) -> None:
         """Connect to the donor, and ask it for chunks and digests until the fetch is over."""
-        connection = self._connect(donor)
+        connection = self._connect(donor, self._key)
         if donor.manifest is None:
             self._pool.add_manifest(donor, *self._await_manifest(donor, connection))
         while (work := self._pool.next_work(donor)) is not None:
@@ -176,7 +197,7 @@ class Fetch:
             else:
                 self._receive(donor, response, work.chunks)
 
-    def _connect(self, donor: Donor) -> http.client.HTTPConnection:
+    def _connect(self, donor: Donor, key: str) -> http.client.HTTPConnection:
         """Return a connection whose two ends have proved that they know the job token."""
         try:
             url = urlsplit(donor.url)
@@ -186,7 +207,8 @@ class Fetch:
                 f"the donor's address {donor.url!r} is invalid: {error}"
             ) from error
         try:
-            donor.call = Call((connection.host, connection.port), self._badge)
+            badge = Badge(secret=self._token, purpose=PURPOSE, about=key.encode())
+            donor.call = Call((connection.host, connection.port), badge)
             sock = complete(
                 donor.call,
                 time.monotonic() + self._stall_s,
@@ -235,3 +257,61 @@ class Fetch:
             # time.
             digest = self._pool.digest_here(chunk)
             self._pool.note_checked(primary, chunk, digest, read_digest(response))
+
+    # ---- a sibling's thread
+
+    def _run_sibling(self, sibling: Donor) -> None:
+        """Fetch the sibling's slice from it. If that fails, leave the rest to the donors."""
+        try:
+            while self._pool.next_from(sibling) is not None:
+                self._use_siblings_connection(sibling)
+        except (OSError, EverstepError, RemoteProtocolError, http.client.HTTPException) as error:
+            if not self._pool.is_over:
+                log.info("recovery: the donors send the slice of %s: %s", sibling.url, str(error))
+                self._pool.limit_sibling(sibling, available=())
+        except Exception as error:
+            # Nothing may escape this thread. `run` raises the error on the training thread.
+            self._pool.fail(error)
+
+    def _use_siblings_connection(self, sibling: Donor) -> None:
+        try:
+            self._fetch_slice(sibling)
+        except ConnectionError:
+            # The sibling also closes a connection that has merely been idle for long.
+            sibling.failures += 1
+            if sibling.failures > self._retries:
+                raise
+        finally:
+            self._pool.disconnect(sibling)
+
+    def _fetch_slice(self, sibling: Donor) -> None:
+        assert self._slices is not None
+        connection = self._connect(sibling, self._slices.key)
+        if sibling.manifest is None:
+            sibling.manifest, sibling.snapshot_id = self._await_slice(sibling, connection)
+        numbers = self._slices.numbers_in(sibling.manifest)
+        self._pool.limit_sibling(sibling, available=numbers)
+        while (chunk := self._pool.next_from(sibling)) is not None:
+            size = self._arrival.chunks.size(chunk)
+            response = request_from_sibling(
+                connection, sibling.url, sibling.snapshot_id, numbers[chunk], size
+            )
+            if response is None:
+                # The sibling's own fetch has timeouts, and withdraws the slice if it fails.
+                self._pool.pause(POLL_S)
+                continue
+            digest = read_chunk(response, self._arrival, chunk)
+            if digest is None:
+                raise ConnectionError(f"chunk {chunk} arrived damaged")
+            self._arrival.filled(chunk)
+            self._pool.note_from_sibling(sibling, chunk, digest)
+
+    def _await_slice(
+        self, sibling: Donor, connection: http.client.HTTPConnection
+    ) -> tuple[Manifest, str]:
+        deadline = time.monotonic() + min(SIBLING_OFFER_S, self._offer_s)
+        while (offer := request_manifest(connection, sibling.url)) is None:
+            if time.monotonic() >= deadline and not self._pool.has_work_for_donors:
+                raise RecoveryFailed("that rank is not fetching the state")
+            self._pool.pause(POLL_S)
+        return offer

@@ -57,6 +57,19 @@ def request_work(
         size += arrival.chunks.size(chunks.start, chunks.stop)
     path = f"/{snapshot_id}/{resource}/{chunks.start}-{chunks.stop}"
     response = _get(connection, path, size)
+    return _checked(response, url, size)
+
+
+def request_from_sibling(
+    connection: http.client.HTTPConnection, url: str, snapshot_id: str, chunk: int, chunk_bytes: int
+) -> http.client.HTTPResponse | None:
+    """Do as `request_work` for one chunk. Return None if the sibling has yet to fetch it."""
+    size = chunk_bytes + DIGEST_BYTES
+    response = _get(connection, f"/{snapshot_id}/chunks/{chunk}-{chunk + 1}", size)
+    return None if response.status == http.HTTPStatus.NOT_FOUND else _checked(response, url, size)
+
+
+def _checked(response: http.client.HTTPResponse, url: str, size: int) -> http.client.HTTPResponse:
     if response.status != http.HTTPStatus.OK:
         raise RecoveryFailed(f"{url} has withdrawn the state")
     if response.length != size:

@@ -8,6 +8,9 @@ A joiner fetches from all donors at once (http_fetch.py):
     GET /{id}/digests/{first}-{end}   200 only the digests of those chunks
                                       410 (for both) the snapshot has been withdrawn
 
+A joiner serves its slice to its siblings in the same way (slices.py). It answers 404 for chunks
+that it has yet to fetch, and 410 for those of another slice.
+
 Each snapshot is served under a *key*, a name that donor and joiner both compute, so that the joiner
 can ask for it. A later snapshot may have the same key (engine/joining/serving.py). So each also has
 a random *id*, which keeps a joiner from reading one snapshot's chunks with another's manifest.
@@ -44,6 +47,7 @@ from everstep.net.peer_auth import Badge
 from everstep.recovery.arrival import Arrival
 from everstep.recovery.http_fetch import PURPOSE, Fetch
 from everstep.recovery.manifest import DIGEST_BYTES
+from everstep.recovery.slices import Slices, SliceSnapshot
 from everstep.recovery.snapshot import Snapshot, blocks_of
 from everstep.recovery.transport import Place, Transfer
 
@@ -141,14 +145,13 @@ class HttpTransport:
         """Return whether a joiner is connected for this key. This takes no lock."""
         return any(joiner_key == key for joiner_key, _ in tuple(self._joiners.values()))
 
-    def read(self, address: str, key: str, arrival: Arrival) -> Fetch:
+    def read(self, address: str, key: str, arrival: Arrival, slices: Slices | None = None) -> Fetch:
         """Return a fetch of what one donor serves under this key. It writes into `arrival`."""
-        return Fetch([address], key, self._token, arrival)
+        return Fetch([address], key, self._token, arrival, slices=slices)
 
-    def fetch(self, transfer: Transfer, arrival: Arrival) -> Fetch:
-        return Fetch(
-            [donor.address for donor in transfer.donors], transfer.key, self._token, arrival
-        )
+    def fetch(self, transfer: Transfer, arrival: Arrival, slices: Slices | None = None) -> Fetch:
+        addresses = [donor.address for donor in transfer.donors]
+        return Fetch(addresses, transfer.key, self._token, arrival, slices=slices)
 
     def close(self) -> None:
         self._is_closed = True
@@ -281,6 +284,10 @@ class _RequestHandler(BaseHTTPRequestHandler):
         chunks = range(int(request["first"]), int(request["end"]))
         if not chunks or chunks.stop > snapshot.chunk_count:
             self._send_header_lines(HTTPStatus.BAD_REQUEST, length=0)
+        elif isinstance(snapshot, SliceSnapshot) and not snapshot.serves(chunks):
+            self._send_header_lines(HTTPStatus.GONE, length=0)
+        elif isinstance(snapshot, SliceSnapshot) and not snapshot.wait_for(chunks, OFFER_S):
+            self._send_header_lines(HTTPStatus.NOT_FOUND, length=0)
         elif request["what"] == "digests":
             self._send_digests(snapshot, chunks)
         else:

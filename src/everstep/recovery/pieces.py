@@ -19,7 +19,13 @@ import msgspec
 import torch
 
 from everstep.errors import StateMismatch
-from everstep.recovery.arrival import Arrival, TensorsOfRegion, tensors_by_region
+from everstep.recovery.arrival import (
+    Arrival,
+    ChunkName,
+    TensorsOfRegion,
+    chunk_name,
+    tensors_by_region,
+)
 from everstep.recovery.fit import REFUSAL, WHY_CHARS_MAX
 from everstep.recovery.layout import as_bytes, lay_out
 from everstep.recovery.manifest import (
@@ -59,8 +65,6 @@ class Role(NamedTuple):
 
 # The roles of a process's tensors, by their addresses.
 Roles = Mapping[int, Role]
-# Identifies a chunk across steps. It has (tensor path, begin byte, end byte) for each piece.
-ChunkName = tuple[tuple[str, int, int], ...]
 
 
 class NotLent(StateMismatch):
@@ -113,7 +117,7 @@ class LiveSnapshot(Snapshot):
     def digest(self, index: int) -> bytes:
         """Return the digest of the chunk as it is now. It is not kept, since the tensors change."""
         regions = (self._regions[region] for region, _, _ in self.chunks.pieces(index))
-        if not all(map(_has_memory, regions)):
+        if not all(map(has_memory, regions)):
             return _NO_DIGEST
         if self._gpu_copier is not None:
             return digest_of(super().chunk(index))
@@ -125,7 +129,7 @@ class LiveSnapshot(Snapshot):
         for region, low, high in self.chunks.pieces(index):
             size = min(high - low, max_bytes)
             max_bytes -= size
-            if size and _has_memory(self._regions[region]):
+            if size and has_memory(self._regions[region]):
                 parts.append(self._regions[region][low : low + size])
             elif size:
                 parts.append(torch.zeros(size, dtype=torch.uint8, device="cpu"))
@@ -270,7 +274,7 @@ class Pieces(Arrival):
         self._receive_buffers = {}
 
     def _tensor(self, node: TensorNode) -> torch.Tensor:
-        if _has_memory(self._regions[node.region]):
+        if has_memory(self._regions[node.region]):
             return super()._tensor(node)
         # The script has freed this storage, and making a view of it would allocate it again. So
         # return a placeholder. This happens only in a fetch that runs during a forward or backward
@@ -284,11 +288,15 @@ class Pieces(Arrival):
         return self._manifest is not None
 
     def name_of(self, index: int) -> ChunkName:
-        pieces = self.chunks.pieces(index)
-        # Tied tensors share a region, and the first of them gives it its name.
-        return tuple(
-            (self._tensor_nodes[region][0].path, low, high) for region, low, high in pieces
-        )
+        return chunk_name(self.chunks, self._tensor_nodes, index)
+
+    def lot_of(self, index: int, name: ChunkName) -> object:
+        """Keep a bundle together (`bulk_in_order`), so that its chunks arrive in a row."""
+        if self._tracks_changes and len(name) > 1:
+            # A sibling's bytes that fail their check would make equal tensors count as changed.
+            return None
+        parameter, offset = self._bundle_of(index)
+        return name if parameter == NO_PARAMETER else (parameter, offset)
 
     def is_bulk(self, index: int) -> bool:
         """Return whether all of the chunk's tensors are large, and are received in place.
@@ -363,7 +371,7 @@ class Pieces(Arrival):
         tensors = [
             it for region in regions for it in (self._regions[region], self._local_regions[region])
         ]
-        return all(it is None or _has_memory(it) for it in tensors)
+        return all(it is None or has_memory(it) for it in tensors)
 
     def _is_in_place(self, region: int) -> bool:
         return self._regions[region] is self._local_regions[region]
@@ -403,6 +411,6 @@ def _roundings(local: torch.Tensor, received: torch.Tensor, dtype: torch.dtype) 
     return math.inf if math.isnan(roundings) else roundings
 
 
-def _has_memory(region: torch.Tensor) -> bool:
+def has_memory(region: torch.Tensor) -> bool:
     """Return whether the bytes are still there. Offloading resizes a tensor's storage to zero."""
     return int(region.storage_offset()) + len(region) <= region.untyped_storage().nbytes()

@@ -37,14 +37,16 @@ from everstep.engine.joining.catch_up_report import CatchUpReport
 from everstep.engine.joining.fetch_watch import reporting_progress
 from everstep.engine.joining.first_weights import FirstWeights
 from everstep.engine.joining.serving import Moment, offer_key, roles_of
+from everstep.engine.joining.sliced_fetches import SlicedFetches
 from everstep.engine.joining.state_check import choose_unproven, differing_parts
 from everstep.engine.joining.sweep import Sweep
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import LiveState
 from everstep.errors import PeerLost, RecoveryFailed, RemoteProtocolError, first_line
-from everstep.recovery import Fetching, HttpTransport, Peer
+from everstep.recovery import Peer
+from everstep.recovery.arrival import ChunkName
 from everstep.recovery.fit import NAMED_MAX
-from everstep.recovery.pieces import ChunkName, NotLent, Pieces, Repair
+from everstep.recovery.pieces import NotLent, Pieces, Repair
 
 # After one step, a difference of up to this many units of the weights' precision counts as mere
 # rounding (rounding.py).
@@ -112,11 +114,18 @@ class CatchUp:
     `Pieces` records which chunks were equal, and which were fetched.
     """
 
-    def __init__(self, runtime: MemberRuntime, state: LiveState, comparison: Comparison) -> None:
+    def __init__(
+        self,
+        runtime: MemberRuntime,
+        state: LiveState,
+        comparison: Comparison,
+        fetches: SlicedFetches,
+    ) -> None:
         self._runtime = runtime
         self._state = state
         self._comparison = comparison
-        self.first_weights = FirstWeights(runtime, state)
+        self.fetches = fetches
+        self.first_weights = FirstWeights(runtime, state, fetches)
         self._progress: _Progress | None = None
         # The sweep's fetch that runs during the forward and backward passes of the current step.
         self._background_fetch: tuple[Pieces, BackgroundFetch] | None = None
@@ -169,7 +178,7 @@ class CatchUp:
         )
         report = CatchUpReport(runtime, template, began_at)
         progress = self._progress = _Progress(report, was_exact=False, sweep=None)
-        fetch = self._read(donor.address, key, pieces)
+        fetch = self.fetches.read(donor.address, key, pieces)
         try:
             with (
                 runtime.fetching(fetch, move.quorum.id),
@@ -212,13 +221,15 @@ class CatchUp:
         # `save` calls the script's `state_dict()`, which may be a collective of the group. So every
         # rank calls `save`, even a rank whose own sweeps are over.
         own_state = self._state.save()
-        if sweep is None:
+        if sweep is None and not self.fetches.is_sliced:
             return
+        # A rank whose sweeps are over fetches no chunk, but still serves its slice.
+        choose = (lambda _: ()) if sweep is None else sweep.remaining_chunks
         roles = roles_of(self._state.registry)
-        pieces = Pieces(own_state, roles, sweep.remaining_chunks, must_fit=False)
+        pieces = Pieces(own_state, roles, choose, must_fit=False)
         # The donor offers its state under one key during the passes, and under another at the vote.
         key = offer_key(begun.quorum_id, begun.attempt_id, Moment.PASS)
-        fetch = BackgroundFetch(self._read(donor_address, key, pieces)).start()
+        fetch = BackgroundFetch(self.fetches.read(donor_address, key, pieces)).start()
         self._background_fetch = pieces, fetch
 
     def stop_background_fetch(self) -> None:
@@ -230,8 +241,9 @@ class CatchUp:
         fetch.stop()
         progress = self._progress
         assert progress is not None
-        assert progress.sweep is not None
         sweep = progress.sweep
+        if sweep is None:
+            return
         sweep.record(pieces)
         progress.report.add(pieces.report)
         # `fetch.state` is set only if the fetch has completed, which completes the sweep.
@@ -262,7 +274,7 @@ class CatchUp:
         """
         assert begun.quorum_id is not None
         key = offer_key(begun.quorum_id, begun.attempt_id, Moment.VOTE)
-        fetch = self._read(donor_address, key, check.pieces)
+        fetch = self.fetches.read(donor_address, key, check.pieces)
         try:
             with self._runtime.fetching(fetch, begun.quorum_id):
                 check.donors_state = fetch.run()
@@ -348,6 +360,7 @@ class CatchUp:
 
     def step_ended(self, outcome: Outcome, *, is_full_member: bool) -> None:
         self.stop_background_fetch()
+        self.fetches.withdraw()
         progress = self._progress
         assert progress is not None
         progress.has_stepped |= outcome.committed
@@ -368,9 +381,11 @@ class CatchUp:
         """Stop the background fetch and remove the hook of `first_weights`, at the script's end."""
         self.first_weights.stop_watching()
         self.stop_background_fetch()
+        self.fetches.close()
 
     def note_state_held(self) -> None:
         """Note that this rank holds the job's state, however it has come by it."""
+        self.fetches.withdraw()
         self._progress = None
         self.has_weights = True
         self.first_weights.unplaced_tensors = {}
@@ -378,11 +393,6 @@ class CatchUp:
         self.stage = CatchUpStage.FULL
 
     # ---- what entry, sweeps and check have in common
-
-    def _read(self, address: str, key: str, pieces: Pieces) -> Fetching:
-        transport = self._runtime.transport
-        assert isinstance(transport, HttpTransport)
-        return transport.read(address, key, pieces)
 
     def _step_aside(self, quorum_id: QuorumId, setback: Setback, detail: str) -> None:
         self._runtime.feed(StepAside(quorum_id, setback, detail))

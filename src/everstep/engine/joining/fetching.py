@@ -70,6 +70,7 @@ class Fetcher:
             return
         except StepInterrupted:
             # A failure round has begun, and the machine has left this quorum already.
+            self._catch_up.fetches.withdraw()
             return
         except (RecoveryFailed, RemoteProtocolError) as error:
             runtime.log.warning(
@@ -114,7 +115,7 @@ class Fetcher:
         donor_names = {donor.address or donor.name: donor.name for donor in transfer.donors}
         runtime.log.info("recovering step=%d from=%s", step, ",".join(donor_names.values()))
         is_in_place = self._may_overwrite(move)
-        fetch = runtime.transport.fetch(transfer, Arrival(own_state, in_place=is_in_place))
+        fetch = self._catch_up.fetches.fetch(transfer, Arrival(own_state, in_place=is_in_place))
         report = fetch.report
         progress_template = RecoveryReport(
             quorum_id=move.quorum.id, step=step, transport=runtime.transport.name
@@ -164,6 +165,8 @@ class Fetcher:
         assert self._fetched is not None
         state, summary = self._fetched
         self._fetched = None
+        # All ranks of this group have their states by now.
+        self._catch_up.fetches.withdraw()
         started_at = time.monotonic()
         self._state.load(state)
         if self._runs_along:

@@ -24,10 +24,10 @@ from everstep.core.member.replica_events import LookForDonor
 from everstep.core.messages import Activity, Donor
 from everstep.engine.joining.background_fetch import BackgroundFetch
 from everstep.engine.joining.serving import pre_join_key, roles_of
+from everstep.engine.joining.sliced_fetches import SlicedFetches
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import LiveState
 from everstep.errors import GroupDrained, StateMismatch
-from everstep.recovery import HttpTransport
 from everstep.recovery.arrival import TensorsOfRegion
 from everstep.recovery.pieces import Pieces
 
@@ -47,7 +47,8 @@ class FirstWeights:
     Each time a Manager starts, it gets a new FirstWeights object.
     """
 
-    def __init__(self, runtime: MemberRuntime, state: LiveState) -> None:
+    def __init__(self, runtime: MemberRuntime, state: LiveState, fetches: SlicedFetches) -> None:
+        self._fetches = fetches
         self._runtime = runtime
         self._state = state
         self._hook: RemovableHandle | None = None
@@ -140,7 +141,6 @@ class FirstWeights:
     def _fetch_from(self, donor: Donor, own_state: dict[str, object]) -> bool:
         """Fetch the state from this donor. Return whether to try again."""
         runtime = self._runtime
-        assert isinstance(runtime.transport, HttpTransport)
         started_at = time.monotonic()
 
         def all_chunks(pieces: Pieces) -> range:
@@ -156,7 +156,8 @@ class FirstWeights:
         )
         address = donor.addresses[runtime.group_rank]
         runtime.log.info("fetching the weights from=%s, which trains on", donor.name)
-        fetch = BackgroundFetch(runtime.transport.read(address, pre_join_key(runtime), pieces))
+        key = pre_join_key(runtime)
+        fetch = BackgroundFetch(self._fetches.read_inexactly(address, key, pieces, donor.name))
         fetch.start()
         try:
             while not fetch.has_ended(DONOR_CHECK_INTERVAL_S):
@@ -168,6 +169,7 @@ class FirstWeights:
             fetch.stop()
             self.has_written |= bool(pieces.fetched)
         if fetch.state is None:
+            self._fetches.withdraw()
             runtime.log.info("fetching the weights of %s failed: %s", donor.name, fetch.error)
             # A StateMismatch is not an error yet, and no reason to retry. The state is checked
             # again when the group joins, after its script has registered everything.

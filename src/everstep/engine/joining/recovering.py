@@ -23,6 +23,7 @@ from everstep.engine.joining.held_state import HeldState
 from everstep.engine.joining.quorum_transfers import QuorumTransfers, ms_since
 from everstep.engine.joining.rank_claim import RankClaim, check_same_setup, pack_claim, unpack_claim
 from everstep.engine.joining.serving import StateServer
+from everstep.engine.joining.sliced_fetches import SlicedFetches
 from everstep.engine.member.rank_exchange import RankExchange
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.reductions.reduction_log import ReductionLog
@@ -41,12 +42,18 @@ class Recovery:
     Only the training thread calls it. The bytes travel on the transport's own threads.
     """
 
-    def __init__(self, runtime: MemberRuntime, state: LiveState, comparison: Comparison) -> None:
+    def __init__(
+        self,
+        runtime: MemberRuntime,
+        state: LiveState,
+        comparison: Comparison,
+        fetches: SlicedFetches,
+    ) -> None:
         self._runtime = runtime
         self._state = state
         # The donor's side and the joiner's side of a join in which the members keep training.
         self.server = StateServer(runtime, state)
-        self.catch_up = CatchUp(runtime, state, comparison)
+        self.catch_up = CatchUp(runtime, state, comparison, fetches)
         # Tracks whether this rank's tensors really hold the job's state.
         self.held = HeldState(runtime, state, self.catch_up)
         # Knows the current quorum, and the address at which each member serves its state.

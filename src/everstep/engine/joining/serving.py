@@ -107,10 +107,18 @@ class StateServer:
     def _chunked_snapshot(self, state: Mapping[str, object]) -> Snapshot:
         return LiveSnapshot.of(state, roles_of(self._state.registry))
 
+    def _sampled_snapshot(self, state: Mapping[str, object]) -> Snapshot:
+        snapshot = self._chunked_snapshot(state)
+        if self._runtime.group_size > 1:
+            # This takes the samples now, and so in the same step on all ranks. They show the
+            # joiner's ranks which chunks are copies (recovery/slices.py).
+            _ = snapshot.manifest_bytes
+        return snapshot
+
     def step_begun(self, begun: Beginning) -> None:
         if self._was_requested and not self._is_pre_join_offer_open and self._transport is not None:
             self._is_pre_join_offer_open = True
-            self._transport.lend(self._pre_join_key, self.snapshot())
+            self._transport.lend(self._pre_join_key, self._state.serve(self._sampled_snapshot))
         if begun.learners:
             self._serve_to(CatchUpStage.FETCHING, begun, Moment.PASS)
 

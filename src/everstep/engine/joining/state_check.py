@@ -8,8 +8,9 @@ Besides tensors, a part of the state may have *plain values*, such as a counter.
 
 from collections.abc import Callable, Container, Mapping, Sequence
 
+from everstep.recovery.arrival import ChunkName
 from everstep.recovery.layout import flatten
-from everstep.recovery.pieces import ChunkName, Pieces
+from everstep.recovery.pieces import Pieces
 from everstep.recovery.sharded import local_of
 
 # If the state is no larger than this, a check digests all of it. That takes a few milliseconds.

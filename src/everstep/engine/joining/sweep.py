@@ -7,7 +7,8 @@ A sweep may take several steps, with one fetch in each (catching_up.py). A fetch
 import dataclasses
 import math
 
-from everstep.recovery.pieces import ChunkName, Pieces
+from everstep.recovery.arrival import ChunkName
+from everstep.recovery.pieces import Pieces
 
 # Sweeps are repeated only while they make progress: the last one must have fetched more than one
 # chunk, but less than this fraction of what the one before it fetched. After the last sweep, the

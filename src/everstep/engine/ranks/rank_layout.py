@@ -21,7 +21,7 @@ import dataclasses
 import enum
 import logging
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import torch
 import torch.distributed as dist
@@ -93,7 +93,10 @@ class _Held:
 class RankLayout:
     """The modules that this rank trains. All ranks of the group make the same calls."""
 
-    def __init__(self, registry: Registry, comparison: Comparison) -> None:
+    def __init__(
+        self, registry: Registry, comparison: Comparison, runs_along: Callable[[], bool]
+    ) -> None:
+        self._runs_along = runs_along
         self._registry = registry
         self._comparison = comparison
         self._held: dict[str, _Held] = {}
@@ -169,6 +172,16 @@ class RankLayout:
             return None
         decided = [self.copies_of(name) for name in self._held]
         return self._copies if all(decided) else None
+
+    def may_hold_copies(self) -> bool:
+        """Return whether some module looks like a copy. This neither decides nor asks a rank."""
+        if self._copies is None:
+            return False
+        registered = (
+            _Held(module, _declared_replication(None, module))
+            for module in self._registry.modules.values()
+        )
+        return any(held.looks_like_copies for held in self._held.values() or registered)
 
     @property
     def has_copies(self) -> bool:
@@ -269,6 +282,9 @@ class RankLayout:
         """
         if held.shares_buffers:
             copies.share([place.tensor() for place in buffers_of(held.module)])
+        if self._runs_along():
+            # Each rank is fetching the job's weights. Rank 0's would overwrite what has arrived.
+            return
         if copies.make_equal(held.module):
             copies.share(self._registry.optimizer_state(held.module))
 

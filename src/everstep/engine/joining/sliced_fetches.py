@@ -1,0 +1,107 @@
+"""Makes a rank's fetches, in slices if the ranks of its group hold copies (recovery/slices.py).
+
+The ranks tell each other their addresses when the Manager starts. No fetch needs a collective of
+the group, so a rank may begin one alone, and abort it at any time.
+"""
+
+import contextlib
+from collections.abc import Callable
+
+from everstep.collectives.store import StoreClient
+from everstep.engine.member.runtime import MemberRuntime
+from everstep.errors import PeerLost
+from everstep.recovery import Arrival, Fetching, HttpTransport, Transfer
+from everstep.recovery.slices import Slices
+
+# Up to this many consecutive ranks share their fetches. Each needs a thread, a connection and a
+# chunk's buffer for every other one.
+SHARING_RANKS_MAX = 16
+# A rank that has not got the addresses after this time makes all its fetches alone.
+ADDRESSES_TIMEOUT_S = 10.0
+
+
+class SlicedFetches:
+    """Only the training thread calls it."""
+
+    def __init__(self, runtime: MemberRuntime, may_hold_copies: Callable[[], bool]) -> None:
+        self._runtime = runtime
+        self._may_hold_copies = may_hold_copies
+        self._position = runtime.group_rank % SHARING_RANKS_MAX
+        first_rank = runtime.group_rank - self._position
+        self._rank_count = min(SHARING_RANKS_MAX, runtime.group_size - first_rank)
+        self._store_key = f"recovery addresses {first_rank}"
+        # The addresses arrive on this connection to the leader's store. The first fetch reads them.
+        self._store: StoreClient | None = None
+        self._addresses: list[str] = []
+        self._latest: Slices | None = None
+
+    def open(self) -> None:
+        """Send this rank's address to its siblings, without waiting for theirs."""
+        runtime = self._runtime
+        has_http = runtime.has_lighthouse and type(runtime.transport) is HttpTransport
+        if runtime.siblings is None or self._rank_count == 1 or not has_http:
+            return
+        address = (runtime.recovery_address or runtime.view().config.recovery).encode()
+        # If the leader is gone, the group's channel reports that.
+        with contextlib.suppress(PeerLost, TimeoutError):
+            self._store = runtime.siblings.connect(self._store_key)
+            self._store.bring(
+                self._store_key, self._position, self._rank_count, address, ADDRESSES_TIMEOUT_S
+            )
+
+    def close(self) -> None:
+        self.withdraw()
+        if self._store is not None:
+            self._store.close()
+
+    @property
+    def is_sliced(self) -> bool:
+        """Whether the latest fetch was made in slices."""
+        return self._latest is not None
+
+    def fetch(self, transfer: Transfer, arrival: Arrival) -> Fetching:
+        """Return a fetch of the whole state from donors that wait."""
+        slices = self._next_slices(transfer.key, needs_check=True)
+        if slices is None:
+            return self._runtime.transport.fetch(transfer, arrival)
+        return self._http.fetch(transfer, arrival, slices)
+
+    def read(self, address: str, key: str, arrival: Arrival) -> Fetching:
+        """Return a fetch of an offer that ends before the donor's optimizer steps."""
+        return self._http.read(address, key, arrival, self._next_slices(key, needs_check=True))
+
+    def read_inexactly(self, address: str, key: str, arrival: Arrival, donor: str) -> Fetching:
+        """Return a fetch of the pre-join offer of the group with the name `donor`."""
+        slices = self._next_slices(f"{key}/{donor}", needs_check=False)
+        return self._http.read(address, key, arrival, slices)
+
+    def withdraw(self) -> None:
+        """Stop serving the latest fetch's slice. Siblings that still lack it ask their donors."""
+        if self._latest is not None:
+            self._latest.withdraw()
+
+    @property
+    def _http(self) -> HttpTransport:
+        assert isinstance(self._runtime.transport, HttpTransport)
+        return self._runtime.transport
+
+    def _next_slices(self, name: str, *, needs_check: bool) -> Slices | None:
+        self.withdraw()
+        self._latest = None
+        if self._may_hold_copies() and (addresses := self._read_addresses()):
+            self._latest = Slices(
+                self._http, addresses, self._position, name, needs_check=needs_check
+            )
+        return self._latest
+
+    def _read_addresses(self) -> list[str]:
+        store, self._store = self._store, None
+        if store is not None:
+            try:
+                values = store.take(self._store_key, self._rank_count, ADDRESSES_TIMEOUT_S)
+                self._addresses = [value.decode() for value in values]
+            except (PeerLost, TimeoutError) as error:
+                self._runtime.log.warning("this rank fetches the whole state alone: %s", str(error))
+            finally:
+                store.close()
+        return self._addresses

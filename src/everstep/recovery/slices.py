@@ -1,0 +1,159 @@
+"""Lets the ranks of a joining group fetch one slice of the state each, and pass it to each other.
+
+Each rank makes its own fetch, from the same rank of its donors. The chunks of large tensors are
+dealt out among the ranks, by a hash of their names. A rank fetches its own *slice* from the donors,
+and serves it to its *siblings*, the other ranks, from the memory in which it has landed.
+
+Nobody has to know which tensors are copies. A rank asks a sibling for a chunk only if both their
+manifests have it, with the same name and sample. And like a chunk from any donor but the primary,
+it then needs a check. What differs between the ranks therefore comes from the rank's own donor.
+
+So do the chunks of a sibling that fails, or makes no such fetch. A rank's own slice depends on no
+sibling, so the ranks cannot wait for each other in a circle.
+"""
+
+import threading
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Protocol
+
+import xxhash
+
+from everstep.recovery.arrival import Arrival, ChunkName, chunk_name, tensors_by_region
+from everstep.recovery.manifest import DIGEST_BYTES, Chunks, Manifest, encode
+from everstep.recovery.pieces import SMALL_BYTES, has_memory
+from everstep.recovery.snapshot import Snapshot, memory_of
+
+
+class Server(Protocol):
+    """What serves this rank's slice (http_transport.py)."""
+
+    def lend(self, key: str, snapshot: Snapshot) -> None: ...
+
+    def withdraw(self, key: str) -> None: ...
+
+
+class SliceSnapshot(Snapshot):
+    """The memory of an arrival, as the siblings read it. Its manifest is the donor's."""
+
+    def __init__(
+        self, manifest: Manifest, arrival: Arrival, own_slice: set[int], pending: set[int]
+    ) -> None:
+        """`pending` are the chunks that the fetch has yet to verify."""
+        # The base class would read a GPU on a side stream, which does not wait for the uploads.
+        super().__init__(manifest, regions=())
+        self._regions, self._staging = arrival.destination()
+        self._own_slice = own_slice
+        self._pending = pending
+        self._changed = threading.Condition()
+
+    @cached_property
+    def manifest_bytes(self) -> bytes:
+        return encode(self.manifest)
+
+    def note_done(self, chunk: int) -> None:
+        with self._changed:
+            self._pending.discard(chunk)
+            self._changed.notify_all()
+
+    def revoke(self) -> None:
+        with self._changed:
+            super().revoke()
+            self._changed.notify_all()
+
+    def serves(self, chunks: range) -> bool:
+        return self._own_slice.issuperset(chunks)
+
+    def wait_for(self, chunks: range, timeout_s: float) -> bool:
+        """Return whether the chunks are done within that time."""
+        with self._changed:
+            self._changed.wait_for(
+                lambda: self.is_revoked or self._pending.isdisjoint(chunks), timeout_s
+            )
+            return self._pending.isdisjoint(chunks)
+
+    def chunk(self, index: int) -> list[memoryview]:
+        if not all(has_memory(self._regions[region]) for region, _, _ in self.chunks.pieces(index)):
+            raise ConnectionAbortedError("the script has offloaded a tensor")
+        parts = self._parts(index)
+        if self._staging is not None:
+            parts = self._staging.download(parts)
+        # The script may be running, so a reader that is slow must not get a view of its memory.
+        return [memoryview(b"".join(map(memory_of, parts)))]
+
+
+class Slices:
+    """One rank's part in a fetch that all its siblings make too.
+
+    The rank serves its slice beyond the end of its own fetch, until `withdraw` is called.
+    """
+
+    def __init__(
+        self,
+        server: Server,
+        addresses: Sequence[str],
+        position: int,
+        name: str,
+        *,
+        needs_check: bool = True,
+    ) -> None:
+        """This rank serves at `addresses[position]`. All ranks give the fetch the same `name`.
+
+        No check can succeed while the donor's optimizer steps. A fetch from such a donor passes
+        `needs_check=False`, and its caller must compare all chunks later.
+        """
+        self._server = server
+        self._rank_count = len(addresses)
+        self._position = position
+        self.siblings = {at: address for at, address in enumerate(addresses) if at != position}
+        self.key = f"slices/{xxhash.xxh3_128_hexdigest(name.encode())}"
+        self.needs_check = needs_check
+        self._chunks: dict[tuple[ChunkName, bytes], int] = {}
+        self._snapshot: SliceSnapshot | None = None
+
+    def begin(self, manifest: Manifest, arrival: Arrival, wanted: Sequence[int]) -> dict[int, int]:
+        """Begin to serve this rank's slice. Return the sibling for each chunk of the other slices."""
+        self._chunks = _large_chunks(manifest)
+        own_slice = set()
+        sibling_of = {}
+        for (name, _), chunk in self._chunks.items():
+            lot = arrival.lot_of(chunk, name)
+            if lot is None:
+                continue
+            position = xxhash.xxh3_64_intdigest(repr(lot).encode()) % self._rank_count
+            if position == self._position:
+                own_slice.add(chunk)
+            else:
+                sibling_of[chunk] = position
+        self._snapshot = SliceSnapshot(manifest, arrival, own_slice, pending=set(wanted))
+        self._server.lend(self.key, self._snapshot)
+        return sibling_of
+
+    def numbers_in(self, siblings_manifest: Manifest) -> dict[int, int]:
+        """Map each chunk that seems to be the same for a sibling to the number that it has there."""
+        theirs = _large_chunks(siblings_manifest)
+        return {chunk: theirs[key] for key, chunk in self._chunks.items() if key in theirs}
+
+    def note_done(self, chunk: int) -> None:
+        if self._snapshot is not None:
+            self._snapshot.note_done(chunk)
+
+    def withdraw(self) -> None:
+        """Stop serving, and let go of the arrival's memory. The fetch must have ended."""
+        self._snapshot = None
+        self._server.withdraw(self.key)
+
+
+def _large_chunks(manifest: Manifest) -> dict[tuple[ChunkName, bytes], int]:
+    """Return the chunks that have a piece of a large tensor, by their names and samples."""
+    chunks = Chunks(manifest.region_bytes, manifest.chunk_bytes)
+    tensors = tensors_by_region(manifest)
+    found = {}
+    for index in range(chunks.count):
+        regions = [region for region, _, _ in chunks.pieces(index)]
+        is_large = any(manifest.region_bytes[region] > SMALL_BYTES for region in regions)
+        # A peer's manifest may have a region without a tensor, and so without a name.
+        if is_large and all(tensors[region] for region in regions):
+            sample = manifest.samples[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
+            found[chunk_name(chunks, tensors, index), sample] = index
+    return found

@@ -1,0 +1,29 @@
+"""A group whose ranks hold copies returns."""
+
+import pytest
+
+from tests.engine.joining.returning_copies import loses_a_donor, train
+from tests.kit.groups import Processes
+from tests.kit.loop import assert_same_weights
+from tests.kit.returns import with_a_return
+
+
+@pytest.mark.parametrize("ranks", [2, pytest.param(4, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("join", "states_max"), [("wait", 1.1), ("run_along", 2.5)])
+def test_it_fetches_the_state_as_one_rank_would_and_each_rank_gets_its_own(ranks, join, states_max):
+    lives = with_a_return(train, on=Processes(ranks=ranks), join=join)
+    lives[0].assert_lost_no_step()
+    assert_same_weights([life.seen.weights for life in lives])
+    assert 1.0 <= sum(life.seen.fetched_states for life in lives[ranks:]) <= states_max
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("join", "fatal_offer"), [("wait", 1), ("run_along", 1), ("run_along", 3)])
+def test_it_gets_in_although_a_donor_dies(tmp_path, join, fatal_offer):
+    mark = tmp_path / "a donor has died"
+    on = Processes(ranks=2)
+    lives = with_a_return(loses_a_donor, mark, fatal_offer, groups=3, on=on, join=join)
+    assert mark.exists()
+    assert len(lives) == 6
+    max(lives, key=lambda life: len(life.steps)).assert_lost_no_step()
+    assert_same_weights([life.seen.weights for life in lives])
