@@ -1,9 +1,11 @@
 """DiLoCo's average on emulated GPUs."""
 
 import pytest
+import torch
 
+import everstep as es
 from tests.gpu import EMULATED
-from tests.kit.groups import Processes
+from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import assert_same_weights
 from tests.kit.returns import with_a_return
 from tests.train.known_changes import through_a_kill
@@ -18,3 +20,24 @@ def test_two_ranks_a_group_lose_no_step_to_a_kill_within_an_average(should_quant
     lives = with_a_return(through_a_kill, *arguments, on=on, join=None, backend="nccl")
     lives[0].assert_lost_no_step()
     assert_same_weights([life.seen for life in lives])
+
+
+def peak_in_models(manager, group):
+    net = torch.nn.ParameterList(torch.zeros(1 << 20, device="cuda") for _ in range(10))
+    adamw = torch.optim.AdamW(net.parameters(), fused=True)
+    diloco = es.DiLoCo(manager, net, adamw, sync_every=1)
+    for _ in range(2):
+        torch.cuda.reset_peak_memory_stats()
+        adamw.zero_grad()
+        for weight in net:
+            weight.grad = torch.ones_like(weight)
+        diloco.step()
+    return torch.cuda.max_memory_allocated() / sum(weight.nbytes for weight in net)
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_rank_needs_at_most_seven_times_its_weights(ranks):
+    # The comparison's scratch memory does not grow with the model, but is as large as this one.
+    options = {"backend": "nccl", "compare_within": 0}
+    peaks = run_groups(2, peak_in_models, on=Processes(ranks=ranks), **options)
+    assert max(peaks) <= 7.02

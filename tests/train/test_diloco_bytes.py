@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from torch.distributed.fsdp import fully_shard
 
 import everstep as es
 from everstep.engine.reductions import eight_bits
@@ -66,6 +67,31 @@ def odd_weights(manager, group, should_quantize):
 @pytest.mark.parametrize("should_quantize", [False, True])
 def test_any_layout_and_dtype_is_averaged_beside_the_scripts_own_reductions(should_quantize):
     assert_same_weights(run_groups(3, odd_weights, should_quantize))
+
+
+def sharded_and_whole(manager, group, should_quantize):
+    """The last layer has one row, so rank 1 holds nothing of the second fragment."""
+    found = []
+    for name in ("sharded", "whole"):
+        torch.manual_seed(0)
+        net = torch.nn.Sequential(torch.nn.Linear(4, 5), torch.nn.Linear(5, 1))
+        if name == "sharded":
+            fully_shard(net)
+        sgd = torch.optim.SGD(net.parameters(), lr=0.01)
+        options = {"name": name, "ranks": "parts", "should_quantize": should_quantize}
+        diloco = es.DiLoCo(manager, net, sgd, sync_every=2, fragments=[*net], **options)
+        for _ in range(4):
+            sgd.zero_grad()
+            net(torch.full((2, 4), 1.0 + group)).sum().backward()
+            assert diloco.step()
+        found.append([it.full_tensor() if name == "sharded" else it for it in net.parameters()])
+    torch.testing.assert_close(*found, rtol=0.0, atol=2e-3 if should_quantize else 1e-6)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("should_quantize", [False, True])
+def test_shards_learn_what_the_whole_model_learns(should_quantize):
+    run_groups(2, sharded_and_whole, should_quantize, on=Processes(ranks=2, has_process_group=True))
 
 
 @pytest.mark.parametrize("value", [torch.nan, torch.inf, -torch.inf])
