@@ -1,12 +1,13 @@
 """SIGKILL of one of N replica groups; it restarts and rejoins before the next kill.
 
-    python bench/recovery.py [--kills 20] [--groups 3 5] [--in PHASE ...] [--device cuda] [--with torchft] [--json]
+    python bench/recovery.py [--kills 20] [--groups 3 5] [--in PHASE ...] [--agents] [--device cuda]
+                             [--with torchft] [--json]
 
 At random moments, or in the named phases of a step (`--in all`: each in turn). Trains the demo's GPT. Prints
 milliseconds from the kill, min / median / max over the kills, each the slowest survivor's:
 
     next commit   the survivors' next commit, whatever it was: what the loop feels
-    seen          the first survivor's collective fails, or the lighthouse sees the connection close
+    seen          the first survivor's collective fails, or the lighthouse hears of the death
     notified      the last survivor has the notice of the failure round
     granted       ... the grant, which says how the step goes on
     reconfigured  ... the new group, after its barrier
@@ -14,6 +15,7 @@ milliseconds from the kill, min / median / max over the kills, each the slowest 
 
 and the seconds from a victim's restart to its first commit. `lost`: steps that a survivor computed and that did not
 commit; `moved`: transfers of state to survivors. `--with torchft` kills groups of the rival's job as well.
+`--agents` adds rows for groups under `everstep run`, whose agents report a death before its sockets close.
 The exit code is 1 if Everstep has lost a step.
 """
 
@@ -32,18 +34,19 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 import devices
 from rivals.rival import require
-from workers.campaign import Campaign, cell, spread
+from workers.campaign import Campaign, CampaignWithAgents, cell, spread
 from workers.training_worker import POINTS
 
 COLUMNS = ("next_commit", "seen", "notified", "granted", "reconfigured", "without_it")
 
 
 def measure(
-    groups: int, kills: int, seed: int, points: Sequence[str], device: str
+    groups: int, kills: int, seed: int, points: Sequence[str], device: str, has_agents: bool
 ) -> list[dict[str, Any]]:
     """One row for each point ("random": SIGKILL from outside at a random moment)."""
     rows = []
-    with Campaign(groups, seed, device) as job:
+    campaign = CampaignWithAgents if has_agents else Campaign
+    with campaign(groups, seed, device) as job:
         for point in points:
             found: dict[str, list[float]] = {name: [] for name in (*COLUMNS, "rejoin_s")}
             job.lost = job.moved = 0
@@ -53,6 +56,7 @@ def measure(
                     values.append(times[name])
             row: dict[str, Any] = {
                 "groups": groups,
+                "agents": has_agents,
                 "point": point,
                 "kills": kills,
                 "lost": job.lost,
@@ -69,7 +73,7 @@ def kill_one(job: Campaign, point: str) -> dict[str, float]:
         job.pause(job.rng.uniform(0.0, 0.15))
         victim = job.draw_victim()
         fault_at = time.monotonic()
-        victim.process.kill()
+        victim.kill_worker()
     else:
         victim = job.draw_victim()
         victim.order(f"die {point} 0")
@@ -77,8 +81,7 @@ def kill_one(job: Campaign, point: str) -> dict[str, float]:
         fault_at = next(r["at"] for r in victim.reports if r["event"] == "died")
     job.survivors_go_on()
     times = job.times_after(fault_at)
-    victim.process.wait()
-    returned = job.start(victim.number)
+    returned = job.bring_back(victim)
     job.until(lambda: bool(returned.commits), "it comes back")
     return times | {"rejoin_s": returned.commits[0]["at"] - returned.started_at}
 
@@ -99,6 +102,7 @@ def main() -> None:
         default=["random"],
         help=f"kill --kills times in each of: {', '.join(POINTS)}",
     )
+    parser.add_argument("--agents", action="store_true", help="also measure under `everstep run`")
     devices.add_option(parser)
     parser.add_argument(
         "--with", dest="rival", choices=["torchft"], help="measure it in the same run"
@@ -111,7 +115,8 @@ def main() -> None:
     rows = [
         row
         for groups in options.groups
-        for row in measure(groups, options.kills, options.seed, points, options.device)
+        for has_agents in ([False, True] if options.agents else [False])
+        for row in measure(groups, options.kills, options.seed, points, options.device, has_agents)
     ]
     result: dict[str, Any] = {"benchmark": "recovery", "rows": rows}
     if options.rival:
@@ -133,13 +138,13 @@ def show(result: dict[str, Any]) -> None:
     )
     names = (*COLUMNS, "rejoin_s")
     print(
-        f"{'groups':>6} {'killed in':>10} {'kills':>5} {'lost':>4} {'moved':>5}  "
+        f"{'agents':>6} {'groups':>6} {'killed in':>10} {'kills':>5} {'lost':>4} {'moved':>5}  "
         + "  ".join(f"{n:>20}" for n in names)
     )
     for row in result["rows"]:
         cells = "  ".join(f"{cell(row[name]):>20}" for name in names)
         head = f"{row['groups']:>6} {row['point']:>10} {row['kills']:>5} {row['lost']:>4} {row['moved']:>5}"
-        print(f"{head}  {cells}")
+        print(f"{'yes' if row['agents'] else 'no':>6} {head}  {cells}")
     for row in result.get("torchft", []):
         print(
             f"torchft {row['groups']} groups: next commit {cell(row['next_commit'])} ms; {row['note']}"

@@ -38,12 +38,18 @@ class Group:
     has_contributed: bool = False
     has_ended: bool = False
     rest: bytes = b""
+    # Under an agent, `process` is that agent.
+    worker_pid: int | None = None
 
     @property
     def commits(self) -> list[dict[str, Any]]:
         return [
             report for report in self.reports if report["event"] == "step" and report["committed"]
         ]
+
+    def kill_worker(self) -> None:
+        assert self.worker_pid is not None
+        os.kill(self.worker_pid, signal.SIGKILL)
 
     def order(self, line: str) -> None:
         assert self.process.stdin is not None
@@ -138,6 +144,10 @@ class Campaign:
         self.started.append(group)
         return group
 
+    def bring_back(self, victim: Group) -> Group:
+        victim.process.wait()
+        return self.start(victim.number)
+
     def command_of(self, _number: int) -> list[str]:
         return [sys.executable, str(WORKER), "--device", self.device]
 
@@ -193,6 +203,8 @@ class Campaign:
 
     def _take(self, group: Group, report: dict[str, Any]) -> None:
         group.reports.append(report)
+        if report["event"] == "started":
+            group.worker_pid = report["pid"]
         is_members_step = report["event"] == "step" and not report.get("ran_along")
         group.has_contributed |= is_members_step
         if is_members_step and not report["committed"]:
@@ -259,6 +271,23 @@ class Campaign:
             next(r["at"] for r in g.reports if r["at"] > since and fits(r))
             for g in self.groups.values()
         )
+
+
+class CampaignWithAgents(Campaign):
+    """Each group runs under an `everstep run` of its own, which restarts its worker."""
+
+    def command_of(self, number: int) -> list[str]:
+        python, *worker = super().command_of(number)
+        place = ["--lighthouse", self.address, "--rdzv-id", "default"]
+        options = ["--replica-group-id", str(number), "--max-restarts", "auto", "--no-standby"]
+        return [python, "-m", "everstep", "run", *place, *options, *worker]
+
+    def bring_back(self, victim: Group) -> Group:
+        victim.reports.clear()
+        victim.has_contributed = False
+        victim.started_at = time.monotonic()
+        self.groups[victim.number] = victim
+        return victim
 
 
 def spread(values: list[float], digits: int = 1) -> list[float]:

@@ -106,6 +106,7 @@ def main() -> None:
     logger.setLevel(logging.DEBUG)
     logger.addHandler(Changes())
     orders = Orders()
+    report("started", pid=os.getpid())
     dataset = Windows(16) if compute_s else Windows()
     net = (GPT(context=16, layers=1, width=32) if compute_s else GPT()).to(device)
     next(iter(net.children())).register_forward_hook(lambda *_: orders.strike("forward"))

@@ -68,10 +68,13 @@ def test_sharded_pairs_hsdp_and_everstep_and_times_a_kill(run: Run) -> None:
 
 @pytest.mark.soak
 def test_recovery_splits_the_time_and_counts_what_was_lost(run: Run) -> None:
-    (row,) = run("bench/recovery.py", "--kills", "1", "--groups", "3")["rows"]
-    assert (row["groups"], row["kills"], row["lost"], row["moved"]) == (3, 1, 0, 0)
-    times = [row[name][1] for name in ("seen", "notified", "granted", "reconfigured", "without_it")]
-    assert times == sorted(times)
+    rows = run("bench/recovery.py", "--kills", "1", "--groups", "3", "--agents")["rows"]
+    assert [row["agents"] for row in rows] == [False, True]
+    for row in rows:
+        assert (row["groups"], row["kills"], row["lost"], row["moved"]) == (3, 1, 0, 0)
+        names = ("seen", "notified", "granted", "reconfigured", "without_it")
+        times = [row[name][1] for name in names]
+        assert times == sorted(times)
 
 
 @pytest.mark.soak

@@ -228,6 +228,8 @@ WALL_CLOCK_FILES = frozenset(
             "engine/member/job_time",
         ),
         *("train/checkpoints/ownership", "train/checkpoints/saving"),
+        # pthread_mutex_timedlock takes no other clock, and glibc 2.28 has no pthread_mutex_clocklock.
+        "monitor/life_mutex",
     ]
 )
 

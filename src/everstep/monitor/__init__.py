@@ -7,7 +7,7 @@ core/hangs/ explains intervals and their limits.
 
     in the worker    beats.py, sections.py, track.py, client.py, agent_pipe.py, error_file.py,
                      step_hook.py
-    between them     page.py, events.py, agent_notes.py, steps_file.py
+    between them     page.py, events.py, agent_notes.py, steps_file.py, life_mutex.py
     in the agent     reader.py, watched_rank.py, page_reader.py, processes.py, ending.py,
                      step_probe.py
 

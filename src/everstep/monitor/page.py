@@ -62,6 +62,9 @@ W_SAVE = 16
 W_SAVING_UNTIL = 17
 # The agent sets this word before it sends the signal that asks the worker to end.
 W_SIGNALLED = 18
+# These words hold a pthread_mutex_t, which has 40 or 48 bytes (life_mutex.py).
+W_LIFE_MUTEX = 24
+LIFE_MUTEX_WORDS = 8
 # The next six words belong to step_hook.py, which counts a script's optimizer steps. When the steps
 # stall, the agent wants the stacks of a worker that may still be healthy. The handler of
 # STACKS_SIGNAL runs without the GIL, and could crash that worker. So the agent asks a thread of the

@@ -46,15 +46,24 @@ class Process(msgspec.Struct, frozen=True):
 
 
 def stat(path: str) -> list[str]:
+    """Do as `read_stat`, but return an empty list after any error."""
+    try:
+        return read_stat(path)
+    except OSError:
+        return []
+
+
+def read_stat(path: str) -> list[str]:
     """Return the fields after the name in the `stat` file of a process or thread.
 
     They begin with state, parent, group and session. The list is empty if the process is gone.
+    Raises OSError if the file cannot be read for another reason.
     """
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
             # The name is in parentheses, and may itself contain spaces and parentheses.
             return file.read().rpartition(")")[2].split()
-    except OSError:
+    except (FileNotFoundError, ProcessLookupError):
         return []
 
 

@@ -1,5 +1,6 @@
 """Every end of a worker is seen at once, with its cause, and nothing of the worker is left."""
 
+import contextlib
 import os
 import signal
 import time
@@ -10,7 +11,9 @@ import pytest
 from everstep.launcher.config.settings import RunAs
 from everstep.launcher.workers.death_watch import ExitStatus, find_counter, is_dying, oom_kills
 from everstep.launcher.workers.starter import Starter
-from tests.launcher.workers.workers import Scripts, Worker, nothing_left
+from everstep.monitor.life_mutex import wait_for_release
+from everstep.monitor.reader import Monitor, MonitorSettings
+from tests.launcher.workers.workers import DEADLINE_S, Scripts, Worker, nothing_left
 from tests.support import proc
 from tests.support.waiting import quickest, wait_until
 
@@ -39,6 +42,72 @@ signal.pause()
 """
 
 
+@contextlib.contextmanager
+def new_page():
+    """Yield the variables that lead a worker to a page, and that page."""
+    with Monitor(MonitorSettings()) as monitor:
+        variables = monitor.environment(0)
+        _, page = monitor.page_of(0)
+        yield variables, page
+
+
+@contextlib.contextmanager
+def monitored(starter, scripts, text, *args):
+    with (
+        new_page() as (variables, page),
+        Worker(starter, scripts.script(text, *args, **variables), page) as worker,
+    ):
+        yield worker
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGUSR1], ids=["kill", "clean exit"])
+def test_the_mutex_outlasts_children_and_threads_and_is_released_at_the_end(
+    starter, scripts, number
+):
+    text = """
+import os, signal, sys, threading
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+if os.fork() == 0:
+    sys.exit()
+os.wait()
+thread = threading.Thread(target=os.system, args=["true"])
+thread.start()
+thread.join()
+print("up")
+signal.sigwait([signal.SIGUSR1])
+"""
+    with (
+        new_page() as (variables, page),
+        Worker(starter, scripts.script(text, **variables)) as worker,
+    ):
+        assert worker.read_line() == "up"
+        assert not wait_for_release(page, 0)
+        os.kill(worker.pid, number)
+        assert wait_for_release(page, DEADLINE_S)
+        assert worker.wait().is_clean == (number == signal.SIGUSR1)
+
+
+def test_a_program_that_takes_no_mutex_lives_until_it_is_killed(starter, scripts):
+    with new_page() as (variables, page):
+        launch = scripts.launch(RunAs.COMMAND, "sh", "-c", "echo up; sleep 1000", **variables)
+        with Worker(starter, launch, page) as worker:
+            assert worker.read_line() == "up"
+            assert worker.deaths.empty()
+            os.kill(worker.pid, signal.SIGKILL)
+            assert worker.wait() == ExitStatus(signal=signal.SIGKILL)
+
+
+def test_an_agent_without_free_descriptors_takes_nobody_for_dead(starter, scripts):
+    text = """
+import os, resource
+from everstep.launcher.workers.death_watch import is_dying
+resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
+print(is_dying(os.getpid()))
+"""
+    with Worker(starter, scripts.script(text)) as agent:
+        assert agent.read_line() == "False"
+
+
 @pytest.mark.soak
 def test_a_death_is_told_before_the_memory_is_freed(starter: Starter, scripts: Scripts) -> None:
     _check_death_with_memory(starter, scripts, 1 << 30)
@@ -51,7 +120,7 @@ def test_a_death_is_told_before_4_gb_are_freed(starter: Starter, scripts: Script
 
 def _check_death_with_memory(starter: Starter, scripts: Scripts, size: int) -> None:
     def took_s() -> float:
-        with Worker(starter, scripts.script(HOLDS_MEMORY, str(size))) as worker:
+        with monitored(starter, scripts, HOLDS_MEMORY, str(size)) as worker:
             assert worker.read_line() == "up"
             killed_at = time.monotonic()
             os.kill(worker.pid, signal.SIGKILL)
@@ -92,10 +161,16 @@ signal.pause()
         wait_until(lambda: not file.exists(), what="the resource tracker has lived to remove it")
 
 
-def test_an_exec_is_no_death(starter: Starter, scripts: Scripts) -> None:
-    text = "import os\nprint('up', flush=True)\nos.execvp('sh', ['sh', '-c', 'echo sh; read x < fifo; exit 6'])"
+@pytest.mark.parametrize("call", ["run", "start"], ids=["main thread", "other thread"])
+def test_an_exec_is_no_death(starter: Starter, scripts: Scripts, call: str) -> None:
+    text = f"""
+import os, threading
+print("up")
+command = ["sh", "-c", "echo sh; read x < fifo; exit 6"]
+threading.Thread(target=os.execvp, args=("sh", command)).{call}()
+"""
     os.mkfifo(scripts.folder / "fifo")
-    with Worker(starter, scripts.script(text)) as worker:
+    with monitored(starter, scripts, text) as worker:
         assert [worker.read_line(), worker.read_line()] == ["up", "sh"]
         assert worker.deaths.empty()
         with open(scripts.folder / "fifo", "w"):
@@ -116,7 +191,7 @@ threading.Thread(target=other, daemon=True).start()
 ctypes.CDLL(None).syscall(60 if os.uname().machine == "x86_64" else 93, 0)
 """
     os.mkfifo(scripts.folder / "fifo")
-    with Worker(starter, scripts.script(text)) as worker:
+    with monitored(starter, scripts, text) as worker:
         assert worker.read_line() == "the leader is a zombie"
         assert not is_dying(worker.pid)
         assert worker.deaths.empty()
@@ -139,7 +214,7 @@ ctypes.CDLL(None).syscall(60 if os.uname().machine == "x86_64" else 93, 0)
 def test_every_end_is_told_once_and_then_with_its_status(
     end: str, status: ExitStatus, starter: Starter, scripts: Scripts
 ) -> None:
-    with Worker(starter, scripts.script(end)) as worker:
+    with monitored(starter, scripts, end) as worker:
         assert worker.wait() == status
         worker.deaths.get(timeout=GONE_S)
         assert worker.deaths.empty()

@@ -14,6 +14,7 @@ from everstep.launcher.config.settings import RunAs
 from everstep.launcher.workers.death_watch import ExitStatus, WatchedProcess
 from everstep.launcher.workers.interpreter import Launch
 from everstep.launcher.workers.starter import Starter
+from everstep.monitor.page import Words
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 30.0
@@ -27,7 +28,7 @@ def environment(**more: str) -> dict[str, str]:
 class Worker:
     """A started worker. Context manager: it has ended, and its group with it, when the block has."""
 
-    def __init__(self, starter: Starter, launch: Launch) -> None:
+    def __init__(self, starter: Starter, launch: Launch, page: Words | None = None) -> None:
         self._reads, writes = os.pipe()
         self._error_reads, error_writes = os.pipe()
         fields = {name: getattr(launch, name) for name in launch.__dataclass_fields__}
@@ -54,7 +55,7 @@ class Worker:
         ]
         for reader in self._readers:
             reader.start()
-        self.process.watch(self.deaths.put, self._note_exit)
+        self.process.watch(self.deaths.put, self._note_exit, page)
 
     def __enter__(self) -> "Worker":
         return self

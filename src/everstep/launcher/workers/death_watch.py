@@ -2,8 +2,9 @@
 
 The sooner a death is reported, the sooner the job goes on without that worker. But wait(2) returns
 only when the kernel has freed the process's memory, which takes 0.05 to 0.25 s for each GB. So each
-worker has a thread that polls /proc every 10 ms to see whether the process is exiting. That thread
-then reports the death, kills the rest of the worker's process group, and reaps the worker.
+worker has a thread that looks in /proc whether the process is exiting. It looks every 10 ms, and at
+once when the worker's mutex is released (monitor/life_mutex.py). That thread then reports the
+death, kills the rest of the worker's process group, and reaps the worker.
 
 In this file, a "group" is a Unix process group or a cgroup, never a replica group.
 """
@@ -20,7 +21,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from everstep.monitor.processes import has_signal, in_group, process, stat
+from everstep.monitor.life_mutex import wait_for_release
+from everstep.monitor.page import Words
+from everstep.monitor.processes import has_signal, in_group, process, read_stat
 
 _CRASH_SIGNALS = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE)
 
@@ -36,6 +39,9 @@ CLEANER_GRACE_S = 5.0
 GROUP_POLL_S = 0.005
 # The interval at which the watching thread polls whether its worker is exiting. A poll takes 20 us.
 EXIT_POLL_S = 0.01
+# When the mutex is released, another thread may be just about to exit. So the interval starts anew
+# at this value, and doubles.
+EXIT_POLL_MIN_S = 0.0002
 
 # Indexes into the fields that follow the name in /proc/PID/stat.
 _STATE_FIELD = 0
@@ -99,16 +105,20 @@ class WatchedProcess:
         self._is_killed_by_us = False
 
     def watch(
-        self, on_death: Callable[[float], None], on_exit: Callable[[ExitStatus], None]
+        self,
+        on_death: Callable[[float], None],
+        on_exit: Callable[[ExitStatus], None],
+        page: Words | None = None,
     ) -> None:
         """Start the thread that watches the worker, which may have ended already.
 
         That thread calls `on_death` with the time as soon as the worker is ending, and `on_exit`
         once the worker is reaped. Each callback is called once, must be quick, and must not raise.
+        `page` is the memory that the worker shares with the rank monitor, if there is one.
         """
         threading.Thread(
             target=self._wait_for_exit,
-            args=(on_death, on_exit),
+            args=(on_death, on_exit, page),
             name=f"everstep-exit-{self.pid}",
             daemon=True,
         ).start()
@@ -134,13 +144,23 @@ class WatchedProcess:
         with self._lock:
             return "" if self.is_reaped else process(self.pid).state
 
+    def _wait_until_dying(self, page: Words | None) -> None:
+        is_held = page is not None
+        pause_s = EXIT_POLL_MIN_S
+        while not is_dying(self.pid):
+            if page is not None and is_held:
+                is_held = not wait_for_release(page, EXIT_POLL_S)
+            else:
+                time.sleep(pause_s)
+                pause_s = min(2 * pause_s, EXIT_POLL_S)
+
     def _wait_for_exit(
-        self, on_death: Callable[[float], None], on_exit: Callable[[ExitStatus], None]
+        self,
+        on_death: Callable[[float], None],
+        on_exit: Callable[[ExitStatus], None],
+        page: Words | None,
     ) -> None:
-        # A process lives on if only its main thread exits, so `is_dying` looks at all threads. The
-        # first test reads only the main thread's file, which keeps the usual poll cheap.
-        while not (_is_exiting(f"/proc/{self.pid}/stat") and is_dying(self.pid)):
-            time.sleep(EXIT_POLL_S)
+        self._wait_until_dying(page)
         on_death(time.monotonic())
         # `on_death` is time-critical, so the rest of the process group is killed only after it.
         self._kill_leftovers_unless_reaped()
@@ -190,17 +210,34 @@ class WatchedProcess:
 def is_dying(pid: int) -> bool:
     """Return whether no thread of the process will run its own code again.
 
-    That is so if each thread is exiting, or has a SIGKILL pending.
+    That is so if each thread is exiting, or has a SIGKILL pending. Without proof it returns False.
     """
+    main_thread = f"/proc/{pid}/stat"
     try:
-        threads = os.listdir(f"/proc/{pid}/task")
+        if not _is_exiting(main_thread):
+            return False
+        # A SIGKILL for the whole process saves looking at what may be hundreds of threads.
+        if has_signal(f"/proc/{pid}/status", "ShdPnd", signal.SIGKILL):
+            return True
+        threads = _threads_of(pid)
+        are_all_ending = all(
+            _is_exiting(f"/proc/{pid}/task/{thread}/stat")
+            or has_signal(f"/proc/{pid}/task/{thread}/status", "SigPnd", signal.SIGKILL)
+            for thread in threads
+        )
+        # A thread that has vanished meanwhile may have started another. Or it has called exec,
+        # which ends the main thread and puts the caller in its place.
+        return are_all_ending and _threads_of(pid) <= threads and _is_exiting(main_thread)
     except OSError:
-        return True
-    return all(
-        _is_exiting(f"/proc/{pid}/task/{thread}/stat")
-        or has_signal(f"/proc/{pid}/task/{thread}/status", "SigPnd", signal.SIGKILL)
-        for thread in threads
-    )
+        # The agent may be out of descriptors, for example. The next poll tries again.
+        return False
+
+
+def _threads_of(pid: int) -> set[str]:
+    try:
+        return set(os.listdir(f"/proc/{pid}/task"))
+    except (FileNotFoundError, ProcessLookupError):
+        return set()
 
 
 def _kill_leftovers(leader: int) -> int:
@@ -245,7 +282,7 @@ def _kill_until_group_is_empty(leader: int) -> None:
 
 def _is_exiting(path: str) -> bool:
     """Return whether the process or thread with this stat file is gone, a zombie, or exiting."""
-    fields = stat(path)
+    fields = read_stat(path)
     if not fields or fields[_STATE_FIELD] in _ZOMBIE_OR_DEAD:
         return True
     return bool(int(fields[_FLAGS_FIELD]) & _PF_EXITING)

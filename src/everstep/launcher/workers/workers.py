@@ -115,8 +115,11 @@ class GroupWorkers:
         # Watch the workers only once all have started. Otherwise a worker that exits at once would
         # cause the others to be stopped while they are still starting.
         for worker in started:
+            _, page = self._node.monitor.page_of(worker.monitor_id) or (None, None)
             worker.process.watch(
-                functools.partial(self._on_death, worker), functools.partial(self._on_exit, worker)
+                functools.partial(self._on_death, worker),
+                functools.partial(self._on_exit, worker),
+                page,
             )
 
     def stop(self, how: Stop, signal_number: int = signal.SIGTERM) -> None:
