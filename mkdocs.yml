@@ -29,6 +29,7 @@ nav:
       - docs/data.md
       - docs/checkpoints.md
       - docs/sharded.md
+      - docs/memory-and-traffic.md
       - docs/diloco.md
       - docs/trainers.md
       - docs/restart-in-process.md

@@ -84,6 +84,12 @@ class GlooProcessGroup(RebuiltProcessGroup):
         assert isinstance(group, GlooGroup), "an operation before the first configure"
         return group.broadcast(tensor, root)
 
+    def shift(self, distance: int, sent: Tensor, received: Tensor) -> Work:
+        """Send to the rank that is `distance` ahead, and receive from the one that far behind."""
+        group = self._current
+        assert isinstance(group, GlooGroup), "an operation before the first configure"
+        return group.shift(distance, sent, received)
+
 
 class GlooGroup(QuorumGroup[GlooWork]):
     """The Gloo group of one quorum, and the sockets that belong to it.
@@ -126,6 +132,10 @@ class GlooGroup(QuorumGroup[GlooWork]):
 
     def all_to_all(self, received: Tensor, sent: Tensor) -> GlooWork:
         return self._issue(lambda gloo: backends.all_to_all(gloo, received, sent))
+
+    def shift(self, distance: int, sent: Tensor, received: Tensor) -> GlooWork:
+        me = self.membership
+        return self._issue(lambda gloo: backends.start_shift(gloo, me, distance, sent, received))
 
     def _issue(self, start: Callable[[TorchGloo], TorchWork]) -> GlooWork:
         if self._gloo is None or self._failure is not None:

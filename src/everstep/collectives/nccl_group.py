@@ -84,6 +84,11 @@ class NcclWork:
             raise group.failure()
         group.forget(self)
 
+    def precede(self, stream: torch.cuda.Stream) -> None:
+        """Make `stream` wait until this kernel has ended, with a right result or a wrong one."""
+        assert self._group.stream is not None
+        stream.wait_stream(self._group.stream)
+
     def wait_until(self, deadline: float) -> bool:
         """Wait, and return False if the operation has not ended by `deadline`."""
         while not self.is_completed():
@@ -137,7 +142,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         self._is_connected = False
         # The events that mark the end of operations are recorded on this stream. Each group has its
         # own, because the events of an aborted group would hold up those of the next.
-        self._stream: torch.cuda.Stream | None = None
+        self.stream: torch.cuda.Stream | None = None
         self._abort_lock = threading.Lock()
         self._issue_lock = threading.Lock()
         # On rank 0 this thread sends the communicator's id to the other ranks.
@@ -174,12 +179,12 @@ class NcclGroup(QuorumGroup[NcclWork]):
             raise self.failure() from None
 
     def _issue(self, start: Callable[[], TorchWork]) -> NcclWork:
-        assert self._stream is not None
+        assert self.stream is not None
         with self._issue_lock:
             if self.is_condemned:
                 raise self.failure()
             work = start()
-        return self._add_pending(NcclWork(self, work, self.gpu.end_of(work, self._stream)))
+        return self._add_pending(NcclWork(self, work, self.gpu.end_of(work, self.stream)))
 
     def confirm_beside(self, votes: Wires) -> None:
         """From now on, confirm each operation with the members that `votes` connects."""
@@ -307,8 +312,8 @@ class NcclGroup(QuorumGroup[NcclWork]):
             return
         try:
             with self.gpu.select(self.gpu.device):
-                self._stream = self.gpu.new_stream(self.gpu.device)
-                self._stream.query()
+                self.stream = self.gpu.new_stream(self.gpu.device)
+                self.stream.query()
         except RuntimeError as error:
             # This is no lost peer. An error of CUDA's sticks, so only a new process can mend it.
             self.condemn(error)

@@ -47,7 +47,7 @@ class _PredictedWork:
 
     def __init__(self, work: Work, wires: Wires, what: str) -> None:
         wires.operations += 1
-        self._work = work
+        self.work = work
         self._wires = wires
         self._operation_number = wires.operations
         self._what = what
@@ -64,10 +64,15 @@ class _PredictedWork:
                 self._wires.operations = self._operation_number - 1
                 self._wires.exchange(self._what, ())
 
-        self._work.wait(check_for_deviation)
+        self.work.wait(check_for_deviation)
 
     def is_completed(self) -> bool:
-        return self._work.is_completed()
+        return self.work.is_completed()
+
+
+def backends_work(work: Work) -> Work:
+    """Return the operation of Gloo or NCCL that is behind one of `ProcessGroupWithVotes`."""
+    return work.work if isinstance(work, _PredictedWork) else work
 
 
 class ProcessGroupWithVotes(ReconfigurableProcessGroup):
@@ -126,17 +131,21 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
                 tensors = self._gather(tensor, what)
             tensor.copy_(functools.reduce(_COMBINE[op], tensors))
             return Ended()
+        return self.issue_checked(what, functools.partial(self._inner.allreduce, tensor, op))
+
+    def issue_checked(self, what: str, start: Callable[[], Work]) -> Work:
+        """Start a large operation of `inner`, if all members are about to start `what`."""
         previous = self._last_operation
         self._last_operation = what
         is_predicted = self._successor_of.get(previous) == what
         if is_predicted:
-            return _PredictedWork(self._inner.allreduce(tensor, op), self._inner.wires, what)
+            return _PredictedWork(start(), self._inner.wires, what)
         with self._waiting():
             self._inner.wires.exchange(what, ())
         if len(self._successor_of) >= _SUCCESSORS_MAX:
             self._successor_of.clear()
         self._successor_of[previous] = what
-        return self._inner.allreduce(tensor, op)
+        return start()
 
     def all_to_all(self, received: Tensor, sent: Tensor, what: str | None) -> Work:
         """Compare the operation among the members unless `what` is None, and then issue it."""

@@ -9,6 +9,7 @@ the communicator is not aborted until `close`, which must come after the abort o
 between the groups.
 """
 
+import dataclasses
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -18,10 +19,17 @@ from torch import Tensor
 from everstep.collectives.gloo import GlooProcessGroup
 from everstep.collectives.membership import Membership
 from everstep.collectives.nccl import NcclProcessGroup
+from everstep.collectives.nccl_gpu import new_stream
+from everstep.collectives.nccl_group import NcclWork
 from everstep.collectives.process_group import Ended, ReduceOp, Work, nothing
 from everstep.collectives.torch_private.backends import allreduce_options, broadcast_options
-from everstep.collectives.votes import ProcessGroupWithVotes
+from everstep.collectives.votes import ProcessGroupWithVotes, backends_work
 from everstep.collectives.wires import CONTENT_MAX
+
+# Early gathers wait for other groups, so they have an NCCL communicator of their own, by this name.
+# On the usual one they would hold up the reduce-scatters, and with those the backward pass. A GPU
+# that waits for a slow group would then look slow itself.
+_EARLY = "early gathers"
 
 
 class WithinGroup:
@@ -41,7 +49,10 @@ class WithinGroup:
         self._membership = membership
         self._environ = environ
         self._gloo = GlooProcessGroup(bind_host=host)
-        self._nccl: NcclProcessGroup | None = None
+        self._nccl_by_name: dict[str, NcclProcessGroup] = {}
+        self._early_stream: torch.cuda.Stream | None = None
+        # A reduce-scatter on the CPU receives into these bytes. They are None while one uses them.
+        self._scratch: Tensor | None = None
         # This wrapper checks that the ranks issue the same reductions. It sends small tensors over
         # direct connections, which are quicker for them than Gloo.
         self.on_cpu = ProcessGroupWithVotes(self._gloo)
@@ -53,24 +64,48 @@ class WithinGroup:
     def allreduce(self, tensor: Tensor, op: ReduceOp, what: str) -> Work:
         """Combine the ranks' tensors. On the CPU they also compare `what`, the operation's name."""
         if tensor.is_cuda:
-            return GpuWork(self._nccl_group(tensor).allreduce([tensor], allreduce_options(op)))
+            return GpuWork(
+                self._nccl_group(tensor.device).allreduce([tensor], allreduce_options(op))
+            )
         return self.on_cpu.allreduce(tensor, op, what)
 
     def reduce_scatter(self, rows: Tensor, what: str) -> Work:
         """Sum `rows` over all ranks. Rank r gets row r of the sum. Its other rows are undefined."""
         if rows.is_cuda:
-            nccl = self._nccl_group(rows)
+            nccl = self._nccl_group(rows.device)
             # torch before 2.13 has only the second name. The same holds in `all_gather`.
             start = getattr(nccl, "reduce_scatter_single", None) or nccl._reduce_scatter_base
             return GpuWork(start(rows[self._membership.rank].view(-1), rows.view(-1)))
-        # Gloo's own reduce-scatter would be no cheaper: it does an allreduce on a copy.
-        return self.on_cpu.allreduce(rows, ReduceOp.SUM, what)
+        if rows.nbytes * len(rows) <= CONTENT_MAX:
+            return self.on_cpu.allreduce(rows, ReduceOp.SUM, what)
+        what = f"{what} of {rows.numel()} numbers ({rows.dtype})"
+        return self.on_cpu.issue_checked(what, lambda: self._reduce_scatter_on_cpu(rows))
+
+    def _reduce_scatter_on_cpu(self, rows: Tensor) -> Work:
+        """Send each rank its row. Gloo's reduce-scatter is an allreduce, with twice the bytes."""
+        rank = self._membership.rank
+        others = rows[1:]
+        scratch, self._scratch = self._scratch, None
+        if scratch is None or len(scratch) < others.nbytes:
+            scratch = rows.new_empty(others.nbytes, dtype=torch.uint8)
+        received = scratch[: others.nbytes].view(rows.dtype).view_as(others).unbind()
+
+        def add_up() -> None:
+            for row in received:
+                rows[rank].add_(row)
+            self._scratch = scratch
+
+        works = [
+            self._gloo.shift(distance, rows[(rank + distance) % len(rows)], row)
+            for distance, row in enumerate(received, start=1)
+        ]
+        return _CombinedWork(works, then=add_up)
 
     def all_gather(self, rows: Tensor) -> Work:
         """Fill `rows` on all ranks. Rank r contributes row r."""
         own_row = rows[self._membership.rank]
         if rows.is_cuda:
-            nccl = self._nccl_group(rows)
+            nccl = self._nccl_group(rows.device)
             start = getattr(nccl, "all_gather_single", None) or nccl._allgather_base
             return GpuWork(start(rows.view(-1), own_row.view(-1)))
         # Small rows fit into one exchange over the direct connections. That call blocks, so the
@@ -80,10 +115,46 @@ class WithinGroup:
             return Ended()
         return _CombinedWork([self._gloo.broadcast(row, rank) for rank, row in enumerate(rows)])
 
+    def prepare_early_gathers(self, device: torch.device) -> None:
+        """Connect for `gather_early`. Call this before the reduction that it is to follow."""
+        if device.type == "cuda" and self._early_stream is None:
+            self._nccl_group(device, _EARLY)
+            self._early_stream = new_stream(device)
+
+    def gather_early(self, rows: Tensor, own: Tensor, after: Work | None) -> Work:
+        """Send `own` as this rank's row, and fill the other rows. The own row stays as it is.
+
+        `after` is the reduction between the groups that writes `own`. On the CPU it must have
+        ended. On a GPU the gather waits for it, and the current stream goes on.
+        """
+        if not rows.is_cuda:
+            parts = self._with_own(rows, own)
+            return _CombinedWork([self._gloo.broadcast(it, rank) for rank, it in enumerate(parts)])
+        stream = self._early_stream
+        assert stream is not None
+        stream.wait_stream(torch.cuda.current_stream(rows.device))
+        if after is not None and isinstance(kernel := backends_work(after), NcclWork):
+            kernel.precede(stream)
+        nccl = self._nccl_group(rows.device, _EARLY)
+        with torch.cuda.stream(stream):
+            works = [
+                nccl.broadcast([part], broadcast_options(rank))
+                for rank, part in enumerate(self._with_own(rows, own))
+            ]
+        return GpuWork(*works, reads=own)
+
+    def _with_own(self, rows: Tensor, own: Tensor) -> list[Tensor]:
+        parts = list(rows.unbind())
+        as_real = torch.view_as_real(own) if own.is_complex() else own
+        parts[self._membership.rank] = as_real.to(rows.dtype)
+        return parts
+
     def broadcast(self, tensor: Tensor) -> Work:
         """Give every rank the tensor of rank 0."""
         if tensor.is_cuda:
-            return GpuWork(self._nccl_group(tensor).broadcast([tensor], broadcast_options(0)))
+            return GpuWork(
+                self._nccl_group(tensor.device).broadcast([tensor], broadcast_options(0))
+            )
         return self._gloo.broadcast(tensor, 0)
 
     def abort(self) -> None:
@@ -92,39 +163,48 @@ class WithinGroup:
 
     def close(self) -> None:
         self.on_cpu.close()
-        if self._nccl is not None:
-            self._nccl.close()
+        # NCCL's abort may wait for the kernels of the other communicator, so both begin at once.
+        for nccl in self._nccl_by_name.values():
+            nccl.abort(self._membership.quorum_id)
+        for nccl in self._nccl_by_name.values():
+            nccl.close()
 
-    def _nccl_group(self, tensor: Tensor) -> Any:
-        """Return torch's NCCL group of these ranks."""
-        if self._nccl is None:
-            self._nccl = NcclProcessGroup(tensor.device, environ=self._environ)
-            self._nccl.configure(self._membership)
-        return self._nccl.torch_group
+    def _nccl_group(self, device: torch.device, name: str = "") -> Any:
+        """Return an NCCL group of torch's that spans these ranks."""
+        if name not in self._nccl_by_name:
+            nccl = self._nccl_by_name[name] = NcclProcessGroup(device, environ=self._environ)
+            nccl.configure(dataclasses.replace(self._membership, prefix=name))
+        return self._nccl_by_name[name].torch_group
 
 
 class GpuWork:
-    """An operation on a GPU. `wait` makes the current stream wait for it, and returns at once."""
+    """Operations on a GPU. `wait` makes the current stream wait for them, and returns at once."""
 
-    def __init__(self, work: torch.distributed.Work) -> None:
-        self._work = work
+    def __init__(self, *works: torch.distributed.Work, reads: Tensor | None = None) -> None:
+        """`reads` is a tensor whose memory must not be freed before `wait`."""
+        self._works = works
+        self._reads = reads
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:  # noqa: ARG002
-        self._work.wait()
+        for work in self._works:
+            work.wait()
 
     def is_completed(self) -> bool:
-        return self._work.is_completed()
+        return all(work.is_completed() for work in self._works)
 
 
 class _CombinedWork:
-    """Several operations as one."""
+    """Several operations as one. The first `wait` that succeeds ends with a call of `then`."""
 
-    def __init__(self, works: list[Work]) -> None:
+    def __init__(self, works: list[Work], then: Callable[[], None] = nothing) -> None:
         self._works = works
+        self._then = then
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
         for work in self._works:
             work.wait(meanwhile)
+        self._then()
+        self._then = nothing
 
     def is_completed(self) -> bool:
         return all(work.is_completed() for work in self._works)

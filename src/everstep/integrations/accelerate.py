@@ -118,9 +118,12 @@ class Accelerated:
         if is_trained and model not in self._wrappers:
             name = f"model.{len(self._wrappers)}"
             handler = self._accelerator.ddp_handler
-            if handler is not None and handler.comm_hook.value != "no":
-                log.warning("comm_hook has no effect: Everstep sends gradients as they are")
             options = {} if handler is None else handler.to_kwargs()
+            hook = "no" if handler is None else handler.comm_hook.value
+            if hook in ("bf16", "fp16"):
+                options["reduce_dtype"] = torch.bfloat16 if hook == "bf16" else torch.float16
+            elif hook != "no":
+                log.warning("comm_hook %s has no effect: Everstep supports bf16 and fp16", hook)
             # "copies" says that each rank of this group holds the whole model.
             wrapper = DistributedDataParallel(
                 self.manager, model, name=name, ranks="copies", **options

@@ -21,7 +21,7 @@ from everstep.engine.ranks.inner_parallelism import (
 )
 from everstep.engine.state.registry import Part
 from everstep.errors import ConfigError
-from everstep.train.gradients.ddp_options import parse_options
+from everstep.train.gradients.ddp_options import check_reduce_dtype, dtype_of_hook, parse_options
 from everstep.train.gradients.reducer import (
     BeforeForward as BeforeForward,
 )  # older pickles name it here
@@ -51,10 +51,13 @@ class DistributedDataParallel(torch.nn.Module):
     "parts" says that they hold stages or shards: rank r averages only with rank r of the other
     groups. `everstep help copies` says what is assumed without the argument.
 
+    With `reduce_dtype=torch.bfloat16` or `torch.float16`, the gradients travel between the groups
+    in 16 bits. The default is the `reduce_dtype` of FSDP2's policy, or else their own dtype.
+
     `options` are those of torch's class. `broadcast_buffers`, `forward_sync_buffers`, `init_sync`
-    and `device_ids` work as they do there. Options that only tune torch's class, such as
-    `find_unused_parameters`, are ignored. Any other option raises ConfigError, and so does a module
-    with nothing to train.
+    and `device_ids` work as they do there, and among copies so does `gradient_as_bucket_view`.
+    Options that only tune torch's class, such as `find_unused_parameters`, are ignored. Any other
+    option raises ConfigError, and so does a module with nothing to train.
 
     Copying or pickling the wrapper gives an `Unmanaged` module, which takes no part in the job.
     """
@@ -66,11 +69,13 @@ class DistributedDataParallel(torch.nn.Module):
         *,
         name: str = "model",
         ranks: str | None = None,
+        reduce_dtype: torch.dtype | None = None,
         **options: object,
     ) -> None:
         super().__init__()
         engine = engine_of(manager, "DistributedDataParallel")
         self._options = parse_options(options, module)
+        check_reduce_dtype(reduce_dtype)
         self._engine = engine
         _check_module(module, manager.backend)
         _warn_of_ignored_parameters(engine, module)
@@ -81,6 +86,9 @@ class DistributedDataParallel(torch.nn.Module):
         self._reducer = Reducer(
             engine, module, name, init_sync=self._options.shares_initial_parameters
         )
+        self._reducer.may_replace_gradients = self._options.may_replace_gradients
+        if reduce_dtype is not None:
+            self._reducer.reduce_as(reduce_dtype)
         # Buffers may be broadcast before each forward pass, and once before the first step.
         self._reducer.buffers.are_shared = self._options.shares_buffers
         self._reducer.buffers.are_shared_at_start = self._options.shares_initial_buffers
@@ -144,14 +152,20 @@ class DistributedDataParallel(torch.nn.Module):
         """Do nothing. Scripts call this on torch's class, but this class does not need it."""
 
     def join(self, **_: object) -> None:
-        """Always raise ConfigError: neither `join` nor `register_comm_hook` is supported."""
+        """Always raise ConfigError: `join` is not supported."""
         raise ConfigError(
             "leave join() out, and draw the batches by an es.DistributedSampler: then an epoch "
             "ends in all groups after the same step"
         )
 
-    def register_comm_hook(self, *_: object, **__: object) -> None:
-        raise ConfigError("leave register_comm_hook() out: Everstep sends gradients as they are")
+    def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
+        """Take torch's `bf16_compress_hook` or `fp16_compress_hook` for a `reduce_dtype`.
+
+        Its `allreduce_hook` changes nothing. Any other hook raises ConfigError.
+        """
+        dtype = dtype_of_hook(state, hook)
+        if dtype is not None:
+            self._reducer.reduce_as(dtype)
 
     def _load(self, state: dict[str, Any]) -> None:
         """Load the job's state, which comes from another group or a checkpoint, into the module.

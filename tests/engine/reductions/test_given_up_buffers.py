@@ -117,6 +117,7 @@ def test_a_bucket_keeps_its_buffers_from_pass_to_pass_and_step_to_step(
     parameter: torch.nn.Parameter,
 ) -> None:
     bucket, group = Bucket([parameter]), TransportOfOne()
+    bucket.keeps_memory = True
     for _ in range(3):
         passes = []
         for value in (1.0, 2.0):
@@ -129,6 +130,31 @@ def test_a_bucket_keeps_its_buffers_from_pass_to_pass_and_step_to_step(
         for each in passes:
             each.release()
     assert len({operation.tensor.data_ptr() for operation in group.operations}) == 2
+
+
+def test_a_released_buffer_has_no_memory_unless_a_borrower_may_still_read_it(parameter):
+    bucket, group = Bucket([parameter]), TransportOfOne()
+    for is_lent in (False, True):
+        reduction = reduction_of(bucket, 2.0)
+        reduction.issue(group, ALONE).has_ended = True
+        if is_lent:
+            reduction.lend_result()
+        reduction.release()
+        assert bool(group.operations[-1].tensor.untyped_storage().nbytes()) == is_lent
+
+
+@pytest.mark.parametrize("fate", ["handed over", "reduced again", "taken from a peer", "aborted"])
+def test_a_lent_result_is_final_only_if_that_very_result_was_handed_over(parameter, fate):
+    reduction, group = reduction_of(Bucket([parameter]), 2.0), TransportOfOne()
+    reduction.issue(group, ALONE).has_ended = True
+    reduction.lend_result()
+    if fate == "reduced again":
+        reduction.issue(group, ALONE)
+    if fate == "taken from a peer":
+        reduction.buffer_to_overwrite()
+    if fate != "aborted":
+        reduction.hand_over()
+    assert reduction.take_result_back() == (fate == "handed over")
 
 
 def test_a_scripts_tensor_is_reduced_again_out_of_reach_of_an_operation_that_was_given_up() -> None:

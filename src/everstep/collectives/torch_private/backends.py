@@ -7,7 +7,7 @@ private names that it uses, and says why the public ones do not serve.
 
 import ctypes
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any, Protocol, cast
 
@@ -215,12 +215,33 @@ def broadcast_options(root: int) -> object:
     return options
 
 
-def all_to_all(group: Any, received: Tensor, sent: Tensor) -> TorchWork:
-    """Start an all-to-all of equal rows on torch's Gloo or NCCL group."""
+def all_to_all(
+    group: Any,
+    received: Tensor,
+    sent: Tensor,
+    received_lengths: Sequence[int] = (),
+    sent_lengths: Sequence[int] = (),
+) -> TorchWork:
+    """Start an all-to-all on torch's Gloo or NCCL group. Without lengths, the parts are equal."""
     # Older releases of torch have only the second name.
     start = getattr(group, "all_to_all_single", None) or group.alltoall_base
-    work: TorchWork = start(received, sent, [], [], _c10d.AllToAllOptions())
+    work: TorchWork = start(received, sent, received_lengths, sent_lengths, _c10d.AllToAllOptions())
     return work
+
+
+def start_shift(
+    gloo: TorchGloo, membership: Membership, distance: int, sent: Tensor, received: Tensor
+) -> TorchWork:
+    """Send to the rank that is `distance` ahead, and receive from the one that far behind.
+
+    Gloo's own `send` and `recv` cannot be waited for in slices, so this is an all-to-all.
+    """
+    size = membership.size
+    sent_lengths = [0] * size
+    sent_lengths[(membership.rank + distance) % size] = len(sent)
+    received_lengths = [0] * size
+    received_lengths[(membership.rank - distance) % size] = len(received)
+    return all_to_all(gloo, received, sent, received_lengths, sent_lengths)
 
 
 def leak_group(group: TorchGloo | TorchNccl) -> None:

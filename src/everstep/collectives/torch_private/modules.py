@@ -16,6 +16,8 @@ other groups wait for a joiner.
 FSDP1's `_handle`, with `uses_sharded_strategy`, `reshard`, `flat_param` and its `_local_shard`: a
 joiner's rank needs only its own shards. FSDP1's `state_dict` is no way to get them: depending on
 its settings, it gathers the whole model on every rank, or refuses `use_orig_params`.
+
+FSDP2's `_get_fsdp_state()._mp_policy`: nothing public tells which policy a module was given.
 """
 
 import sys
@@ -83,6 +85,12 @@ def load_module_state(module: torch.nn.Module, state: dict[str, Any]) -> None:
         raise RuntimeError(
             f"Error(s) in loading state_dict for {type(module).__name__}: {'; '.join(errors)}"
         )
+
+
+def fsdp2_reduce_dtype(module: Any) -> torch.dtype | None:
+    """Return the `reduce_dtype` that `fully_shard` was given for this module."""
+    dtype: torch.dtype | None = module._get_fsdp_state()._mp_policy.reduce_dtype
+    return dtype
 
 
 def flat_parameters(module: torch.nn.Module) -> list[Tensor]:

@@ -1,7 +1,7 @@
 """Copies and moves tensors as torch's own optimizers and DDP do, and notices writes to a tensor.
 
 The engine and train/ddp.py use this for gradients, buffers and the inputs of a forward pass. The
-private names are `_foreach_copy_`, `Tensor._version` and `_to_kwargs`.
+private names are `_foreach_copy_`, `Tensor._version`, `_storage_Use_Count` and `_to_kwargs`.
 """
 
 from collections.abc import Sequence
@@ -25,6 +25,11 @@ def writes_to(tensor: Tensor) -> int:
     """Return a number that grows when something writes to the tensor, except by way of `.data`."""
     # An inference tensor has no version counter, so writes to it go unnoticed.
     return -1 if tensor.is_inference() else tensor._version
+
+
+def users_of_memory(tensor: Tensor) -> int:
+    """Return a number that is higher by one for each living view of the tensor's memory."""
+    return torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)
 
 
 def moved_to(

@@ -1,186 +1,229 @@
 """Averages the gradients of a module of which every rank of a replica group holds a copy.
 
-A bucket's gradients are laid out in one row per rank of the group. Averaging them has three parts:
+A bucket's gradients lie in one row per rank of the group (gradient_rows.py). Averaging them has
+three parts, all of which run beside the backward pass:
 
 1. Reduce-scatter within the group: rank r gets the group's average of row r.
 2. Rank r averages that row with rank r of the other groups. The row is reduced as if it were one
    parameter's gradient, so this part survives the death of a group like any other reduction.
 3. All-gather within the group: every rank gets all rows, and so the same bits.
 
+The result of part 2 becomes final only after the backward pass. So part 3 is first made *early*,
+with a result that a failure may still replace. An early gather leaves a rank's own row alone, from
+which part 2 can be repeated. After the pass the ranks agree on which early gathers have sent the
+final result, and gather the other buckets again.
+
 Each byte crosses the network between the groups once per group, not per rank. Parts 1 and 3 are
 run even if the step aborts, so that the ranks of a group always issue the same operations.
 """
 
-from collections.abc import Callable, Sequence
+import dataclasses
+import itertools
+from collections.abc import Callable, Iterable
+from typing import Protocol
 
 import torch
 
 from everstep.collectives.process_group import Work
-from everstep.collectives.torch_private.tensors import copy_each
+from everstep.collectives.torch_private.tensors import writes_to
+from everstep.collectives.torch_private.tracing import untraced
+from everstep.engine.divergence.comparison import are_equal, extremes
 from everstep.engine.member.siblings import Siblings
-from everstep.engine.reductions.buckets import Bucket, views_like
-from everstep.engine.reductions.upload import upload
+from everstep.engine.ranks.gradient_rows import Rows
+from everstep.engine.reductions.buckets import Bucket, GradientReduction, GradientWatch
 
-# Indices into `_Rows._marks`, which says which parameters have a dense or a sparse gradient.
-_DENSE = 0
-_SPARSE = 1
+
+class RankWatch(GradientWatch, Protocol):
+    """Is also shown this rank's own gradients, before the group has averaged them."""
+
+    def note_of_rank(self, gradients: torch.Tensor) -> None: ...
+
+
+class _RowReduction(GradientReduction):
+    """Part 2 for one bucket in one pass."""
+
+    def __init__(self, rows: Rows, watch: GradientWatch | None) -> None:
+        super().__init__(rows.own_bucket, watch)
+        self.rows = rows
+
+    def _drop_gradients(self) -> None:
+        self.rows.drop_own_row()
+
+
+@dataclasses.dataclass
+class _Pass:
+    """How far the buckets of a backward pass have come."""
+
+    # The bucket that was added last, and its reduce-scatter, until its part 2 begins.
+    scattering: tuple[Rows, Work] | None = None
+    # The buckets whose part 2 has begun, and the early gathers of the first of these.
+    reductions: list[_RowReduction] = dataclasses.field(default_factory=list)
+    early_gathers: list[Work] = dataclasses.field(default_factory=list)
+    # Between two buckets the ranks look once for results to gather early.
+    is_gather_due: bool = False
+    trusts_early_gathers: bool = True
+    # The ids of the parameters whose `.grad` may be replaced by a view.
+    viewable_ids: set[int] = dataclasses.field(default_factory=set)
 
 
 class CopiedGradients:
     """Takes the buckets of a backward pass through the three parts.
 
-    `siblings` connects the ranks of this group. `reduce` begins part 2. It is called with a Bucket
-    whose only parameter has this rank's row as its gradient.
+    `siblings` connects the ranks of this group. `reduce` begins part 2. `gathers_early` must be the
+    same on all ranks. A pass calls `add` for each bucket and then `flush_last_bucket`, waits for
+    part 2, and calls `gather`.
     """
 
     def __init__(
         self,
         siblings: Siblings,
-        reduce: Callable[[Bucket], None],
-        note_own: Callable[[torch.Tensor], None] | None = None,
+        reduce: Callable[[GradientReduction], None],
+        watch: RankWatch | None = None,
+        *,
+        gathers_early: bool = False,
     ) -> None:
-        """`note_own` is shown this rank's own gradients of each bucket."""
-        self._note_own = note_own
         self._siblings = siblings
         self._reduce = reduce
-        self._rows_of: dict[Bucket, _Rows] = {}
-        # The bucket that was added last, while its reduce-scatter overlaps with the backward pass.
-        self._scattering: tuple[_Rows, Work] | None = None
-        # The buckets for which part 2 has begun.
-        self._between_groups: list[_Rows] = []
+        self._watch = watch
+        self._gathers_early = gathers_early
+        self._rows_of: dict[Bucket, Rows] = {}
+        self._pass = _Pass()
+        # The ids of the parameters at whose gradients `advance` is to be called. Each bucket has
+        # two, so that the bucket before it gets on while its own gradients are being computed.
+        self.milestones: set[int] = set()
+        # Whether `allow_views` has been called since the last `gather`.
+        self.knows_of_views = False
+
+    def allow_views(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Let the next average replace the `.grad` of these parameters by views of the rows."""
+        self.knows_of_views = True
+        self._pass.viewable_ids = set(map(id, parameters))
+
+    @untraced
+    def free_unused_rows(self) -> None:
+        """Make room for the activations of a forward pass."""
+        if self._pass.scattering is None and not self._pass.reductions:
+            for rows in self._rows_of.values():
+                rows.free_if_unused()
 
     def add(self, bucket: Bucket) -> None:
-        """Begin part 1 for a bucket whose gradients are complete, and part 2 for the one before.
-
-        Part 2 needs the result of part 1. It lags by one bucket, so that the backward pass can go
-        on while the reduce-scatter runs.
-        """
-        rows = self._rows_of.get(bucket)
-        if rows is None or not rows.is_up_to_date():
-            rows = self._rows_of[bucket] = _Rows(bucket, self._siblings.rank, self._siblings.size)
+        """Begin part 1 for a bucket whose gradients are complete."""
+        # A rank with unused parameters has missed milestones. It catches up here, so that all ranks
+        # issue their operations in the same order.
+        self.flush_last_bucket()
+        self._gather_early()
+        rows = self._rows_for(bucket)
         rows.fill()
-        if self._note_own is not None:
-            self._note_own(rows.as_real)
+        if self._watch is not None:
+            self._watch.note_of_rank(rows.as_real)
         with self._siblings.collectives(is_on_gpu=rows.as_real.is_cuda) as group:
+            if self._gathers_early:
+                group.prepare_early_gathers(rows.as_real.device)
             # `what` labels the reduction. Only the first bucket of a pass has a label of its own.
             work = group.reduce_scatter(rows.as_real, what=bucket.what or "more gradients")
-        self.flush_last_bucket()
-        self._scattering = rows, work
+        self._pass.scattering = rows, work
+
+    def _rows_for(self, bucket: Bucket) -> Rows:
+        rows = self._rows_of.get(bucket)
+        if rows is None or not rows.can_be_filled():
+            rows = self._rows_of[bucket] = Rows(bucket, self._siblings.rank, self._siblings.size)
+            last = len(bucket.parameters) - 1
+            self.milestones.update(id(bucket.parameters[at]) for at in (last // 4, 2 * last // 3))
+        return rows
+
+    def advance(self) -> None:
+        """Begin the next part for the bucket that was added last."""
+        if self._pass.scattering is not None:
+            self.flush_last_bucket()
+        else:
+            self._gather_early()
 
     def flush_last_bucket(self) -> None:
         """Begin part 2 for the bucket that was added last."""
-        if self._scattering is None:
+        this = self._pass
+        if this.scattering is None:
             return
-        (rows, work), self._scattering = self._scattering, None
+        rows, work = this.scattering
+        this.scattering = None
+        # `add` leaves this to us, since the script's own hook may still want the last gradient.
+        rows.swap_in_views(this.viewable_ids)
         self._siblings.wait(work)
-        self._between_groups.append(rows)
-        self._reduce(rows.own_bucket)
+        this.reductions.append(_RowReduction(rows, self._watch))
+        this.is_gather_due = self._gathers_early
+        self._reduce(this.reductions[-1])
+
+    def _gather_early(self) -> None:
+        """Begin part 3 for as many buckets as that is possible for without waiting for a group."""
+        this = self._pass
+        if not this.is_gather_due:
+            return
+        this.is_gather_due = False
+        due = this.reductions[len(this.early_gathers) :]
+        is_on_gpu = all(reduction.rows.as_real.is_cuda for reduction in due)
+        with self._siblings.collectives(is_on_gpu=is_on_gpu) as group:
+            # A GPU queues the gather behind part 2. On the CPU, part 2 must have ended everywhere.
+            if not is_on_gpu:
+                ended = _count_leading(reduction.has_ended for reduction in due)
+                (ended,) = group.on_cpu.least("an early gather", [ended], is_patient=True)
+                due = due[:ended]
+            for reduction in due:
+                rows = reduction.rows
+                # While a failure is being handled, there is no result. The others still expect one.
+                average, work = reduction.lend_result() or (rows.own_row, None)
+                this.early_gathers.append(group.gather_early(rows.as_real, average, after=work))
+
+    def distrust_early_gathers(self) -> None:
+        """Gather all again, since the script may have written to its views amid the pass."""
+        self._pass.trusts_early_gathers = False
 
     def gather(self) -> None:
-        """Run part 3, and put the averages into `.grad`. Part 2 must have ended for all buckets."""
-        buckets, self._between_groups = self._between_groups, []
-        works = []
-        with self._siblings.collectives() as group:
-            for rows in buckets:
-                rows.store_own_average()
-                works.append(group.all_gather(rows.as_real))
-        for rows, work in zip(buckets, works, strict=True):
+        """End part 3, and put the averages into `.grad`. Part 2 must have ended for all buckets."""
+        this = self._pass
+        self._pass = _Pass()
+        self.knows_of_views = False
+        for work in this.early_gathers:
             self._siblings.wait(work)
-            rows.copy_to_grads()
+        final_count = self._count_final(this)
+        late = [reduction.rows for reduction in this.reductions[final_count:]]
+        with self._siblings.collectives() as group:
+            works = [group.all_gather(rows.as_real) for rows in late]
+        for reduction in this.reductions[:final_count]:
+            if reduction.scale != 1.0:
+                reduction.rows.scale_other_rows(reduction.scale)
+            reduction.rows.hand_over()
+        for rows, work in zip(late, works, strict=True):
+            self._siblings.wait(work)
+            rows.hand_over()
+
+    def _count_final(self, this: _Pass) -> int:
+        """Return for how many of the first buckets every rank has sent its final result early."""
+        early = this.reductions[: len(this.early_gathers)]
+        if not early:
+            return 0
+        are_final = [reduction.take_result_back() for reduction in early]
+        own_count = _count_leading(are_final) if this.trusts_early_gathers else 0
+        # Each rank scales the rows that it has received, so all must use the same factors.
+        scales = hash(tuple(reduction.scale for reduction in early)) >> 2
+        with self._siblings.collectives() as group:
+            count, *scale_extremes = group.on_cpu.least(
+                "the end of a backward pass", [own_count, *extremes(scales)], is_patient=True
+            )
+        return count if are_equal(*scale_extremes) else 0
 
 
-class _Rows:
-    """The gradients of one bucket in one flat tensor, which is cut into a row for each rank.
+def with_new_gradients(
+    parameters: Iterable[torch.Tensor], first: torch.Tensor
+) -> list[torch.Tensor]:
+    """Return the parameters whose `.grad` autograd makes anew, so that the script cannot know it.
 
-    After the gradients come two marks for each parameter: whether any rank has a dense gradient for
-    it, and whether any has a sparse one. A mark that one rank sets stays above zero in the average.
+    `first` has just got the first gradient since the last average.
     """
+    found = [parameter for parameter in parameters if parameter.grad is None]
+    # Adding to a gradient that was there would have counted as a write.
+    if first.grad is not None and writes_to(first.grad) == 0:
+        found.append(first)
+    return found
 
-    def __init__(self, bucket: Bucket, rank: int, group_size: int) -> None:
-        self._parameters = bucket.parameters
-        self._group_size = group_size
-        first = self._parameters[0]
-        numel = sum(parameter.numel() for parameter in self._parameters)
-        marks = 2 * len(self._parameters)
-        row_length = (numel + marks + group_size - 1) // group_size  # rounded up
-        flat = torch.zeros(group_size * row_length, dtype=first.dtype, device=first.device)
-        self._flat = flat
-        self._gradients = flat[:numel]
-        self._marks = flat[numel : numel + marks].view(2, -1)
-        self._views = views_like(self._parameters, flat)
-        rows = flat.view(group_size, row_length)
-        # The collectives get this view of the rows, in which a complex number is two real ones.
-        self.as_real = torch.view_as_real(rows) if rows.is_complex() else rows
-        self._own_row = rows[rank]
-        # A dummy parameter whose gradient is this rank's row. Part 2 reduces it like a real one.
-        self._row_parameter = torch.nn.Parameter(self._own_row, requires_grad=False)
-        self.own_bucket = Bucket([self._row_parameter], bucket.what)
-        # Whether every average is known to be dense. If so, `copy_to_grads` skips the marks.
-        self._are_all_dense = False
 
-    def is_up_to_date(self) -> bool:
-        """Return whether the module was neither moved nor cast since these rows were made."""
-        first = self._parameters[0]
-        return self._flat.dtype == first.dtype and self._flat.device == first.device
-
-    @torch.no_grad()
-    def fill(self) -> None:
-        """Copy the parameters' `.grad` into the rows, divided by the number of ranks."""
-        gradients = [parameter.grad for parameter in self._parameters]
-        dense = [grad for grad in gradients if grad is not None and not grad.is_sparse]
-        self._are_all_dense = len(dense) == len(gradients)
-        if self._are_all_dense:
-            copy_each(self._views, dense)
-            self._marks[_DENSE].fill_(1)
-            self._marks[_SPARSE].zero_()
-        else:
-            self._fill_with_gaps(gradients)
-        self._gradients.mul_(1 / self._group_size)
-        self._row_parameter.grad = self._own_row
-
-    def _fill_with_gaps(self, gradients: Sequence[torch.Tensor | None]) -> None:
-        self._gradients.zero_()
-        for view, gradient in zip(self._views, gradients, strict=True):
-            if gradient is not None:
-                view.copy_(gradient.to_dense())
-        is_dense = [grad is not None and not grad.is_sparse for grad in gradients]
-        is_sparse = [grad is not None and grad.is_sparse for grad in gradients]
-        upload(self._marks, torch.tensor([is_dense, is_sparse], device="cpu"))
-
-    def store_own_average(self) -> None:
-        """Put the average over all groups into this rank's row, unless it is in the row already.
-
-        Part 2 normally writes the average into the row, which is the dummy parameter's `.grad`. But
-        if this group's batch does not count, part 2 drops that `.grad`, and the average arrives in
-        a new tensor. This group's own gradients then do not tell which parameters were used, so
-        `copy_to_grads` must read the marks.
-        """
-        average = self._row_parameter.grad
-        if average is self._own_row:
-            return
-        self._are_all_dense = False
-        if average is None:
-            self._own_row.zero_()
-        else:
-            self._own_row.copy_(average)
-
-    @torch.no_grad()
-    def copy_to_grads(self) -> None:
-        """Copy the averages into `.grad`. A parameter that nobody has used keeps None."""
-        if self._are_all_dense:
-            # The marks are not needed here, and reading them would make the host wait for the GPU.
-            # Every parameter has a `.grad` here. The test for None is for the type checker.
-            gradients = [weight.grad for weight in self._parameters if weight.grad is not None]
-            copy_each(gradients, self._views)
-            return
-        dense, sparse = self._marks.ne(0).tolist()
-        for parameter, view, is_dense, is_sparse in zip(
-            self._parameters, self._views, dense, sparse, strict=True
-        ):
-            if is_dense:
-                if parameter.grad is None or parameter.grad.is_sparse:
-                    parameter.grad = torch.empty_like(parameter)
-                parameter.grad.copy_(view)
-            else:
-                # Only the first dimension is sparse, as in the gradient of an embedding.
-                parameter.grad = view.to_sparse(1) if is_sparse else None
+def _count_leading(flags: Iterable[bool]) -> int:
+    return sum(itertools.takewhile(bool, flags))

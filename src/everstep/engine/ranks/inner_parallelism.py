@@ -10,7 +10,7 @@ import sys
 
 import torch
 
-from everstep.collectives.torch_private.modules import flat_shards
+from everstep.collectives.torch_private.modules import flat_shards, fsdp2_reduce_dtype
 from everstep.recovery.sharded import is_sharded
 
 
@@ -62,6 +62,17 @@ def _collect_by_fsdp_module(
     current_list.extend(module.parameters(recurse=False))
     for child in module.children():
         _collect_by_fsdp_module(child, current_list, all_lists)
+
+
+def fsdp2_reduce_dtypes(module: torch.nn.Module) -> dict[int, torch.dtype]:
+    """Map the id of each parameter for which FSDP2 was given a `reduce_dtype` to that dtype."""
+    found: dict[int, torch.dtype | None] = {}
+    # An inner module comes later, so its policy replaces that of the outer one.
+    for submodule in module.modules():
+        if _is_fsdp_instance(submodule, "FSDPModule"):
+            sharded = filter(is_sharded, submodule.parameters())
+            found |= dict.fromkeys(map(id, sharded), fsdp2_reduce_dtype(submodule))
+    return {parameter_id: dtype for parameter_id, dtype in found.items() if dtype is not None}
 
 
 def changes_gradients_at_the_end(module: torch.nn.Module) -> bool:

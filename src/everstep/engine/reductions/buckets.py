@@ -12,8 +12,9 @@ A bucket is reduced as one flat tensor, which holds three things:
                   bucket of a backward pass may have one
 """
 
+import itertools
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Protocol, TypeGuard
 
 import torch
@@ -48,51 +49,76 @@ class Bucket:
 
     `what` is a label of the reduction. Members compare it to check that all issue the same one.
     Only the first bucket of a backward pass has a label, which covers all buckets of that pass.
+    The gradients travel as `reduce_dtype`, or in their own dtype if that is None.
     """
 
     def __init__(
-        self, parameters: Sequence[torch.nn.Parameter], what: str | None = "gradients"
+        self,
+        parameters: Sequence[torch.nn.Parameter],
+        what: str | None = "gradients",
+        reduce_dtype: torch.dtype | None = None,
     ) -> None:
         self.parameters = list(parameters)
         self.what = what
+        self.reduce_dtype = reduce_dtype
         self.ids = frozenset(map(id, parameters))
         self.is_sharded = any(map(is_sharded, parameters))
+        # Unless this is set, a buffer has memory only while it is in use.
+        self.keeps_memory = False
         self._free: list[_Buffer] = []
+
+    @property
+    def dtype(self) -> torch.dtype:
+        return self.reduce_dtype or self.parameters[0].dtype
 
     def take(self, header_numel: int) -> "_Buffer":
         """Return a buffer with room for a step header of `header_numel` elements."""
         while self._free:
             buffer = self._free.pop()
-            if buffer.fits(self.parameters[0], header_numel):
+            if buffer.fits(self, header_numel):
+                if not self.keeps_memory:
+                    buffer.allocate()
                 buffer.resize_header(header_numel)
                 return buffer
-        return _Buffer(self.parameters, header_numel)
+        return _Buffer(self, header_numel)
 
     def give_back(self, buffer: "_Buffer") -> None:
-        """Keep this buffer for a later pass. No operation may write to it any more."""
+        """Keep this buffer for a later pass. No operation may use it any more."""
+        if not self.keeps_memory:
+            buffer.free()
         self._free.append(buffer)
 
 
 class _Buffer:
     """One flat tensor: the gradients, a mark for each parameter, and room for the step header."""
 
-    def __init__(self, parameters: Sequence[torch.nn.Parameter], header_numel: int) -> None:
-        parts = [local_part(parameter.detach()) for parameter in parameters]
-        numel = sum(part.numel() for part in parts)
+    def __init__(self, bucket: Bucket, header_numel: int) -> None:
+        parts = [local_part(parameter.detach()) for parameter in bucket.parameters]
+        *offsets, numel = itertools.accumulate((part.numel() for part in parts), initial=0)
         # The gradients and the marks come before the header.
         self._header_offset = numel + len(parts)
         self._flat = torch.zeros(
-            self._header_offset + header_numel, dtype=parts[0].dtype, device=parts[0].device
+            self._header_offset + header_numel, dtype=bucket.dtype, device=parts[0].device
         )
         self._end = 0
         self.gradients = self._flat[:numel]
         self.marks = self._flat[numel : self._header_offset]
-        self.views = views_like(parts, self._flat)
+        self.views = [
+            view_like(part, self._flat, offset) for part, offset in zip(parts, offsets, strict=True)
+        ]
         self.resize_header(header_numel)
 
-    def fits(self, parameter: torch.nn.Parameter, header_numel: int) -> bool:
+    def free(self) -> None:
+        """Give the memory back. The views remain, and can be used again after `allocate`."""
+        self._flat.untyped_storage().resize_(0)
+
+    def allocate(self) -> None:
+        self._flat.untyped_storage().resize_(self._flat.nbytes)
+
+    def fits(self, bucket: Bucket, header_numel: int) -> bool:
         """Return False if the module was moved or cast, or the quorum has outgrown this buffer."""
-        is_same_kind = self._flat.dtype == parameter.dtype and self._flat.device == parameter.device
+        device = bucket.parameters[0].device
+        is_same_kind = self._flat.dtype == bucket.dtype and self._flat.device == device
         return is_same_kind and self._flat.numel() >= self._header_offset + header_numel
 
     def resize_header(self, header_numel: int) -> None:
@@ -106,18 +132,40 @@ class _Buffer:
         self.reduced = torch.view_as_real(in_use) if in_use.is_complex() else in_use
 
 
-def views_like(parameters: Sequence[torch.Tensor], flat: torch.Tensor) -> list[torch.Tensor]:
-    """Return a piece of `flat` for each parameter, with the strides of its `.grad`.
+def view_like(parameter: torch.Tensor, flat: torch.Tensor, offset: int) -> torch.Tensor:
+    """Return a piece of `flat` with the strides of the parameter's `.grad`.
 
     A copy between tensors with different strides takes ten times as long.
     """
-    views = []
-    offset = 0
-    for parameter in parameters:
-        strides = torch.empty_like(parameter, device="meta").stride()
-        views.append(flat.as_strided(parameter.shape, strides, offset))
-        offset += parameter.numel()
-    return views
+    strides = torch.empty_like(parameter, device="meta").stride()
+    return flat.as_strided(parameter.shape, strides, offset)
+
+
+def copy_scaled(
+    flat: torch.Tensor,
+    views: Sequence[torch.Tensor],
+    gradients: list[torch.Tensor | None],
+    factor: float,
+) -> None:
+    """Write each gradient times `factor` into its view of `flat`, and zeros for a missing one."""
+    if _are_all_dense(gradients):
+        dense = gradients
+    else:
+        dense = [
+            view.zero_() if gradient is None else gradient.to_dense()
+            for view, gradient in zip(views, gradients, strict=True)
+        ]
+    # For large gradients, one `mul` each is faster: it copies and scales in a single pass over
+    # the memory. For small ones, it is faster to make only two calls in all.
+    large_numel = _LARGE_ON_CPU if flat.is_cpu else _LARGE_ON_GPU
+    # `mul` would round to the gradient's dtype, even for a wider view.
+    is_widened = flat.dtype.itemsize > dense[0].dtype.itemsize
+    if flat.numel() >= large_numel * len(views) and not is_widened:
+        for view, gradient in zip(views, dense, strict=True):
+            torch.mul(gradient, factor, out=view)
+    else:
+        copy_each(views, dense)
+        flat.mul_(factor)
 
 
 class GradientWatch(Protocol):
@@ -137,7 +185,7 @@ class GradientReduction:
     """
 
     def __init__(self, bucket: Bucket, watch: GradientWatch | None = None) -> None:
-        self._bucket = bucket
+        self.bucket = bucket
         self._watch = watch
         # The header of this backward pass. It says how many batches each member has contributed.
         # Every bucket of the pass reads the header, but at most one *carries* (sends) it.
@@ -146,6 +194,12 @@ class GradientReduction:
         self._header_numel = 0
         self._buffer: _Buffer | None = None
         self._work: Work | None = None
+        # Whether an operation of somebody else's reads the buffer (see `lend_result`).
+        self._is_lent = False
+        self._is_handed_over = False
+        # `hand_over` sets this factor. It turns the average over the members into one over all
+        # their batches.
+        self.scale = 1.0
 
     def carry(self, header: StepHeader) -> bool:
         """Send the step header at the end of this bucket. Return False if that is not possible.
@@ -153,49 +207,61 @@ class GradientReduction:
         16-bit floats cannot hold the header's numbers. The caller then reduces the header first.
         """
         self.header = header
-        self._carries_header = self._bucket.parameters[0].dtype in (torch.float32, torch.float64)
+        self._carries_header = self.bucket.dtype in (torch.float32, torch.float64)
         return self._carries_header
 
     def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:
         self.release()
         # The header has one row for each member.
         self._header_numel = len(quorum.members) * ROW_NUMBERS if self._carries_header else 0
-        self._buffer = self._bucket.take(self._header_numel)
+        self._buffer = self.bucket.take(self._header_numel)
         # If this member has put no batch into the step, its gradients must not count.
         if self.header is not None and self.header.is_weightless:
-            for parameter in self._bucket.parameters:
-                parameter.grad = None
+            self._drop_gradients()
         with torch.no_grad():
             self._fill(self._buffer, 1.0 / len(quorum.members))
             if self._watch is not None:
                 self._watch.note_sent(self._buffer.gradients)
             if self._carries_header and self.header is not None:
                 self.header.write(self._buffer.header_room, quorum, group.rank)
-        self._work = group.allreduce(self.result(), ReduceOp.SUM, self._bucket.what)
+        self._work = group.allreduce(self.result(), ReduceOp.SUM, self.bucket.what)
         return self._work
+
+    def _drop_gradients(self) -> None:
+        for parameter in self.bucket.parameters:
+            parameter.grad = None
 
     def _fill(self, buffer: _Buffer, share: float) -> None:
         """Write the gradients times `share` into the buffer, and mark those that exist."""
-        local = self._gradients()
-        views = buffer.views
-        if _are_all_dense(local):
-            gradients = local
+        gradients = self._gradients()
+        copy_scaled(buffer.gradients, buffer.views, gradients, share)
+        if _are_all_dense(gradients):
             buffer.marks.fill_(_DENSE)
         else:
-            gradients = [g.to_dense() if g.is_sparse else g for g in local if g is not None]
-            views = [view for view, g in zip(views, local, strict=True) if g is not None]
-            buffer.gradients.zero_()
-            marks = [_mark_of(gradient) for gradient in local]
-            upload(buffer.marks, torch.tensor(marks, device="cpu"))
-        # For large gradients, one `mul` each is faster: it copies and scales in a single pass over
-        # the memory. For small ones, it is faster to make only two calls in all.
-        large_numel = _LARGE_ON_CPU if buffer.gradients.is_cpu else _LARGE_ON_GPU
-        if buffer.gradients.numel() >= large_numel * len(buffer.views):
-            for view, gradient in zip(views, gradients, strict=True):
-                torch.mul(gradient, share, out=view)
-        else:
-            copy_each(views, gradients)
-            buffer.gradients.mul_(share)
+            upload(buffer.marks, torch.tensor(list(map(_mark_of, gradients)), device="cpu"))
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the operation has ended, with or without an error."""
+        return self._work is not None and self._work.is_completed()
+
+    def lend_result(self) -> tuple[torch.Tensor, Work] | None:
+        """Return the tensor that will hold the average, and its operation, if one is issued.
+
+        That average is not final, and lacks the factor `scale`. It may be read until
+        `take_result_back`.
+        """
+        if self._buffer is None or self._work is None:
+            return None
+        self._is_lent = True
+        return self._buffer.gradients, self._work
+
+    def take_result_back(self) -> bool:
+        """Return whether the average that was lent has become the final one."""
+        # Whatever replaces the result calls `release` first, which ends the loan.
+        is_final = self._is_lent and self._is_handed_over
+        self._is_lent = False
+        return is_final
 
     def result(self) -> torch.Tensor:
         assert self._buffer is not None
@@ -208,7 +274,7 @@ class GradientReduction:
         the buffer is a new one, which `release` never puts into the pool.
         """
         self.release()
-        self._buffer = _Buffer(self._bucket.parameters, self._header_numel)
+        self._buffer = _Buffer(self.bucket, self._header_numel)
         return self.result()
 
     def hand_over(self) -> None:
@@ -216,17 +282,18 @@ class GradientReduction:
         assert self._buffer is not None
         if self._carries_header and self.header is not None:
             self.header.read(self._buffer.header_room)
-        # This factor turns the average over the members into one over all their batches.
-        scale = self.header.contributions.scale if self.header is not None else 1.0
+        if self.header is not None:
+            self.scale = self.header.contributions.scale
+        self._is_handed_over = True
         with torch.no_grad():
             if self._watch is not None:
                 self._watch.note_average(self._buffer.gradients)
             self._copy_results(self._buffer)
             # Scale `.grad` and not the buffer, which another member may still need after a failure.
-            if scale != 1.0:
+            if self.scale != 1.0:
                 for gradient in self._gradients():
                     if gradient is not None:
-                        gradient.mul_(scale)
+                        gradient.mul_(self.scale)
 
     def _copy_results(self, buffer: _Buffer) -> None:
         gradients = self._gradients()
@@ -237,26 +304,27 @@ class GradientReduction:
         # `abs` makes the marks real if the bucket's dtype is complex.
         summed_marks = buffer.marks.abs().tolist()
         for parameter, view, mark in zip(
-            self._bucket.parameters, buffer.views, summed_marks, strict=True
+            self.bucket.parameters, buffer.views, summed_marks, strict=True
         ):
             if 0.0 < mark < _DENSE:
                 # All gradients were sparse. The average is sparse by rows, like an embedding's.
-                parameter.grad = view.to_sparse(1)
+                parameter.grad = view.to_sparse(1).to(parameter.dtype)
             elif mark:
                 if parameter.grad is None or parameter.grad.is_sparse:
                     parameter.grad = torch.empty_like(parameter)
                 local_part(parameter.grad).copy_(view)
 
     def release(self) -> None:
-        """Return the buffer to the pool, unless an aborted operation may still write to it."""
-        if self._buffer is not None and self._work is not None and self._work.is_completed():
-            self._bucket.give_back(self._buffer)
+        """Return the buffer to the pool, unless an aborted operation or a borrower may use it."""
+        if self._buffer is not None and self.has_ended and not self._is_lent:
+            self.bucket.give_back(self._buffer)
         self._buffer = None
         self._work = None
+        self._is_lent = False
 
     def _gradients(self) -> list[torch.Tensor | None]:
-        gradients = [parameter.grad for parameter in self._bucket.parameters]
-        if self._bucket.is_sharded:
+        gradients = [parameter.grad for parameter in self.bucket.parameters]
+        if self.bucket.is_sharded:
             return [None if gradient is None else local_part(gradient) for gradient in gradients]
         return gradients
 
@@ -282,7 +350,9 @@ def _are_all_dense(gradients: list[torch.Tensor | None]) -> TypeGuard[list[torch
 
 
 def make_buckets(
-    parameters: Sequence[torch.nn.Parameter], is_trained: Sequence[bool] = ()
+    parameters: Sequence[torch.nn.Parameter],
+    is_trained: Sequence[bool] = (),
+    reduce_dtypes: Mapping[int, torch.dtype] | None = None,
 ) -> list[Bucket]:
     """Return the buckets of these parameters, each of one dtype and one device.
 
@@ -291,14 +361,17 @@ def make_buckets(
     Before they reduce, members compare the sizes of `parameters`, and also `is_trained`. That
     argument reveals members that have frozen different parameters of a module. It holds the
     `requires_grad` flag of each of the module's parameters, including the frozen ones.
+
+    `reduce_dtypes` maps the id of a parameter to the dtype in which its gradient is to travel.
     """
+    reduce_dtypes = reduce_dtypes or {}
     buckets: list[list[torch.nn.Parameter]] = []
-    # For each dtype and device, the index of the bucket that is being filled.
-    open_bucket: dict[tuple[torch.dtype, torch.device], int] = {}
+    # For each kind of gradient, the index of the bucket that is being filled.
+    open_bucket: dict[tuple[torch.dtype, torch.dtype | None, torch.device], int] = {}
     sizes: list[int] = []
     bytes_left = sum(local_part(parameter.detach()).nbytes for parameter in parameters)
     for parameter in reversed(list(parameters)):
-        key = (parameter.dtype, parameter.device)
+        key = (parameter.dtype, reduce_dtypes.get(id(parameter)), parameter.device)
         has_second_bucket = len(buckets) >= 2
         limit = BUCKET_BYTES if has_second_bucket else FIRST_BUCKET_BYTES
         index = open_bucket.get(key)
@@ -311,8 +384,12 @@ def make_buckets(
         size = local_part(parameter.detach()).nbytes
         sizes[index] += size
         bytes_left -= size
-    # The label holds a checksum of the sizes and the flags. Only the first bucket gets the label.
+    # The label holds a checksum of what members compare. Only the first bucket gets the label.
     numels = [[parameter.numel() for parameter in bucket] for bucket in buckets]
-    checksum = zlib.crc32(repr((numels, *is_trained)).encode())
+    dtypes = [reduce_dtypes.get(id(bucket[0])) for bucket in buckets]
+    checksum = zlib.crc32(repr((numels, *is_trained, *filter(None, dtypes))).encode())
     label = f"gradients {checksum:08x}"
-    return [Bucket(bucket, label if index == 0 else None) for index, bucket in enumerate(buckets)]
+    return [
+        Bucket(bucket, label if index == 0 else None, dtypes[index])
+        for index, bucket in enumerate(buckets)
+    ]

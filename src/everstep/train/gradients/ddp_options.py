@@ -20,7 +20,6 @@ _IGNORED = (
     "skip_all_reduce_unused_params",
     "bucket_cap_mb",
     "bucket_cap_mb_list",
-    "gradient_as_bucket_view",
     "batched_grad_copy",
     "delay_all_reduce_named_params",
     "param_to_hook_all_reduce",
@@ -28,7 +27,13 @@ _IGNORED = (
     "dim",
     "check_reduction",
 )
-_SUPPORTED = ("broadcast_buffers", "forward_sync_buffers", "init_sync", "device_ids")
+_SUPPORTED = (
+    "broadcast_buffers",
+    "forward_sync_buffers",
+    "init_sync",
+    "device_ids",
+    "gradient_as_bucket_view",
+)
 # These options raise ConfigError, with the remedy that is given here. Only two values are accepted:
 # None, and a process group for which `_spans_all_members` is True.
 _REFUSED = {
@@ -49,6 +54,7 @@ class DdpOptions:
     shares_initial_buffers: bool
     # The tensors among the arguments of a forward pass are moved to this device.
     input_device: torch.device | None
+    may_replace_gradients: bool
 
 
 def parse_options(options: Mapping[str, Any], module: torch.nn.Module) -> DdpOptions:
@@ -77,7 +83,40 @@ def parse_options(options: Mapping[str, Any], module: torch.nn.Module) -> DdpOpt
         shares_initial_parameters=init_sync,
         shares_initial_buffers=init_sync and not skips_initial_buffers,
         input_device=_input_device(options.get("device_ids"), module),
+        may_replace_gradients=bool(options.get("gradient_as_bucket_view")),
     )
+
+
+def check_reduce_dtype(dtype: object) -> None:
+    if dtype not in (None, torch.bfloat16, torch.float16, torch.float32):
+        raise ConfigError(
+            f"reduce_dtype cannot be {dtype!r}: "
+            "use torch.bfloat16, torch.float16 or torch.float32, or leave it out"
+        )
+
+
+def dtype_of_hook(state: object, hook: object) -> torch.dtype | None:
+    """Return the dtype in which a hook of torch's sends gradients, or None for their own."""
+    # Only a script with a hook needs this import, and that script has made it already.
+    from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+
+    if hook is default_hooks.bf16_compress_hook:
+        dtype = torch.bfloat16
+    elif hook is default_hooks.fp16_compress_hook:
+        dtype = torch.float16
+    elif hook is default_hooks.allreduce_hook:
+        dtype = None
+    else:
+        raise ConfigError(
+            f"Everstep cannot run the hook {getattr(hook, '__name__', hook)}, since it must be "
+            "able to repeat a reduction after a failure: pass torch's bf16_compress_hook or "
+            "fp16_compress_hook itself, or leave register_comm_hook() out"
+        )
+    if state is not None and not _spans_all_members(state):
+        raise ConfigError(
+            "the gradients are averaged over all replica groups: pass None as the hook's state"
+        )
+    return dtype
 
 
 def _spans_all_members(group: object) -> bool:

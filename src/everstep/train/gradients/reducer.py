@@ -22,15 +22,16 @@ from everstep.collectives.torch_private.modules import flat_parameters
 from everstep.collectives.torch_private.tracing import is_within_transform, untraced
 from everstep.core.types import Quorum
 from everstep.engine.engine import Engine
-from everstep.engine.ranks.copied_gradients import CopiedGradients
+from everstep.engine.ranks.copied_gradients import CopiedGradients, with_new_gradients
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.ranks.inner_parallelism import (
     changes_gradients_at_the_end,
     count_fsdp2_modules,
+    fsdp2_reduce_dtypes,
     parameters_in_order,
     redistribute_gradient,
 )
-from everstep.engine.reductions.buckets import Bucket, GradientReduction
+from everstep.engine.reductions.buckets import FIRST_BUCKET_BYTES, GradientReduction
 from everstep.engine.reductions.module_buffers import (
     Broadcast,
     ModuleBuffers,
@@ -79,6 +80,9 @@ class Reducer:
         # In the first steps, this warns if all groups seem to train on the same batches.
         self._same_batches = SameBatches(engine.advice.same_batches)
         self._trained = TrainedParameters(self._parameters, self._weak_gradient_hook())
+        self._trained.reduce_as(fsdp2_reduce_dtypes(module))
+        # Whether even a `.grad` that the script has set may be replaced by a view of a bucket.
+        self.may_replace_gradients = False
         # `_install_hooks` sets this.
         self._forward_hook: RemovableHandle | None = None
 
@@ -148,6 +152,12 @@ class Reducer:
         if self._forward_hook is not None:
             self._forward_hook.remove()
 
+    def reduce_as(self, dtype: torch.dtype) -> None:
+        """Let all gradients but complex ones travel between the groups in this dtype."""
+        self._trained.reduce_as({id(it): dtype for it in self._parameters if not it.is_complex()})
+        # The buckets are new, and so the rows of the old ones must go.
+        self._copied_gradients = self._new_copied_gradients()
+
     def _weak_gradient_hook(self) -> Callable[[torch.Tensor], None]:
         """Return a function that calls `_on_gradient_ready`, without keeping this reducer alive."""
         # A strong reference would make a cycle: reducer, parameter, hook, reducer. Python's garbage
@@ -180,6 +190,8 @@ class Reducer:
         # Hook any parameters that the script has unfrozen since the last pass.
         self._trained.buckets()
         self._forget_failed_backward_pass()
+        if self._copied_gradients is not None:
+            self._copied_gradients.free_unused_rows()
         if self._module.training:
             self._engine.loop.note_forward()
             self.is_used = True
@@ -237,6 +249,8 @@ class Reducer:
         """
         if self._pass is not None and not self._pass.launched:
             self._pass = None
+        if self._pass is not None and _is_scripts_own_pass():
+            self._note_if_cut_short()
 
     def _share_initial_values(self) -> None:
         """Broadcast the first member's weights, for a module that was wrapped after the first step.
@@ -289,10 +303,18 @@ class Reducer:
             return
         self._has_looked_for_copies = True
         self._copies = self._engine.rank_layout.begin_training(self._name)
-        if self._copies is not None:
-            self._copied_gradients = CopiedGradients(
-                self._copies.siblings, self._reduce_between_groups, self._probes.note_of_rank
-            )
+        self._copied_gradients = self._new_copied_gradients()
+
+    def _new_copied_gradients(self) -> CopiedGradients | None:
+        if self._copies is None:
+            return None
+        return CopiedGradients(
+            self._copies.siblings,
+            self._reduce_between_groups,
+            self._probes,
+            # The last bucket is never gathered early, and a small module has no other.
+            gathers_early=sum(it.nbytes for it in self._parameters) > FIRST_BUCKET_BYTES,
+        )
 
     # ---- what a joiner fetches
 
@@ -332,8 +354,14 @@ class Reducer:
 
     def average_now(self) -> None:
         """Average the gradients as they are now, and wait for the result."""
+        self._note_if_cut_short()
         self._reduce_rest()
         self._wait_for_averages()
+
+    def _note_if_cut_short(self) -> None:
+        """Call this where the script has run. A pass that is open there has met an exception."""
+        if self._pass is not None and self._copied_gradients is not None:
+            self._copied_gradients.distrust_early_gathers()
 
     def end_open_pass(self) -> None:
         """Reduce the rest of a backward pass that an exception has cut short, if there is one."""
@@ -362,6 +390,12 @@ class Reducer:
 
         If reentrant activation checkpoints share a layer, its hook runs several times in one pass.
         """
+        copied = self._copied_gradients
+        if copied is not None and not copied.knows_of_views:
+            if self.may_replace_gradients:
+                copied.allow_views(self._parameters)
+            else:
+                copied.allow_views(with_new_gradients(self._parameters, parameter))
         if not self._reduces_gradients:
             if self._probes.is_trial:
                 self._pass_ends.watch(lambda: self._probes.note_accumulated(self._parameters))
@@ -389,6 +423,8 @@ class Reducer:
         backward.arrived.add(id(parameter))
         if parameter.is_cuda:
             backward.streams.add(torch.cuda.current_stream(parameter.device))
+        if copied is not None and id(parameter) in copied.milestones:
+            copied.advance()
         while self._overlaps and backward.has_complete_bucket:
             self._reduce_next(backward)
 
@@ -444,13 +480,13 @@ class Reducer:
         if self._copied_gradients is not None:
             self._copied_gradients.add(bucket)
         else:
-            self._reduce_between_groups(bucket)
+            self._reduce_between_groups(GradientReduction(bucket, self._probes))
         backward.launched += 1
 
-    def _reduce_between_groups(self, bucket: Bucket) -> None:
+    def _reduce_between_groups(self, reduction: GradientReduction) -> None:
         if not self._same_batches.is_done and self._engine.participant.num_participants() > 1:
-            self._same_batches.remember(bucket.parameters)
-        self._engine.reduce_of_backward(GradientReduction(bucket, self._probes))
+            self._same_batches.remember(reduction.bucket)
+        self._engine.reduce_of_backward(reduction)
 
 
 def _is_scripts_own_pass() -> bool:

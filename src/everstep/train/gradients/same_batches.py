@@ -5,11 +5,11 @@ each gradient are compared before and after the average. Checking one parameter 
 GAN's critic the last bias has the same gradient whatever the batch.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 import torch
 
-from everstep.engine.reductions.buckets import local_part
+from everstep.engine.reductions.buckets import Bucket, local_part
 
 # The warning comes after this many steps with equal gradients, which cannot be chance.
 EQUAL_STEPS_TO_WARN = 5
@@ -23,12 +23,15 @@ class SameBatches:
         self._warn = warn
         self._equal_steps = 0
         self._before_average: dict[torch.Tensor, torch.Tensor] = {}
+        # The precision of the coarsest dtype in which gradients travel.
+        self._epsilon = 0.0
         # This is set after the warning, or once an average has differed. The caller then stops.
         self.is_done = False
 
-    def remember(self, parameters: Iterable[torch.Tensor]) -> None:
+    def remember(self, bucket: Bucket) -> None:
         """Keep a few elements of this group's own gradients, before they are averaged."""
-        for parameter in parameters:
+        self._epsilon = max(self._epsilon, torch.finfo(bucket.dtype).eps)
+        for parameter in bucket.parameters:
             self._before_average[parameter] = _first_gradient_elements(parameter)
 
     def compare(self) -> None:
@@ -39,7 +42,7 @@ class SameBatches:
         if not any(before.any() for before in before_average.values()):
             return
         for parameter, before in before_average.items():
-            if not _is_same(before, _first_gradient_elements(parameter)):
+            if not _is_same(before, _first_gradient_elements(parameter), self._epsilon):
                 self.is_done = True
                 return
         self._equal_steps += 1
@@ -48,11 +51,11 @@ class SameBatches:
             self._warn()
 
 
-def _is_same(before: torch.Tensor, average: torch.Tensor) -> bool:
+def _is_same(before: torch.Tensor, average: torch.Tensor, epsilon: float) -> bool:
     if before.shape != average.shape:
         return False
     # Even the average of equal numbers can differ from them by rounding.
-    return torch.allclose(before, average, rtol=8 * torch.finfo(before.dtype).eps, atol=0.0)
+    return torch.allclose(before, average, rtol=8 * epsilon, atol=0.0)
 
 
 def _first_gradient_elements(parameter: torch.Tensor) -> torch.Tensor:

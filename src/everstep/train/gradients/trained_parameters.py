@@ -6,7 +6,7 @@ same ones. Each set of trained parameters has buckets of its own (buckets.py). E
 """
 
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import torch
 from torch.utils.hooks import RemovableHandle
@@ -27,6 +27,7 @@ class TrainedParameters:
         self._on_gradient = on_gradient
         # A cache of buckets. The key is the `requires_grad` flags of all parameters.
         self._buckets_for: dict[tuple[bool, ...], list[Bucket]] = {}
+        self._reduce_dtypes: Mapping[int, torch.dtype] = {}
         self._hooked_ids: set[int] = set()
         self._hooks: list[RemovableHandle] = []
 
@@ -38,8 +39,18 @@ class TrainedParameters:
             for parameter in trained:
                 self.hook(parameter)
             # The buckets get the flags, so that members can check that they froze the same layers.
-            self._buckets_for[is_trained] = make_buckets(trained, is_trained)
+            buckets = make_buckets(trained, is_trained, self._reduce_dtypes)
+            for bucket in buckets:
+                # A GPU's allocator hands memory out for free, whereas new pages of the host's cost
+                # more than the copy into them. So there a bucket stays, as those of torch's DDP do.
+                bucket.keeps_memory = bucket.parameters[0].is_cpu and not bucket.is_sharded
+            self._buckets_for[is_trained] = buckets
         return self._buckets_for[is_trained]
+
+    def reduce_as(self, dtypes: Mapping[int, torch.dtype]) -> None:
+        """Let the gradients of the parameters with these ids travel in these dtypes."""
+        self._reduce_dtypes = dtypes
+        self._buckets_for.clear()
 
     def hook(self, parameter: torch.Tensor) -> None:
         if id(parameter) in self._hooked_ids:

@@ -1,0 +1,152 @@
+"""Lays the gradients of one bucket out in a flat tensor, with a row for each rank of the group.
+
+copied_gradients.py averages the rows. Where the script cannot tell the difference, `.grad` becomes
+a view of them, so that the gradients exist only once.
+"""
+
+from collections.abc import Container
+
+import torch
+
+from everstep.collectives.torch_private.tensors import copy_each, users_of_memory
+from everstep.engine.reductions.buckets import Bucket, copy_scaled, view_like
+from everstep.engine.reductions.upload import upload
+
+# Views and rows begin at multiples of this, as tensors of their own do. At other addresses torch
+# takes other kernels, and a gradient's norm could have other bits than in a group without views.
+ALIGNMENT_BYTES = 64
+# Indices into `Rows._marks`, which says which parameters have a dense or a sparse gradient.
+_DENSE = 0
+_SPARSE = 1
+
+
+class Rows:
+    """The flat tensor of one bucket. A pass calls `fill`, `swap_in_views` and `hand_over`.
+
+    After the gradients come two marks for each parameter: whether any rank has a dense gradient for
+    it, and whether any has a sparse one. A mark that one rank sets stays above zero in the average.
+    """
+
+    def __init__(self, bucket: Bucket, rank: int, group_size: int) -> None:
+        self._parameters = bucket.parameters
+        self._rank = rank
+        self._group_size = group_size
+        first = self._parameters[0]
+        alignment = ALIGNMENT_BYTES // first.element_size()
+        offsets = [0]
+        for parameter in self._parameters:
+            offsets.append(offsets[-1] + _rounded_up(parameter.numel(), alignment))
+        marks_begin = offsets.pop()
+        marks_end = marks_begin + 2 * len(self._parameters)
+        numel = _rounded_up(marks_end, group_size * alignment)
+
+        self._flat = torch.zeros(numel, dtype=first.dtype, device=first.device)
+        self._gradients = self._flat[:marks_begin]
+        self._marks = self._flat[marks_begin:marks_end].view(2, -1)
+        self._views = [
+            view_like(parameter, self._flat, offset)
+            for parameter, offset in zip(self._parameters, offsets, strict=True)
+        ]
+        self._rows = self._flat.view(group_size, -1)
+        # The collectives get this view of the rows, in which a complex number is two real ones.
+        self.as_real = torch.view_as_real(self._rows) if first.is_complex() else self._rows
+        self.own_row = self._rows[rank]
+        # A dummy parameter whose gradient is this rank's row. The groups reduce it like a real one.
+        dummy = torch.nn.Parameter(self.own_row, requires_grad=False)
+        dummy.grad = self.own_row
+        self.own_bucket = Bucket([dummy], bucket.what, bucket.reduce_dtype)
+        self.own_bucket.keeps_memory = bucket.keeps_memory
+        # How many tensors use the memory while the script has no view of it.
+        self._own_users = users_of_memory(self._flat)
+        # Whether every average is known to be dense. If so, `hand_over` skips the marks.
+        self._are_all_dense = False
+
+    def can_be_filled(self) -> bool:
+        """Return False if the module was moved or cast, or the script has kept an old gradient."""
+        first = self._parameters[0]
+        if self._flat.dtype != first.dtype or self._flat.device != first.device:
+            return False
+        scripts_views = users_of_memory(self._flat) - self._own_users
+        if not scripts_views:
+            return True
+        current = sum(map(_has_view, self._parameters, self._views))
+        return current in (scripts_views, len(self._parameters))
+
+    def free_if_unused(self) -> None:
+        """Give the memory back until the next `fill`, unless the script has a view of it."""
+        if not self.own_bucket.keeps_memory and users_of_memory(self._flat) == self._own_users:
+            self._flat.untyped_storage().resize_(0)
+
+    @torch.no_grad()
+    def fill(self) -> None:
+        """Copy the parameters' `.grad` into the rows, divided by the number of ranks."""
+        storage = self._flat.untyped_storage()
+        if not storage.nbytes():
+            storage.resize_(self._flat.nbytes)
+            # The gaps between the views are summed too, and must not look like a NaN.
+            self._flat.zero_()
+        gradients = [parameter.grad for parameter in self._parameters]
+        is_dense = [gradient is not None and not gradient.is_sparse for gradient in gradients]
+        self._are_all_dense = all(is_dense)
+        if self._are_all_dense:
+            self._marks[_DENSE].fill_(1)
+            self._marks[_SPARSE].zero_()
+        else:
+            is_sparse = [gradient is not None and gradient.is_sparse for gradient in gradients]
+            upload(self._marks, torch.tensor([is_dense, is_sparse], device="cpu"))
+        copy_scaled(self._gradients, self._views, gradients, 1 / self._group_size)
+
+    def swap_in_views(self, parameter_ids: Container[int]) -> None:
+        """Free the gradients of these parameters, by replacing each with its view of the rows."""
+        for parameter, view in zip(self._parameters, self._views, strict=True):
+            gradient = parameter.grad
+            if id(parameter) not in parameter_ids or type(gradient) is not torch.Tensor:
+                continue
+            is_plain = gradient.dtype == view.dtype and not gradient.is_sparse
+            # A gradient from `create_graph=True` must keep its graph.
+            if is_plain and not gradient.requires_grad and gradient.data_ptr() != view.data_ptr():
+                # `.data` is a new tensor each time, so `users_of_memory` counts it while it lives.
+                parameter.grad = view.data
+
+    def drop_own_row(self) -> None:
+        """Contribute nothing. Only the marks then tell which parameters were used."""
+        self.own_row.zero_()
+        self._are_all_dense = False
+
+    def scale_other_rows(self, factor: float) -> None:
+        self._rows[: self._rank].mul_(factor)
+        self._rows[self._rank + 1 :].mul_(factor)
+
+    @torch.no_grad()
+    def hand_over(self) -> None:
+        """Make `.grad` hold the averages. A parameter that nobody has used keeps None."""
+        if self._are_all_dense:
+            # Reading the marks would make the host wait for the GPU.
+            dense = [True] * len(self._views)
+            sparse = [False] * len(self._views)
+        else:
+            dense, sparse = self._marks.ne(0).tolist()
+        targets = []
+        sources = []
+        for parameter, view, is_dense, is_sparse in zip(
+            self._parameters, self._views, dense, sparse, strict=True
+        ):
+            gradient = parameter.grad
+            if not is_dense:
+                # Only the first dimension is sparse, as in the gradient of an embedding.
+                parameter.grad = view.to_sparse(1) if is_sparse else None
+            elif gradient is None or gradient.is_sparse:
+                parameter.grad = view.data
+            elif gradient.data_ptr() != view.data_ptr():
+                targets.append(gradient)
+                sources.append(view)
+        copy_each(targets, sources)
+
+
+def _has_view(parameter: torch.Tensor, view: torch.Tensor) -> bool:
+    gradient = parameter.grad
+    return gradient is not None and not gradient.is_sparse and gradient.is_set_to(view)
+
+
+def _rounded_up(number: int, multiple: int) -> int:
+    return number + -number % multiple
