@@ -6,11 +6,13 @@ with every other group, and then sends only the buffers that differ (evaluation_
 """
 
 import contextlib
+import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import torch
 import xxhash
 
+from everstep.engine.divergence.weight_digest import digest_of_all
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.reductions.buckets import local_part
 from everstep.engine.reductions.header import bytes_of
@@ -55,8 +57,15 @@ class EvaluationBuffers:
 
         This is for a group whose ranks each hold a copy of the model. All its ranks call this.
         """
-        self._save_originals(self._buffers)
-        copies.share(list(self._buffers.values()))
+        if not self._buffers:
+            return
+        # Only those that differ are copied, since the others may be frozen weights.
+        own = torch.tensor([digest_of_all([it]) for it in self._buffers.values()], device="cpu")
+        with copies.siblings.collectives() as group:
+            differs = (group.on_cpu.allgather(own) != own).any(dim=0).tolist()
+        keys = list(itertools.compress(self._buffers, differs))
+        self._save_originals(keys)
+        copies.share([self._buffers[key] for key in keys])
 
     def digests(self) -> Digests:
         return {key: xxhash.xxh3_64_intdigest(self.content([key])) for key in self._buffers}

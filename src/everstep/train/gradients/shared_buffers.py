@@ -32,10 +32,10 @@ import dataclasses
 import torch
 
 from everstep.collectives.torch_private.modules import is_persistent
-from everstep.collectives.torch_private.tensors import writes_to
 from everstep.engine.engine import Engine
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.reductions.module_buffers import Broadcast, ModuleBuffers, Place, buffers_of
+from everstep.train.gradients.frozen_buffers import FrozenBuffers, version_of
 
 # A buffer up to this size counts as small (see `before_vote`).
 SMALL_BYTES = 64 << 10
@@ -81,6 +81,8 @@ class _Step:
 
     # This rank's values before the first pass that trained. They are restored if the step aborts.
     rollback: torch.Tensor | None = None
+    # Whether that snapshot leaves the frozen buffers out.
+    spares_frozen: bool = False
     # Whether the next pass broadcasts. As in torch's DDP, it is False after a pass in `no_sync()`.
     sends_next: bool = True
     # A forward pass of this step has broadcast the buffers.
@@ -98,6 +100,7 @@ class SharedBuffers:
         self.all = ModuleBuffers(buffers_of(module))
         # The buffers that a validation usually needs: the small ones in the `state_dict()`.
         self._small = ModuleBuffers(filter(_is_small_and_persistent, self.all.places))
+        self._frozen = FrozenBuffers(self.all)
         # Whether the buffers are broadcast in each step. This comes from DDP's options. Even if it
         # is False, the buffers are restored after an abort.
         self.are_shared = True
@@ -116,13 +119,19 @@ class SharedBuffers:
     def state_replaced(self) -> None:
         """Drop the saved snapshots, since the module has loaded the state of another group."""
         self._step.rollback = None
+        self._step.spares_frozen = False
+        self._frozen.state_replaced()
         self._kept = None
         self._follows_rollout = False
 
     def before_this_step(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
         """Return each buffer that this step may have changed, with its value before the step."""
         rollback = self._step.rollback
-        return [] if rollback is None else self.all.values_in(rollback)
+        if rollback is None:
+            return []
+        if self._step.spares_frozen:
+            return [*self._frozen.others.values_in(rollback), *self._frozen.before_this_step()]
+        return self.all.values_in(rollback)
 
     # ---- forward passes
 
@@ -185,8 +194,15 @@ class SharedBuffers:
         """Save and return a snapshot at the step's first training pass. Else return None."""
         if self._step.rollback is not None or not self._is_training_pass:
             return None
-        self._step.rollback = self.all.snapshot()
+        # Buffers that are shared need a snapshot of them all in any case.
+        if not self.are_shared:
+            self._step.spares_frozen = True
+            self._frozen.step_begins()
+        self._step.rollback = self._saved_in(self._step).snapshot()
         return self._step.rollback
+
+    def _saved_in(self, step: _Step) -> ModuleBuffers:
+        return self._frozen.others if step.spares_frozen else self.all
 
     def _send(self, own: torch.Tensor, copies: Copies | None) -> None:
         """Broadcast the buffers from rank 0 within this group, and then from the first group."""
@@ -281,9 +297,11 @@ class SharedBuffers:
         if keeps_buffers:
             self._kept = step.to_keep
         elif step.rollback is not None:
-            self.all.write(step.rollback)
+            self._saved_in(step).write(step.rollback)
             if self._kept is not None:
                 self._kept.allow_apply_again()
+        if step.spares_frozen:
+            self._frozen.step_decided(keeps_buffers)
         is_never_called = not self._is_wrapper_called and not self._is_inner_called
         if is_never_called and self._kept is not None:
             # The script calls only submodules, whose forward passes this class does not see. So
@@ -299,8 +317,7 @@ def _is_small_and_persistent(place: Place) -> bool:
 
 
 def _versions_of(buffers: ModuleBuffers) -> list[tuple[int, int]]:
-    tensors = (place.tensor() for place in buffers.places)
-    return [(id(tensor), 0 if tensor is None else writes_to(tensor)) for tensor in tensors]
+    return list(map(version_of, buffers.places))
 
 
 def _broadcast_from_rank_0(own: torch.Tensor, copies: Copies) -> torch.Tensor:
