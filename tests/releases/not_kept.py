@@ -24,6 +24,9 @@ NOT_KEPT = {
     "call everstep.recovery:Snapshot.take(": HANDED_OUT,
     "name everstep.recovery:Snapshot.addresses": HANDED_OUT,
     "name everstep.recovery:Snapshot.is_in_host_memory": HANDED_OUT,
+    "call everstep:DistributedDataParallel.register_comm_hook(self, *_": (
+        "it refused every call, and now takes the two arguments of torch's method"
+    ),
     "variable TORCH_NCCL_USE_TENSOR_REGISTER_ALLOCATOR_HOOK": (
         "it is torch's, and kept live state off NCCL, which carries none since 0.2.0"
     ),

@@ -22,7 +22,11 @@ from everstep.collectives.nccl import NcclProcessGroup
 from everstep.collectives.nccl_gpu import new_stream
 from everstep.collectives.nccl_group import NcclWork
 from everstep.collectives.process_group import Ended, ReduceOp, Work, nothing
-from everstep.collectives.torch_private.backends import allreduce_options, broadcast_options
+from everstep.collectives.torch_private.backends import (
+    allreduce_options,
+    averaging_scatter_options,
+    broadcast_options,
+)
 from everstep.collectives.votes import ProcessGroupWithVotes, backends_work
 from everstep.collectives.wires import CONTENT_MAX
 
@@ -70,14 +74,15 @@ class WithinGroup:
         return self.on_cpu.allreduce(tensor, op, what)
 
     def reduce_scatter(self, rows: Tensor, what: str) -> Work:
-        """Sum `rows` over all ranks. Rank r gets row r of the sum. Its other rows are undefined."""
+        """Average `rows` over all ranks. Rank r gets row r of that. Its other rows are undefined."""
         if rows.is_cuda:
             nccl = self._nccl_group(rows.device)
             # torch before 2.13 has only the second name. The same holds in `all_gather`.
             start = getattr(nccl, "reduce_scatter_single", None) or nccl._reduce_scatter_base
-            return GpuWork(start(rows[self._membership.rank].view(-1), rows.view(-1)))
+            own_row = rows[self._membership.rank]
+            return GpuWork(start(own_row.view(-1), rows.view(-1), averaging_scatter_options()))
         if rows.nbytes * len(rows) <= CONTENT_MAX:
-            return self.on_cpu.allreduce(rows, ReduceOp.SUM, what)
+            return self.on_cpu.allreduce(rows.mul_(1 / len(rows)), ReduceOp.SUM, what)
         what = f"{what} of {rows.numel()} numbers ({rows.dtype})"
         return self.on_cpu.issue_checked(what, lambda: self._reduce_scatter_on_cpu(rows))
 
@@ -91,8 +96,11 @@ class WithinGroup:
         received = scratch[: others.nbytes].view(rows.dtype).view_as(others).unbind()
 
         def add_up() -> None:
+            # Each term is divided first, since their sum could overflow in float16.
+            share = 1 / len(rows)
+            own_row = rows[rank].mul_(share)
             for row in received:
-                rows[rank].add_(row)
+                own_row.add_(row, alpha=share)
             self._scratch = scratch
 
         works = [

@@ -208,6 +208,13 @@ def allreduce_options(op: ReduceOp) -> object:
     return options
 
 
+def averaging_scatter_options() -> object:
+    """Return torch's options for a reduce-scatter that averages."""
+    options = _c10d.ReduceScatterOptions()
+    options.reduceOp = _c10d.ReduceOp(_c10d.ReduceOp.AVG)
+    return options
+
+
 def broadcast_options(root: int) -> object:
     """Return torch's options for a broadcast from rank `root`."""
     options = _c10d.BroadcastOptions()

@@ -32,6 +32,10 @@ from everstep.engine.member.siblings import Siblings
 from everstep.engine.ranks.gradient_rows import Rows
 from everstep.engine.reductions.buckets import Bucket, GradientReduction, GradientWatch
 
+# Where the rows stay allocated, a gradient of this size moves into them as soon as it is computed.
+# It is still in the processor's cache then, and the next gradient can use its memory.
+TAKE_IN_BYTES = 64 << 10
+
 
 class RankWatch(GradientWatch, Protocol):
     """Is also shown this rank's own gradients, before the group has averaged them."""
@@ -88,9 +92,13 @@ class CopiedGradients:
         self._gathers_early = gathers_early
         self._rows_of: dict[Bucket, Rows] = {}
         self._pass = _Pass()
-        # The ids of the parameters at whose gradients `advance` is to be called. Each bucket has
-        # two, so that the bucket before it gets on while its own gradients are being computed.
-        self.milestones: set[int] = set()
+        # Each bucket has two parameters at whose gradients the bucket before it moves on to its
+        # next part. These are their ids.
+        self._milestones: set[int] = set()
+        # The rows and the index of each parameter whose gradient is taken in at once, by its id.
+        self._large: dict[int, tuple[Rows, int]] = {}
+        # The rows that were found free to be filled in this backward pass.
+        self._fillable: set[Rows] = set()
         # Whether `allow_views` has been called since the last `gather`.
         self.knows_of_views = False
 
@@ -105,6 +113,22 @@ class CopiedGradients:
         if self._pass.scattering is None and not self._pass.reductions:
             for rows in self._rows_of.values():
                 rows.free_if_unused()
+
+    def pass_begins(self) -> None:
+        self._fillable.clear()
+
+    def note_gradient(self, parameter_id: int) -> None:
+        """Do now what `add` would otherwise do later. This parameter has just got its gradient."""
+        if parameter_id in self._large and parameter_id in self._pass.viewable_ids:
+            rows, index = self._large[parameter_id]
+            if rows in self._fillable or rows.can_be_filled():
+                self._fillable.add(rows)
+                rows.take_in(index)
+        if parameter_id in self._milestones:
+            if self._pass.scattering is not None:
+                self.flush_last_bucket()
+            else:
+                self._gather_early()
 
     def add(self, bucket: Bucket) -> None:
         """Begin part 1 for a bucket whose gradients are complete."""
@@ -128,15 +152,11 @@ class CopiedGradients:
         if rows is None or not rows.can_be_filled():
             rows = self._rows_of[bucket] = Rows(bucket, self._siblings.rank, self._siblings.size)
             last = len(bucket.parameters) - 1
-            self.milestones.update(id(bucket.parameters[at]) for at in (last // 4, 2 * last // 3))
+            self._milestones.update(id(bucket.parameters[at]) for at in (last // 4, 2 * last // 3))
+            for index, parameter in enumerate(bucket.parameters):
+                if bucket.keeps_memory and parameter.nbytes >= TAKE_IN_BYTES:
+                    self._large[id(parameter)] = rows, index
         return rows
-
-    def advance(self) -> None:
-        """Begin the next part for the bucket that was added last."""
-        if self._pass.scattering is not None:
-            self.flush_last_bucket()
-        else:
-            self._gather_early()
 
     def flush_last_bucket(self) -> None:
         """Begin part 2 for the bucket that was added last."""

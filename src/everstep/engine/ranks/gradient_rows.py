@@ -5,11 +5,12 @@ a view of them, so that the gradients exist only once.
 """
 
 from collections.abc import Container
+from typing import TypeGuard
 
 import torch
 
 from everstep.collectives.torch_private.tensors import copy_each, users_of_memory
-from everstep.engine.reductions.buckets import Bucket, copy_scaled, view_like
+from everstep.engine.reductions.buckets import Bucket, view_like
 from everstep.engine.reductions.upload import upload
 
 # Views and rows begin at multiples of this, as tensors of their own do. At other addresses torch
@@ -30,7 +31,6 @@ class Rows:
     def __init__(self, bucket: Bucket, rank: int, group_size: int) -> None:
         self._parameters = bucket.parameters
         self._rank = rank
-        self._group_size = group_size
         first = self._parameters[0]
         alignment = ALIGNMENT_BYTES // first.element_size()
         offsets = [0]
@@ -41,7 +41,6 @@ class Rows:
         numel = _rounded_up(marks_end, group_size * alignment)
 
         self._flat = torch.zeros(numel, dtype=first.dtype, device=first.device)
-        self._gradients = self._flat[:marks_begin]
         self._marks = self._flat[marks_begin:marks_end].view(2, -1)
         self._views = [
             view_like(parameter, self._flat, offset)
@@ -79,7 +78,7 @@ class Rows:
 
     @torch.no_grad()
     def fill(self) -> None:
-        """Copy the parameters' `.grad` into the rows, divided by the number of ranks."""
+        """Copy the parameters' `.grad` into the rows, unless it is a view of them."""
         storage = self._flat.untyped_storage()
         if not storage.nbytes():
             storage.resize_(self._flat.nbytes)
@@ -94,17 +93,29 @@ class Rows:
         else:
             is_sparse = [gradient is not None and gradient.is_sparse for gradient in gradients]
             upload(self._marks, torch.tensor([is_dense, is_sparse], device="cpu"))
-        copy_scaled(self._gradients, self._views, gradients, 1 / self._group_size)
+        targets = []
+        sources = []
+        for view, gradient in zip(self._views, gradients, strict=True):
+            if gradient is None:
+                view.zero_()
+            elif gradient.is_sparse:
+                view.copy_(gradient.to_dense())
+            elif gradient.data_ptr() != view.data_ptr():
+                targets.append(view)
+                sources.append(gradient)
+        copy_each(targets, sources)
+
+    def take_in(self, index: int) -> None:
+        """Do for one parameter what `fill` and `swap_in_views` do."""
+        parameter = self._parameters[index]
+        view = self._views[index]
+        if _can_give_way(parameter.grad, view):
+            parameter.grad = view.copy_(parameter.grad).data
 
     def swap_in_views(self, parameter_ids: Container[int]) -> None:
         """Free the gradients of these parameters, by replacing each with its view of the rows."""
         for parameter, view in zip(self._parameters, self._views, strict=True):
-            gradient = parameter.grad
-            if id(parameter) not in parameter_ids or type(gradient) is not torch.Tensor:
-                continue
-            is_plain = gradient.dtype == view.dtype and not gradient.is_sparse
-            # A gradient from `create_graph=True` must keep its graph.
-            if is_plain and not gradient.requires_grad and gradient.data_ptr() != view.data_ptr():
+            if id(parameter) in parameter_ids and _can_give_way(parameter.grad, view):
                 # `.data` is a new tensor each time, so `users_of_memory` counts it while it lives.
                 parameter.grad = view.data
 
@@ -141,6 +152,14 @@ class Rows:
                 targets.append(gradient)
                 sources.append(view)
         copy_each(targets, sources)
+
+
+def _can_give_way(gradient: torch.Tensor | None, view: torch.Tensor) -> TypeGuard[torch.Tensor]:
+    """Return whether the view is another tensor, and as good as the gradient."""
+    # A gradient from `create_graph=True` must keep its graph.
+    if type(gradient) is not torch.Tensor or gradient.is_sparse or gradient.requires_grad:
+        return False
+    return gradient.dtype == view.dtype and gradient.data_ptr() != view.data_ptr()
 
 
 def _has_view(parameter: torch.Tensor, view: torch.Tensor) -> bool:

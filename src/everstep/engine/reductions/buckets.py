@@ -141,7 +141,7 @@ def view_like(parameter: torch.Tensor, flat: torch.Tensor, offset: int) -> torch
     return flat.as_strided(parameter.shape, strides, offset)
 
 
-def copy_scaled(
+def _copy_scaled(
     flat: torch.Tensor,
     views: Sequence[torch.Tensor],
     gradients: list[torch.Tensor | None],
@@ -234,7 +234,7 @@ class GradientReduction:
     def _fill(self, buffer: _Buffer, share: float) -> None:
         """Write the gradients times `share` into the buffer, and mark those that exist."""
         gradients = self._gradients()
-        copy_scaled(buffer.gradients, buffer.views, gradients, share)
+        _copy_scaled(buffer.gradients, buffer.views, gradients, share)
         if _are_all_dense(gradients):
             buffer.marks.fill_(_DENSE)
         else:

@@ -11,7 +11,7 @@ end of a pass. The module's own hook, `BeforeForward`, is at the end of this fil
 """
 
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -392,10 +392,7 @@ class Reducer:
         """
         copied = self._copied_gradients
         if copied is not None and not copied.knows_of_views:
-            if self.may_replace_gradients:
-                copied.allow_views(self._parameters)
-            else:
-                copied.allow_views(with_new_gradients(self._parameters, parameter))
+            copied.allow_views(self._viewable(parameter))
         if not self._reduces_gradients:
             if self._probes.is_trial:
                 self._pass_ends.watch(lambda: self._probes.note_accumulated(self._parameters))
@@ -408,6 +405,8 @@ class Reducer:
             redistribute_gradient(parameter)
         if self._pass is None:
             self._pass = BackwardPass(self._trained.buckets())
+            if copied is not None:
+                copied.pass_begins()
         backward = self._pass
         if id(parameter) in backward.arrived:
             # Autograd has added to this gradient a second time, so overlapping is unsafe. If any
@@ -423,10 +422,16 @@ class Reducer:
         backward.arrived.add(id(parameter))
         if parameter.is_cuda:
             backward.streams.add(torch.cuda.current_stream(parameter.device))
-        if copied is not None and id(parameter) in copied.milestones:
-            copied.advance()
+        if copied is not None:
+            copied.note_gradient(id(parameter))
         while self._overlaps and backward.has_complete_bucket:
             self._reduce_next(backward)
+
+    def _viewable(self, first: torch.Tensor) -> Sequence[torch.Tensor]:
+        """Return the parameters whose `.grad` may become a view. `first` has the first gradient."""
+        if self.may_replace_gradients:
+            return self._parameters
+        return with_new_gradients(self._parameters, first)
 
     def _on_backward_end(self) -> None:
         """Reduce the remaining buckets, so that `backward()` returns with the averages."""
