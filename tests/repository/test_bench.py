@@ -67,6 +67,16 @@ def test_sharded_pairs_hsdp_and_everstep_and_times_a_kill(run: Run) -> None:
 
 
 @pytest.mark.soak
+def test_fewer_bits_move_the_language_models_loss_only_a_little(spawn: Spawner) -> None:
+    options = ["--model", "tiny", "--steps", "10", "--sync-every", "5"]
+    process = spawn([str(ROOT / "bench/language_model/precision.py"), *options])
+    for name in ("bfloat16", "float16", "8 bits"):
+        row = process.expect_line(lambda line, name=name: f"| {name} |" in line, DEADLINE_S)
+        assert abs(float(row.split("|")[-2])) < 0.01
+    assert process.wait(DEADLINE_S) == 0, process.output()
+
+
+@pytest.mark.soak
 def test_recovery_splits_the_time_and_counts_what_was_lost(run: Run) -> None:
     rows = run("bench/recovery.py", "--kills", "1", "--groups", "3", "--agents")["rows"]
     assert [row["agents"] for row in rows] == [False, True]
