@@ -69,6 +69,13 @@ _PAUSES_FOR_JOINER = (
     'es.Manager(join="run_along") or EVERSTEP_JOIN=run_along they train on, and its first batches '
     "do not count (`everstep help training-loop`)"
 )
+# bfloat16 has 8 significant bits, so a sum of this many equal terms grows no further.
+BFLOAT16_TERMS_MAX = 256
+_SUMS_IN_BFLOAT16 = (
+    "the gradients of %d replica groups are added up in bfloat16, which may round the later terms "
+    "away and make the average too small. Give es.DistributedDataParallel "
+    "reduce_dtype=torch.float32, or make fewer and larger groups"
+)
 
 
 class Advice:
@@ -92,6 +99,7 @@ class Advice:
         self.may_warn_of_counts = True
         self._has_summed_over_copies = False
         self._has_shared_batches = False
+        self._has_warned_of_bfloat16 = False
         # _PAUSES_FOR_JOINER is logged once in a job. Joiners fetch this flag with the state.
         self.has_named_running_along = False
 
@@ -153,6 +161,12 @@ class Advice:
         self._has_summed_over_copies = True
         if are_copies_assumed and self._is_main():
             self._warn(_SUMS_OVER_COPIES, ranks)
+
+    def sums_in_bfloat16(self, groups: int) -> None:
+        """Warn once on the main rank if the groups are too many for that."""
+        if groups > BFLOAT16_TERMS_MAX and not self._has_warned_of_bfloat16 and self._is_main():
+            self._has_warned_of_bfloat16 = True
+            self._warn(_SUMS_IN_BFLOAT16, groups)
 
     def undecided(self, passes: int) -> None:
         """Warn that the script makes backward passes and no step."""

@@ -174,7 +174,10 @@ class Fragment:
             with torch.no_grad():
                 for local, agreed in self._weights:
                     agreed.grad = None
-                    local.copy_(agreed if alpha == 0.0 else local * alpha + agreed * (1.0 - alpha))
+                    if alpha == 0.0:
+                        local.copy_(agreed)
+                    else:
+                        local.mul_(alpha).add_(agreed * (1.0 - alpha))
 
     def discard(self) -> None:
         """Free what is left of the latest average."""

@@ -176,3 +176,46 @@ def reduces_on_one_rank(manager, group):
 def test_ranks_of_a_large_model_whose_scripts_differ_are_told_so():
     for said in run_groups(1, reduces_on_one_rank, on=Processes(ranks=2, may_fail=True)):
         assert "their scripts differ" in said
+
+
+def clamps_in_hooks(manager, group):
+    net = Known()
+    model, optimizer = wrap(manager, net)
+
+    def clamp(weight):
+        if not weight.is_complex():
+            weight.grad.clamp_(max=1.0)
+
+    for weight in net.weights:
+        weight.register_post_accumulate_grad_hook(clamp)
+    for _ in manager.steps(6):
+        optimizer.zero_grad()
+        model(2.0).backward()
+        assert optimizer.step()
+    return [weight.detach() for weight in net.weights if not weight.is_complex()]
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_what_a_hook_makes_of_its_gradient_is_averaged(ranks):
+    for weights in run_groups(1, clamps_in_hooks, on=Processes(ranks=ranks)):
+        assert torch.cat(weights).add(0.6).abs().max() < 1e-6
+
+
+def scales_all_in_the_last_hook(manager, group):
+    net = Known()
+    model, optimizer = wrap(manager, net)
+
+    def halve_earlier_gradients(_):
+        for weight in net.weights[1:]:
+            weight.grad.mul_(0.5)
+
+    net.weights[0].register_hook(halve_earlier_gradients)
+    for _ in manager.steps(3):
+        optimizer.zero_grad()
+        model(2.0).backward()
+        assert optimizer.step()
+    return net.state_dict()
+
+
+def test_copies_stay_equal_if_a_hook_writes_to_gradients_that_are_on_their_way():
+    assert_same_weights(run_groups(1, scales_all_in_the_last_hook, on=TWO_RANKS))

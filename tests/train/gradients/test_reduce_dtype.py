@@ -10,6 +10,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 import everstep as es
+from everstep.engine.advice import Advice
+from tests.engine.ranks.known_gradients import Known, input_of, mean_input, pattern, rank
 from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
 
@@ -56,10 +58,17 @@ def fits_into(dtype, gradient):
 
 
 def as_copies(manager, group):
-    net = make_net(600)
+    net = Known()
     model = es.DistributedDataParallel(manager, net, reduce_dtype=torch.bfloat16)
-    train(model, es.Optimizer(manager, sgd(net)), 2 * group + int(os.environ["RANK"]))
-    assert all(fits_into(torch.bfloat16, it.grad) and it.grad.any() for it in net.parameters())
+    optimizer = es.Optimizer(manager, sgd(net))
+    for step in manager.steps(3):
+        optimizer.zero_grad()
+        model(input_of(step, group, rank()) / 3).backward()
+        assert optimizer.step()
+        for weight in net.weights:
+            exact = mean_input(step, 2) / 3 * pattern(weight)
+            torch.testing.assert_close(weight.grad, exact, rtol=2**-7, atol=0)
+        assert fits_into(torch.bfloat16, net.weights[-1].grad)
     return net.state_dict()
 
 
@@ -108,6 +117,21 @@ def test_equal_batches_are_noticed_in_spite_of_the_rounding(caplog):
 
     run_groups(2, script)
     assert "same batches" in caplog.text
+
+
+def test_a_sum_in_bfloat16_over_hundreds_of_groups_is_warned_of_once():
+    said = []
+    advice = Advice(
+        warn=lambda text, *values: said.append(text % values),
+        is_main=lambda: True,
+        is_resumed=lambda: False,
+        is_before_first_step=lambda: False,
+    )
+    for groups in (64, 1000, 1000):
+        advice.sums_in_bfloat16(groups)
+    (warning,) = said
+    assert "1000" in warning
+    assert "reduce_dtype=torch.float32" in warning
 
 
 @pytest.mark.parametrize("dtype", ["bf16", torch.int8])

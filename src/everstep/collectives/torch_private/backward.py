@@ -8,11 +8,14 @@ has computed everything but has not returned. torch's own FSDP uses it.
 
 `_current_graph_task_id` and `_current_autograd_node`: they tell whether a backward pass runs
 within another one.
+
+`RemovableHandle.hooks_dict_ref`: nothing public lets a hook run after those that come later.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import torch
+from torch.utils.hooks import RemovableHandle
 
 
 def queue_backward_callback(callback: Callable[[], None]) -> None:
@@ -36,3 +39,12 @@ def enclosing_backward_node() -> "torch.autograd.graph.Node | None":
     checkpoints are reentrant, since they call `backward()` within the backward pass.
     """
     return torch._C._current_autograd_node()
+
+
+def put_last(handles: Iterable[RemovableHandle]) -> None:
+    """Let each of these hooks run after the other hooks of its tensor."""
+    for handle in handles:
+        hooks = handle.hooks_dict_ref()
+        if hooks is not None and len(hooks) > 1 and handle.id in hooks:
+            # autograd reads the plain dict, whose order `move_to_end` would not change.
+            hooks[handle.id] = hooks.pop(handle.id)

@@ -49,6 +49,8 @@ class _RowReduction(GradientReduction):
     def __init__(self, rows: Rows, watch: GradientWatch | None) -> None:
         super().__init__(rows.own_bucket, watch)
         self.rows = rows
+        # What `rows.scripts_writes` said when the early gather began.
+        self.writes_at_gather = 0
 
     def _drop_gradients(self) -> None:
         self.rows.drop_own_row()
@@ -63,7 +65,8 @@ class _Pass:
     # The buckets whose part 2 has begun, and the early gathers of the first of these.
     reductions: list[_RowReduction] = dataclasses.field(default_factory=list)
     early_gathers: list[Work] = dataclasses.field(default_factory=list)
-    # Between two buckets the ranks look once for results to gather early.
+    # With `gathers_early`, the ranks look once between two buckets for results to gather.
+    gathers_early: bool = False
     is_gather_due: bool = False
     trusts_early_gathers: bool = True
     # The ids of the parameters whose `.grad` may be replaced by a view.
@@ -73,9 +76,8 @@ class _Pass:
 class CopiedGradients:
     """Takes the buckets of a backward pass through the three parts.
 
-    `siblings` connects the ranks of this group. `reduce` begins part 2. `gathers_early` must be the
-    same on all ranks. A pass calls `add` for each bucket and then `flush_last_bucket`, waits for
-    part 2, and calls `gather`.
+    `siblings` connects the ranks of this group. `reduce` begins part 2. A pass calls `add` for each
+    bucket and then `flush_last_bucket`, waits for part 2, and calls `gather`.
     """
 
     def __init__(
@@ -83,13 +85,10 @@ class CopiedGradients:
         siblings: Siblings,
         reduce: Callable[[GradientReduction], None],
         watch: RankWatch | None = None,
-        *,
-        gathers_early: bool = False,
     ) -> None:
         self._siblings = siblings
         self._reduce = reduce
         self._watch = watch
-        self._gathers_early = gathers_early
         self._rows_of: dict[Bucket, Rows] = {}
         self._pass = _Pass()
         # Each bucket has two parameters at whose gradients the bucket before it moves on to its
@@ -124,14 +123,15 @@ class CopiedGradients:
             if rows in self._fillable or rows.can_be_filled():
                 self._fillable.add(rows)
                 rows.take_in(index)
-        if parameter_id in self._milestones:
+        if self._pass.gathers_early and parameter_id in self._milestones:
             if self._pass.scattering is not None:
                 self.flush_last_bucket()
             else:
                 self._gather_early()
 
-    def add(self, bucket: Bucket) -> None:
-        """Begin part 1 for a bucket whose gradients are complete."""
+    def add(self, bucket: Bucket, *, gathers_early: bool = False) -> None:
+        """Begin part 1 for a bucket whose gradients are complete. All ranks pass the same."""
+        self._pass.gathers_early = gathers_early
         # A rank with unused parameters has missed milestones. It catches up here, so that all ranks
         # issue their operations in the same order.
         self.flush_last_bucket()
@@ -141,7 +141,7 @@ class CopiedGradients:
         if self._watch is not None:
             self._watch.note_of_rank(rows.as_real)
         with self._siblings.collectives(is_on_gpu=rows.as_real.is_cuda) as group:
-            if self._gathers_early:
+            if gathers_early:
                 group.prepare_early_gathers(rows.as_real.device)
             # `what` labels the reduction. Only the first bucket of a pass has a label of its own.
             work = group.reduce_scatter(rows.as_real, what=bucket.what or "more gradients")
@@ -169,7 +169,7 @@ class CopiedGradients:
         rows.swap_in_views(this.viewable_ids)
         self._siblings.wait(work)
         this.reductions.append(_RowReduction(rows, self._watch))
-        this.is_gather_due = self._gathers_early
+        this.is_gather_due = this.gathers_early
         self._reduce(this.reductions[-1])
 
     def _gather_early(self) -> None:
@@ -188,6 +188,7 @@ class CopiedGradients:
                 due = due[:ended]
             for reduction in due:
                 rows = reduction.rows
+                reduction.writes_at_gather = rows.scripts_writes()
                 # While a failure is being handled, there is no result. The others still expect one.
                 average, work = reduction.lend_result() or (rows.own_row, None)
                 this.early_gathers.append(group.gather_early(rows.as_real, average, after=work))
@@ -220,7 +221,10 @@ class CopiedGradients:
         early = this.reductions[: len(this.early_gathers)]
         if not early:
             return 0
-        are_final = [reduction.take_result_back() for reduction in early]
+        are_final = [
+            it.take_result_back() and it.writes_at_gather == it.rows.scripts_writes()
+            for it in early
+        ]
         own_count = _count_leading(are_final) if this.trusts_early_gathers else 0
         # Each rank scales the rows that it has received, so all must use the same factors.
         scales = hash(tuple(reduction.scale for reduction in early)) >> 2

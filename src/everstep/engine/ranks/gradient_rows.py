@@ -9,7 +9,7 @@ from typing import TypeGuard
 
 import torch
 
-from everstep.collectives.torch_private.tensors import copy_each, users_of_memory
+from everstep.collectives.torch_private.tensors import copy_each, users_of_memory, writes_to
 from everstep.engine.reductions.buckets import Bucket, view_like
 from everstep.engine.reductions.upload import upload
 
@@ -103,6 +103,9 @@ class Rows:
             elif gradient.data_ptr() != view.data_ptr():
                 targets.append(view)
                 sources.append(gradient)
+                if gradient.is_cuda:
+                    # It may be freed before the copy has run, and another stream may have made it.
+                    gradient.record_stream(torch.cuda.current_stream(gradient.device))
         copy_each(targets, sources)
 
     def take_in(self, index: int) -> None:
@@ -118,6 +121,10 @@ class Rows:
             if id(parameter) in parameter_ids and _can_give_way(parameter.grad, view):
                 # `.data` is a new tensor each time, so `users_of_memory` counts it while it lives.
                 parameter.grad = view.data
+
+    def scripts_writes(self) -> int:
+        """Return a number that grows when the script writes to one of these gradients."""
+        return sum(writes_to(it.grad) for it in self._parameters if it.grad is not None)
 
     def drop_own_row(self) -> None:
         """Contribute nothing. Only the marks then tell which parameters were used."""

@@ -31,7 +31,7 @@ from everstep.engine.ranks.inner_parallelism import (
     parameters_in_order,
     redistribute_gradient,
 )
-from everstep.engine.reductions.buckets import FIRST_BUCKET_BYTES, GradientReduction
+from everstep.engine.reductions.buckets import GradientReduction
 from everstep.engine.reductions.module_buffers import (
     Broadcast,
     ModuleBuffers,
@@ -308,13 +308,7 @@ class Reducer:
     def _new_copied_gradients(self) -> CopiedGradients | None:
         if self._copies is None:
             return None
-        return CopiedGradients(
-            self._copies.siblings,
-            self._reduce_between_groups,
-            self._probes,
-            # The last bucket is never gathered early, and a small module has no other.
-            gathers_early=sum(it.nbytes for it in self._parameters) > FIRST_BUCKET_BYTES,
-        )
+        return CopiedGradients(self._copies.siblings, self._reduce_between_groups, self._probes)
 
     # ---- what a joiner fetches
 
@@ -445,6 +439,7 @@ class Reducer:
                 "add them up first"
             )
         self._reduce_rest()
+        self._trained.follow_scripts_hooks()
         self._overlaps = self._may_overlap and self._engine.modules.is_only_one
         self._wait_for_averages()
 
@@ -483,7 +478,8 @@ class Reducer:
             self._engine.uneven_passes.pass_begins(self)
         bucket = backward.buckets[backward.launched]
         if self._copied_gradients is not None:
-            self._copied_gradients.add(bucket)
+            # The first bucket is small, and the last is never gathered early.
+            self._copied_gradients.add(bucket, gathers_early=len(backward.buckets) > 2)
         else:
             self._reduce_between_groups(GradientReduction(bucket, self._probes))
         backward.launched += 1
@@ -492,6 +488,8 @@ class Reducer:
         if not self._same_batches.is_done and self._engine.participant.num_participants() > 1:
             self._same_batches.remember(reduction.bucket)
         self._engine.reduce_of_backward(reduction)
+        if reduction.bucket.what is not None and reduction.bucket.dtype is torch.bfloat16:
+            self._engine.advice.sums_in_bfloat16(self._engine.participant.num_participants())
 
 
 def _is_scripts_own_pass() -> bool:

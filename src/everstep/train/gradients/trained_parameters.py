@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from everstep.collectives.torch_private.backward import put_last
 from everstep.engine.reductions.buckets import Bucket, make_buckets
 
 _requires_grad = operator.attrgetter("requires_grad")
@@ -58,6 +59,10 @@ class TrainedParameters:
         self._hooked_ids.add(id(parameter))
         hook = parameter.register_post_accumulate_grad_hook(self._on_gradient)  # type: ignore[no-untyped-call]
         self._hooks.append(hook)
+
+    def follow_scripts_hooks(self) -> None:
+        """See each gradient only when the script's hooks are done with it, as torch's DDP does."""
+        put_last(self._hooks)
 
     def remove_hooks(self) -> None:
         for hook in self._hooks:
