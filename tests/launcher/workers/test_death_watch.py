@@ -108,6 +108,24 @@ print(is_dying(os.getpid()))
         assert agent.read_line() == "False"
 
 
+def test_an_agent_without_free_descriptors_reports_a_death_and_reaps_the_worker(starter, scripts):
+    text = f"""
+import queue, resource, subprocess
+from everstep.launcher.workers.death_watch import WatchedProcess, is_dying
+child = subprocess.Popen(["sleep", "60"], start_new_session=True)
+resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
+told = queue.Queue()
+worker = WatchedProcess(child.pid, 0.0)
+worker.watch(told.put, told.put)
+was_dying = is_dying(child.pid)
+worker.signal(9)
+_, status = (told.get(timeout={GONE_S}) for _ in range(2))
+print(was_dying, status.signal)
+"""
+    with Worker(starter, scripts.script(text)) as agent:
+        assert agent.read_line() == "False 9"
+
+
 @pytest.mark.soak
 def test_a_death_is_told_before_the_memory_is_freed(starter: Starter, scripts: Scripts) -> None:
     _check_death_with_memory(starter, scripts, 1 << 30)

@@ -229,7 +229,15 @@ def is_dying(pid: int) -> bool:
         # which ends the main thread and puts the caller in its place.
         return are_all_ending and _threads_of(pid) <= threads and _is_exiting(main_thread)
     except OSError:
-        # The agent may be out of descriptors, for example. The next poll tries again.
+        # The agent may be out of descriptors, for example.
+        return _has_exited(pid)
+
+
+def _has_exited(child: int) -> bool:
+    """Return whether the child could be reaped now. This needs no descriptor."""
+    try:
+        return os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+    except ChildProcessError:
         return False
 
 
@@ -240,13 +248,17 @@ def _threads_of(pid: int) -> set[str]:
         return set()
 
 
-def _kill_leftovers(leader: int) -> int:
+def _kill_leftovers(leader: int) -> bool:
     """Kill the processes that a dead worker leaves in its group, except for the CLEANERS.
 
-    This kills DataLoader workers and other subprocesses. Returns how many processes were found,
+    This kills DataLoader workers and other subprocesses. Returns whether any process was found,
     including the CLEANERS.
     """
-    members = [pid for pid in in_group(leader) if pid != leader]
+    try:
+        members = [pid for pid in in_group(leader) if pid != leader]
+    except OSError:
+        # Without /proc the CLEANERS cannot be told apart, so all processes get their grace.
+        return _has_processes(leader)
     for pid in members:
         # The process may end by itself at any moment.
         with contextlib.suppress(OSError):
@@ -255,7 +267,16 @@ def _kill_leftovers(leader: int) -> int:
             # about to become one of the CLEANERS, so it is left for the next call.
             if command and not any(word in command for word in CLEANERS):
                 os.kill(pid, signal.SIGKILL)
-    return len(members)
+    return bool(members)
+
+
+def _has_processes(group: int) -> bool:
+    """Return whether the group has a process that this one could kill."""
+    try:
+        os.killpg(group, 0)
+    except (ProcessLookupError, PermissionError):
+        return False
+    return True
 
 
 def _kill_until_group_is_empty(leader: int) -> None:
