@@ -46,6 +46,35 @@ def test_a_piece_whose_partner_was_cut_off_is_fetched_again():
     assert names(pieces, lasting) == [("optimizer.momentum", 0), ("model.weight", 0)]
 
 
+def test_a_siblings_chunk_counts_as_done_only_after_its_check():
+    _, pieces = begun()
+    pieces.chunk(0)
+    pieces.filled(0)
+    assert not pieces.fetched_that_count_as_done()
+    pieces.verified(0)
+    assert pieces.fetched_that_count_as_done() == {0}
+
+
+def test_a_siblings_chunk_is_checked_before_the_own_slice_is_complete():
+    plan = ChunkPlan(100, donor_count=1, sibling_of={7: 1})
+    plan.appoint(0)
+    plan.arrived_from(1, b"digest", needs_check=True)
+    assert plan.claim(0, now=0.0) == (range(7, 8), True)
+
+
+def test_ranks_with_a_sharded_optimizer_put_a_weight_into_the_same_slices():
+    def lots(number):
+        state, roles = state_and_roles(0.0)
+        roles = {address: role._replace(parameter=number) for address, role in roles.items()}
+        pieces = Pieces(state, roles, Pieces.bulk_in_order)
+        pieces.begin(LiveSnapshot.of(state, roles).manifest_bytes)
+        found = [pieces.lot_of(index, pieces.name_of(index)) for index in range(6)]
+        return {"momentum": found[:3], "weight": found[3:]}
+
+    assert lots(0)["weight"] == lots(4)["weight"] == lots(Role().parameter)["weight"]
+    assert lots(4)["momentum"] == lots(4)["weight"]
+
+
 # ---- a script may offload a tensor during a pass, which frees its storage
 
 

@@ -1,6 +1,7 @@
 """The ranks of a joining group fetch one slice each from their donors, and the rest from each other."""
 
 import contextlib
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -8,9 +9,10 @@ import torch
 
 from everstep.errors import RecoveryFailed
 from everstep.recovery import Arrival, HttpTransport, Place, Snapshot
+from everstep.recovery.pieces import LiveSnapshot, Pieces
 from everstep.recovery.slices import Slices
 from tests.recovery.trees import assert_same
-from tests.recovery.wires import DEADLINE_S, KEY, ToldArrival, fetching, serving
+from tests.recovery.wires import DEADLINE_S, KEY, Proxy, ToldArrival, fetching, serving
 
 RANKS = 3
 CHUNK_BYTES = 16 << 10
@@ -89,14 +91,45 @@ def test_the_donors_send_the_slice_of_a_rank_that_does_not_fetch(joiner, is_list
     assert_each_has_its_state([joiner.start(rank, offer_s=0.0) for rank in range(2)])
 
 
-@pytest.mark.parametrize("has_another_donor", [False, True])
-def test_nobody_waits_for_a_rank_whose_donor_ends_amid_the_fetch(joiner, has_another_donor):
+def test_a_rank_that_loses_its_primary_takes_no_other_groups_state_and_delays_nobody(joiner):
     doomed, url = joiner.donor(2)
-    urls = [url, joiner.donor(2)[1]] if has_another_donor else [url]
     fetches = [joiner.start(rank, offer_s=0.0) for rank in range(2)]
-    last = joiner.start(2, *urls, arrival=ToldArrival(None, lambda *_: doomed.close()))
-    if has_another_donor:
-        fetches.append(last)
-    else:
-        assert isinstance(last.exception(DEADLINE_S), RecoveryFailed)
+    arrival = ToldArrival(None, lambda *_: doomed.close())
+    last = joiner.start(2, url, joiner.donor(2, group=1)[1], arrival=arrival)
+    assert isinstance(last.exception(DEADLINE_S), RecoveryFailed)
     assert_each_has_its_state(fetches)
+
+
+def test_a_rank_keeps_a_primary_that_stalls(joiner):
+    has_stalled = threading.Event()
+
+    def stall_once(offset, data):
+        if offset > CHUNK_BYTES:
+            has_stalled.wait(2.0)
+            has_stalled.set()
+        return data
+
+    with Proxy(joiner.donor(0)[1], stall_once) as slow:
+        first = joiner.start(0, slow.url, joiner.donor(0, group=1)[1])
+        assert_each_has_its_state([first, joiner.start(1), joiner.start(2)])
+
+
+def test_a_rank_whose_sweep_is_over_serves_its_current_chunks_and_no_stale_ones(joiner):
+    def weights(value):
+        return {"w": [torch.full((1 << 14,), value) for _ in range(TENSORS)]}
+
+    pieces = Pieces(weights(0.0), {}, Pieces.bulk_in_order)
+    written = set()
+
+    with serving(LiveSnapshot.of(weights(1.0), {})) as (_, url):
+        for rank, value in {1: 1.0, 2: -1.0}.items():
+            joiner.start(rank, url, arrival=Pieces(weights(value), {}, lambda _: ()))
+
+        def look(_, data):
+            written.update(weight[0].item() for weight in pieces.expected["w"])
+            return data
+
+        with Proxy(url, look) as donor:
+            assert_same(weights(1.0), joiner.start(0, donor.url, arrival=pieces).result(DEADLINE_S))
+    assert -1.0 not in written
+    assert joiner.bytes_from_donors < pieces.report.total_bytes

@@ -88,7 +88,7 @@ class ChunkPlan:
         self._sibling_of = dict(sibling_of or {})
         # The chunks that each sibling has yet to send, and those that siblings have sent.
         self._due_from: defaultdict[int, deque[int]] = defaultdict(deque)
-        self._unchecked_from_siblings: list[int] = []
+        self._unchecked_from_siblings: deque[int] = deque()
         for chunk in chunks:
             if chunk not in self.digests:
                 self._queue_for(chunk).append(chunk)
@@ -126,14 +126,15 @@ class ChunkPlan:
     def claim(self, donor: int, now: float) -> Work | None:
         """Return the donor's next work, or None if there is nothing for it at the moment."""
         is_primary = donor == self.primary
-        if not self._free and not self._unchecked:
-            # The siblings wait for this rank's slice, so their chunks are checked after that.
-            self._unchecked.extend(sorted(self._unchecked_from_siblings))
-            self._unchecked_from_siblings.clear()
         # Unchecked chunks are collected until they fill a request, or nothing is left to fetch.
         is_check_due = len(self._unchecked) >= RUN_CHUNKS_MAX or not self._free
         if is_primary and self._only_from_primary:
             work = Work(_take_run(self._only_from_primary, RUN_CHUNKS_MAX), is_check=False)
+        elif is_primary and self._unchecked_from_siblings:
+            # These are checked at once, since a step's end may abort the fetch at any time.
+            in_order = sorted(self._unchecked_from_siblings, key=self._position.__getitem__)
+            self._unchecked_from_siblings = deque(in_order)
+            work = Work(_take_run(self._unchecked_from_siblings, RUN_CHUNKS_MAX), is_check=True)
         elif is_primary and self._unchecked and is_check_due:
             work = Work(_take_run(self._unchecked, RUN_CHUNKS_MAX), is_check=True)
         elif self._free:

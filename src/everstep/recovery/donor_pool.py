@@ -7,6 +7,10 @@ into an `Arrival` (arrival.py).
 The joiner's own state may already contain some chunks. Such a *held* chunk is copied from there
 into the arrival, and checked against the primary's digest. It is fetched only if the check fails.
 
+In a fetch in slices, the first donor is the primary from start to end, and its loss fails the
+fetch. Groups may differ, as DiLoCo's inner optimizers do, and all ranks must get the state of the
+same one. A rank cannot choose another by itself, since its siblings may have finished already.
+
 The fetch's only lock is here. The threads receive the bytes without it, since each writes only the
 chunks that it has claimed.
 """
@@ -155,7 +159,7 @@ class DonorPool:
             self._changed.notify_all()
 
     def drop(self, donor: Donor, error: EverstepError | RemoteProtocolError) -> None:
-        """Drop the donor for good. End the fetch if none is left, or if the state does not fit."""
+        """Drop the donor for good. End the fetch if it cannot succeed any more."""
         with self._changed:
             # Once the state is complete, a lost donor does not matter.
             if self.is_over or self.is_complete or donor.is_lost:
@@ -165,11 +169,18 @@ class DonorPool:
             self._errors.append(error)
             _shut_down_socket(donor)
             remaining = [other for other in self.donors if not other.is_lost]
-            if not remaining or isinstance(error, StateMismatch):
+            if (
+                not remaining
+                or self._is_irreplaceable(donor.number)
+                or isinstance(error, StateMismatch)
+            ):
                 self.end_fetch()
                 return
             # Log only the error's text, so that no log handler keeps the error's traceback alive.
             log.warning("recovery: %s is no longer used as a donor: %s", donor.url, str(error))
+
+    def _is_irreplaceable(self, donor_number: int) -> bool:
+        return self._slices is not None and donor_number == 0
 
     def note_stopped(self, donor: Donor) -> None:
         """Note that the donor's thread has stopped. If the donor was the primary, appoint another.
@@ -195,16 +206,10 @@ class DonorPool:
     # ---- manifests and chunks
 
     def add_manifest(self, donor: Donor, manifest: Manifest, snapshot_id: str) -> None:
-        """Record a donor's manifest. The first donor to send one becomes the primary.
-
-        In a fetch in slices it is the first of the list that works. Groups may differ, as DiLoCo's
-        inner optimizers do, and all ranks must get the state of the same one.
-        """
+        """Record a donor's manifest. Without slices, the first to send one becomes the primary."""
         with self._changed:
-            while self._slices is not None and self._plan is None and not self.is_over:
-                if all(earlier.is_lost for earlier in self.donors[: donor.number]):
-                    break
-                self._changed.wait(POLL_S)
+            if self._slices is not None and donor.number > 0:
+                self._changed.wait_for(lambda: self._plan is not None or self.is_over)
             self.raise_if_cut_off(donor)
             donor.manifest = manifest
             donor.snapshot_id = snapshot_id
@@ -245,7 +250,8 @@ class DonorPool:
                     return work
                 # This donor is idle. If another is slow, drop that one. Its thread then gives its
                 # chunks back to the plan, and this donor can claim them.
-                if (slow := plan.find_slow_donor(donor.number, now)) is not None:
+                slow = plan.find_slow_donor(donor.number, now)
+                if slow is not None and not self._is_irreplaceable(slow):
                     error = RecoveryFailed(
                         f"{self.donors[slow].url} is slow; others fetch what it was asked for"
                     )

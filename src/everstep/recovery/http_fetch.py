@@ -52,7 +52,7 @@ log = logging.getLogger("everstep.recovery")
 
 
 class Fetch:
-    """One try at fetching a state. The first donor that answers is the primary.
+    """One try at fetching a state. donor_pool.py says which donor is the primary.
 
     It implements the protocol `Fetching`. `key` names the transfer, and `token` is the job token.
     """

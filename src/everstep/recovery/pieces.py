@@ -188,11 +188,14 @@ class Pieces(Arrival):
         self._tracks_changes = tracks_changes
         # For each region, the manifest's descriptions of the tensors in it.
         self._tensor_nodes: list[TensorsOfRegion] = []
+        # The path of the weight for each `Role.parameter`.
+        self._weight_paths: dict[float, str] = {}
         # A chunk waits here until it is verified, so that no damaged byte reaches our tensors.
         self._receive_buffers: dict[int, torch.Tensor] = {}
         # The names in the donor's state that this member's script has not registered.
         self.unknown_parts: list[str] = []
         # The chunks that already matched the donor's digest, and the chunks that were fetched.
+        # A sibling's chunk is in `fetched` as soon as it is written, which is before its check.
         self.equal: set[int] = set()
         self.fetched: set[int] = set()
         # These chunks have arrived while their storage was freed, so their bytes were dropped.
@@ -207,6 +210,10 @@ class Pieces(Arrival):
         super().begin(manifest)
         assert self._manifest is not None
         self._tensor_nodes = tensors_by_region(self._manifest)
+        for region, nodes in enumerate(self._tensor_nodes):
+            role = self._role_of(region)
+            if role.is_weight and role.parameter != NO_PARAMETER:
+                self._weight_paths[role.parameter] = nodes[0].path
 
     def _check(self, peer_state: Mapping[str, object]) -> None:
         # A donor that cannot send its state sends `{REFUSAL: reason}` instead.
@@ -295,8 +302,11 @@ class Pieces(Arrival):
         if self._tracks_changes and len(name) > 1:
             # A sibling's bytes that fail their check would make equal tensors count as changed.
             return None
-        parameter, offset = self._bundle_of(index)
-        return name if parameter == NO_PARAMETER else (parameter, offset)
+        # With a sharded optimizer the ranks number their parameters differently, and a weight may
+        # have a number on only one of them. Its path is the same on all.
+        parameter, _ = self._bundle_of(index)
+        path, offset, _ = name[0]
+        return self._weight_paths.get(parameter, path), offset
 
     def is_bulk(self, index: int) -> bool:
         """Return whether all of the chunk's tensors are large, and are received in place.
@@ -329,19 +339,20 @@ class Pieces(Arrival):
     def fetched_that_count_as_done(self) -> set[int]:
         """Return the fetched chunks that the next step's fetch may skip.
 
-        These are the chunks of complete bundles. If only a part of a bundle has arrived, the next
-        update may make that part wrong again.
+        These are the verified chunks of complete bundles. If only a part of a bundle has arrived,
+        the next update may make that part wrong again.
 
         Exception: a step may be too short for even one bundle, and the transfer must still advance.
         So if this fetch has completed no bundle, all its chunks count as done. Without weight decay
         those chunks stay correct, because a bundle's optimizer state arrives before its weight.
         """
-        present = self.fetched | self.equal
+        verified = self.fetched - self._unverified - self._dropped
+        present = verified | self.equal
         incomplete = {self._bundle_of(index) for index in self.wanted() if index not in present}
         chunks_of_complete_bundles = {
-            index for index in self.fetched if self._bundle_of(index) not in incomplete
+            index for index in verified if self._bundle_of(index) not in incomplete
         }
-        return chunks_of_complete_bundles or self.fetched
+        return chunks_of_complete_bundles or verified
 
     def _bundle_of(self, index: int) -> tuple[float, int]:
         """Return the key of the chunk's bundle: a parameter, and an offset in it."""

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from functools import cached_property
 from typing import Protocol
 
+import msgspec
 import xxhash
 
 from everstep.recovery.arrival import Arrival, ChunkName, chunk_name, tensors_by_region
@@ -125,7 +126,12 @@ class Slices:
                 own_slice.add(chunk)
             else:
                 sibling_of[chunk] = position
-        self._snapshot = SliceSnapshot(manifest, arrival, own_slice, pending=set(wanted))
+        # What this fetch skips has come in an earlier step, and a sibling may still lack it. But it
+        # may have gone stale since. The samples show most such chunks, and the sibling's check the
+        # rest.
+        stale = {chunk for chunk in own_slice.difference(wanted) if not arrival.may_have(chunk)}
+        offered = _without_samples(manifest, stale)
+        self._snapshot = SliceSnapshot(offered, arrival, own_slice - stale, pending=set(wanted))
         self._server.lend(self.key, self._snapshot)
         return sibling_of
 
@@ -142,6 +148,15 @@ class Slices:
         """Stop serving, and let go of the arrival's memory. The fetch must have ended."""
         self._snapshot = None
         self._server.withdraw(self.key)
+
+
+def _without_samples(manifest: Manifest, chunks: set[int]) -> Manifest:
+    """Return the manifest with zeros as the samples of these chunks, so that nobody asks for them."""
+    samples = b"".join(
+        bytes(DIGEST_BYTES) if index in chunks else manifest.samples[at : at + DIGEST_BYTES]
+        for index, at in enumerate(range(0, len(manifest.samples), DIGEST_BYTES))
+    )
+    return msgspec.structs.replace(manifest, samples=samples)
 
 
 def _large_chunks(manifest: Manifest) -> dict[tuple[ChunkName, bytes], int]:

@@ -57,6 +57,7 @@ class Fetcher:
         Raises ConfigError if the state does not fit this script.
         """
         runtime = self._runtime
+        move = self._catch_up.fetches.choose_primary(move)
         quorum_id = move.quorum.id
         self._runs_along = move.runs_along
         try:

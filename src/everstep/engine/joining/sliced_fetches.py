@@ -7,7 +7,10 @@ the group, so a rank may begin one alone, and abort it at any time.
 import contextlib
 from collections.abc import Callable
 
+import msgspec
+
 from everstep.collectives.store import StoreClient
+from everstep.core.member.moves import Recover
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.errors import PeerLost
 from everstep.recovery import Arrival, Fetching, HttpTransport, Transfer
@@ -58,6 +61,20 @@ class SlicedFetches:
     def is_sliced(self) -> bool:
         """Whether the latest fetch was made in slices."""
         return self._latest is not None
+
+    def choose_primary(self, move: Recover) -> Recover:
+        """Put the donor first whose state all ranks take, if they hold copies.
+
+        The donors take turns from quorum to quorum, so that a broken one does not fail every try.
+        """
+        if type(self._runtime.transport) is not HttpTransport or not self._may_hold_copies():
+            return move
+        first = move.quorum.id.seq % len(move.donors)
+        donors = move.donors[first:] + move.donors[:first]
+        if not self._read_addresses():
+            # This rank fetches without slices, and would take the first donor that answers.
+            donors = donors[:1]
+        return msgspec.structs.replace(move, source=donors[0], donors=donors)
 
     def fetch(self, transfer: Transfer, arrival: Arrival) -> Fetching:
         """Return a fetch of the whole state from donors that wait."""

@@ -36,12 +36,12 @@ class Sweep:
 
     def record(self, pieces: Pieces) -> None:
         """Add the chunks of one step's fetch, which has stopped."""
-        if pieces.fetched:
-            # Not every fetched chunk counts as done. If a weight's chunk has arrived without its
-            # optimizer state, the next update can make that chunk wrong again.
-            self.fetched.update(map(pieces.name_of, pieces.fetched_that_count_as_done()))
+        # Not every fetched chunk counts as done. It may be unchecked. Or a weight's chunk may have
+        # arrived without its optimizer state, so that the next update makes it wrong again.
+        done = pieces.fetched_that_count_as_done() if pieces.fetched else set()
+        self.fetched.update(map(pieces.name_of, done))
         self.equal.update(map(pieces.name_of, pieces.equal))
-        self.idle_steps = 0 if pieces.equal or pieces.fetched else self.idle_steps + 1
+        self.idle_steps = 0 if pieces.equal or done else self.idle_steps + 1
 
     @property
     def is_stalled(self) -> bool:
