@@ -1,5 +1,6 @@
 """Members meet at a hosted store; and the one private hook of torch's autograd."""
 
+import contextlib
 import socket
 import struct
 import threading
@@ -239,3 +240,11 @@ def test_a_backward_callback_runs_once_after_all_gradients_and_its_error_comes_o
         (weight * other).sum().backward()  # type: ignore[no-untyped-call]
     with pytest.raises(RuntimeError):
         queue_backward_callback(fail)
+
+
+def test_a_board_keeps_its_values_in_order_for_members_that_come_later(hosted: HostedStore) -> None:
+    with contextlib.closing(client_of(hosted)) as early:
+        assert early.post("board", [b"a", b""], 0, DEADLINE_S) == [b"a", b""]
+    with contextlib.closing(client_of(hosted)) as late:
+        assert late.post("board", [b"b"], 1, DEADLINE_S) == [b"", b"b"]
+        assert late.post("another", [], 0, DEADLINE_S) == []

@@ -1,5 +1,6 @@
 """A Checkpointer copies its state from an emulated GPU."""
 
+import contextlib
 import os
 
 import pytest
@@ -42,15 +43,26 @@ def test_training_waits_once_for_the_copy_and_may_then_change_the_state(tmp_path
     assert_equal({name: tensor.cpu() for name, tensor in state.items()}, wanted)
 
 
-def train_on_gpu(_, group, folder):
-    torch.cuda.set_device(int(os.environ["RANK"]))
-    with es.Manager(backend="nccl") as manager:
+class NoMemoryForChecksums(torch.overrides.TorchFunctionMode):
+    def __torch_function__(self, function, types, args=(), kwargs=None):
+        if function is torch.Tensor.mul and args[0].is_cuda and args[0].dtype == torch.int32:
+            raise torch.OutOfMemoryError
+        return function(*args, **(kwargs or {}))
+
+
+def train_on_gpu(_, group, folder, full_gpu):
+    rank = int(os.environ["RANK"])
+    torch.cuda.set_device(rank)
+    memory = NoMemoryForChecksums() if rank == full_gpu else contextlib.nullcontext()
+    with es.Manager(backend="nccl") as manager, memory:
         return train(manager, group, folder, device="cuda")
 
 
-def test_each_of_two_gpus_saves_half_of_the_state_and_what_is_its_own(tmp_path):
+@pytest.mark.parametrize("full_gpu", [None, 1])
+def test_each_of_two_gpus_saves_half_of_the_state_and_what_is_its_own(tmp_path, full_gpu):
     def run():
-        return run_groups(1, train_on_gpu, tmp_path, on=Processes(ranks=2, has_manager=False))
+        on = Processes(ranks=2, has_manager=False)
+        return run_groups(1, train_on_gpu, tmp_path, full_gpu, on=on)
 
     states = run()
     assert states_by_rank(tmp_path) == pytest.approx([0.5, 0.5], abs=0.05)

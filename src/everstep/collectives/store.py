@@ -3,7 +3,7 @@
 This small server does for Everstep's process groups what torch's TCPStore does for the script's
 own, but it has its own protocol, so neither can serve the other's clients.
 
-It offers one operation, an all-gather or *gathering*: each member sends some bytes under a key,
+Its main operation is an all-gather or *gathering*: each member sends some bytes under a key,
 and gets everybody's. Building a group needs no more than that, in one round trip.
 
 torch's TCPStore is not suitable here. Both ends of each connection do a reverse DNS lookup of the
@@ -18,6 +18,12 @@ keys that it will use. Then both sides send frames (net/frames.py):
              Left(rank)                       if a member disconnects while it waits for Gathered
     member   AskMissing(key)
     store    Missing(ranks)                   the ranks that have not sent a value yet
+
+The ranks of a group also have *boards*, for values at which they cannot wait for each other. A
+board keeps the values in the order of their arrival, even after their senders have disconnected.
+
+    member   Post(key, values, start)         appends the values, if there are any
+    store    Gathered(values)                 at once: the board's values from index `start` on
 """
 
 import contextlib
@@ -49,6 +55,9 @@ HELD_BYTES_MAX = REPLY_BYTES_MAX
 GATHERINGS_MAX = 32 * 1024
 # How many failed gatherings the store remembers, so that a late member learns which rank left.
 FAILED_GATHERINGS_KEPT = 256
+# A group uses one board for each checkpoint, and at most two values on it for each rank.
+BOARDS_KEPT = 4
+BOARD_VALUES_MAX = 2 * MEMBERS_MAX
 CLOSE_TIMEOUT_S = 5.0
 # Both ends sign this word in the handshake, so a proof for another kind of connection fails here.
 PURPOSE = "store"
@@ -69,6 +78,12 @@ class AskMissing(msgspec.Struct, frozen=True, tag="ask-missing"):
     key: str
 
 
+class Post(msgspec.Struct, frozen=True, tag="post"):
+    key: str
+    values: list[bytes]
+    start: int
+
+
 class Gathered(msgspec.Struct, frozen=True, tag="gathered"):
     values: list[bytes]
 
@@ -81,7 +96,7 @@ class Missing(msgspec.Struct, frozen=True, tag="missing"):
     ranks: list[int]
 
 
-Request = Bring | AskMissing
+Request = Bring | AskMissing | Post
 Reply = Gathered | Left | Missing
 
 _request_decoder: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(Request)
@@ -141,6 +156,7 @@ class _Gatherings:
         # Maps the key of each failed gathering to the rank whose leaving made it fail.
         self._failed: OrderedDict[str, int] = OrderedDict()
         self._held_bytes = 0
+        self._boards: OrderedDict[str, list[bytes]] = OrderedDict()
 
     def serve(self, stop: socket.socket) -> None:
         with stop:
@@ -159,6 +175,8 @@ class _Gatherings:
             raise IllegalFrame("the key does not begin with this member's prefix")
         if isinstance(message, Bring):
             self._add_value(connection, message)
+        elif isinstance(message, Post):
+            self._post(connection, message)
         else:
             self.server.send(connection, frame(Missing(self._missing_ranks(message.key))))
 
@@ -172,6 +190,15 @@ class _Gatherings:
                 self._failed.popitem(last=False)
             self._finish(key, Left(rank))
         del self._awaited_keys[connection]
+
+    def _post(self, member: Connection, request: Post) -> None:
+        board = self._boards.get(request.key, []) + request.values
+        if len(board) > BOARD_VALUES_MAX or sum(map(len, board)) > HELD_BYTES_MAX // BOARDS_KEPT:
+            raise IllegalFrame("the board is full")
+        self._boards[request.key] = board
+        if len(self._boards) > BOARDS_KEPT:
+            self._boards.popitem(last=False)
+        self.server.send(member, frame(Gathered(board[request.start :])))
 
     def _missing_ranks(self, key: str) -> list[int]:
         gathering = self._gatherings.get(key)
@@ -270,11 +297,23 @@ class StoreClient:
             raise PeerLost(f"rank {reply.rank} left while the group was being built", reply.rank)
         if not isinstance(reply, Gathered) or len(reply.values) != size:
             raise PeerLost("the store's reply does not match the request")
+        return [self._unseal(f"{key} {rank}/{size}", it) for rank, it in enumerate(reply.values)]
+
+    def post(self, key: str, values: list[bytes], start: int, timeout_s: float) -> list[bytes]:
+        """Append `values` to a board, and return that board's values from index `start` on.
+
+        Raise TimeoutError after `timeout_s`, and PeerLost if the store is gone.
+        """
+        deadline = time.monotonic() + timeout_s
+        self._send(Post(key, [seal(self._token, key, it) for it in values], start), deadline)
+        reply = self._receive(deadline)
+        if not isinstance(reply, Gathered):
+            raise PeerLost("the store's reply does not match the request")
+        return [self._unseal(key, it) for it in reply.values]
+
+    def _unseal(self, label: str, sealed: bytes) -> bytes:
         try:
-            return [
-                unseal(self._token, f"{key} {rank}/{size}", sealed)
-                for rank, sealed in enumerate(reply.values)
-            ]
+            return unseal(self._token, label, sealed)
         except NotProven as error:
             raise PeerLost(f"the store sent a value with a wrong signature: {error}") from None
 

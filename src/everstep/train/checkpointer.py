@@ -22,6 +22,7 @@ from pathlib import Path
 import msgspec
 
 from everstep.core.types import Lineage
+from everstep.engine.member.rank_exchange import Posted
 from everstep.engine.member.runtime import WAIT_SLICE_S
 from everstep.engine.rescue.committed_state import NotCommitted
 from everstep.engine.state.live_state import Checkpoints, Election, Reading
@@ -416,15 +417,14 @@ class Checkpointer(Checkpoints):
     def _begin_regular_save(self, state: Mapping[str, object], *, is_last: bool) -> None:
         assert self._step_to_save is not None
         assert self._writer is not None
-        # At the job's end the ranks are no longer connected, and copy only one tensor at a time.
-        exchange = None if is_last else self._exchange_for(self._writer, self._step_to_save)
+        exchange = self._exchange_for(self._writer, self._step_to_save, is_last=is_last)
         copy = StateCopy(
             state, self._engine.registry, self._rank, is_last=is_last, exchange=exchange
         )
         self._begin_save(self._writer, self._step_to_save, copy, is_last=is_last)
 
     def _exchange_for(
-        self, writer: Writer, step: int, *, is_rescue: bool = False
+        self, writer: Writer, step: int, *, is_rescue: bool = False, is_last: bool = False
     ) -> Exchange | None:
         """Return how the ranks compare their tensors for this save, if they hold copies.
 
@@ -432,22 +432,14 @@ class Checkpointer(Checkpoints):
         """
         if not self._engine.rank_layout.has_copies:
             return None
+        if is_last:
+            # The ranks are no longer connected, and copy only one tensor at a time. They still
+            # need checksums, since another rank may have begun this save as a periodic one.
+            return lambda _: Posted()
         rank_exchange = self._engine.live_state.rank_exchange
         assert rank_exchange is not None
-
-        def exchange(value: bytes) -> list[bytes] | None:
-            name = f"slices {writer.name} {step}"
-            values = rank_exchange.try_exchange(name, value, is_rescue=is_rescue)
-            if values is None:
-                self._warn_on_rank_0(
-                    "the ranks have not come to the checkpoint of step %d together, so each copies "
-                    "the whole state into host memory. If one rank has work of its own between "
-                    "two steps, call torch.distributed.barrier() after it",
-                    step,
-                )
-            return values
-
-        return exchange
+        name = f"slices {writer.name} {step}"
+        return functools.partial(rank_exchange.post, name, is_rescue=is_rescue)
 
     def _begin_save(self, writer: Writer, step: int, copy: StateCopy, *, is_last: bool) -> None:
         # The previous save may still run, for example when the job ends. The new save then gets the

@@ -3,10 +3,10 @@
 import collections
 import copy
 import os
+import threading
 
 import pytest
 import torch
-import torch.distributed as dist
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 import everstep as es
@@ -16,8 +16,11 @@ from tests.kit.loop import make_step
 from tests.support.waiting import wait_until
 
 
-def train(manager, group, folder, event="", device="cpu"):
-    """Save step 2, or resume from it. Return the state of that step."""
+def train(manager, group, folder, event="", device="cpu", turns=None):
+    """Save step 2, or resume from it. Return the state of that step.
+
+    With `turns`, a rank comes to the save only when all ranks with a lower turn have made their copies.
+    """
     rank = int(os.environ.get("RANK", "0"))
     net = torch.nn.Sequential(*(torch.nn.Linear(200, 200) for _ in range(4))).to(device)
     model = es.DistributedDataParallel(manager, net, ranks="copies")
@@ -28,17 +31,15 @@ def train(manager, group, folder, event="", device="cpu"):
     es.Checkpointer(manager, folder, every_steps=100 if event == "rescue" else 2)
     while manager.current_step() < 2:
         make_step(model, optimizer, torch.randn(2, 200).to(device))
-        own["seen"] += rank
+        own["seen"] += min(rank, 1)
         # An optimizer may keep something else on each rank, although the weights are copies.
         adam.state[net[0].bias]["residual"] = torch.full((200,), float(rank), device=device)
     if event == "nan":
         for layer in net:
             layer.weight.data[0, 0] = torch.nan
-    if event == "rank 0 first" and rank == 1:
-        dist.barrier()
+    if turns:
+        wait_for_turn(folder, turns, rank)
     manager.start_step()
-    if event == "rank 0 first" and rank == 0:
-        dist.barrier()
     if event == "rescue":
         manager.drain()
 
@@ -52,6 +53,22 @@ def train(manager, group, folder, event="", device="cpu"):
     moments = [{key: it.cpu() for key, it in adam.state[p].items()} for p in net.parameters()]
     weights = {name: weight.cpu() for name, weight in net.state_dict().items()}
     return copy.deepcopy({"model": weights, "moments": moments, "own": own})
+
+
+def wait_for_turn(folder, turns, rank):
+    earlier = sum(turn < turns[rank] for turn in turns)
+    wait_until(lambda: len(list(folder.glob("copied-*"))) >= earlier, 20)
+
+    def is_writing():
+        return any(it.name.startswith("everstep-checkpoint") for it in threading.enumerate())
+
+    def tell():
+        wait_until(is_writing, 20)
+        (folder / f"copied-{rank}").touch()
+
+    # The script cannot tell this, since after the copy `start_step` waits for rank 0.
+    if turns[rank] < max(turns):
+        threading.Thread(target=tell, daemon=True).start()
 
 
 def assert_equal(state, other):
@@ -94,13 +111,25 @@ def test_nan_is_found_in_the_slice_of_any_rank(tmp_path):
     assert all(f"model.{layer}.weight" in proof.read_text() for layer in range(4))
 
 
-@pytest.mark.parametrize(
-    ("event", "sizes"),
-    [("rescue", [0.5, 0.5]), pytest.param("rank 0 first", [1, 0], marks=pytest.mark.soak)],
-)
-def test_a_rescue_is_sliced_and_ranks_that_cannot_meet_save_all_the_same(tmp_path, event, sizes):
+def test_a_rescue_is_sliced(tmp_path):
     on = Processes(ranks=2, has_process_group=True)
-    states = run_groups(1, train, tmp_path, event, on=on)
+    states = run_groups(1, train, tmp_path, "rescue", on=on)
+    assert states_by_rank(tmp_path) == pytest.approx([0.5, 0.5], abs=0.06)
+    assert_equal(run_groups(1, train, tmp_path, on=on), states)
+
+
+@pytest.mark.parametrize(
+    ("turns", "sizes"),
+    [
+        ([1, 0, 0], [0, 0.5, 0.5]),
+        pytest.param([0, 1, 1], [1, 0, 0], marks=pytest.mark.soak),
+        pytest.param([2, 1, 0], [0, 0, 1], marks=pytest.mark.soak),
+    ],
+    ids=["rank 0 last", "rank 0 first", "one by one"],
+)
+def test_ranks_go_on_without_a_late_one_which_relies_on_their_copies(tmp_path, turns, sizes):
+    on = Processes(ranks=3)
+    states = run_groups(1, train, tmp_path, "", "cpu", turns, on=on)
     assert states_by_rank(tmp_path) == pytest.approx(sizes, abs=0.06)
     assert_equal(run_groups(1, train, tmp_path, on=on), states)
 

@@ -1,22 +1,34 @@
 """Lets the ranks of a replica group agree on a checkpoint, without torch.distributed."""
 
 import contextlib
-import select
+import dataclasses
 import time
 
-import torch.distributed as dist
+import msgspec
 
+from everstep.collectives.store import StoreClient
 from everstep.engine.member.runtime import MemberRuntime
-from everstep.errors import EverstepError, GroupDrained, GroupFailed, StepInterrupted
+from everstep.errors import GroupDrained, GroupFailed, PeerLost, StepInterrupted
 
 # The wait has no limit: one rank may read its part of a checkpoint for much longer than another.
 WARN_AFTER_S = 30.0
-# In `try_exchange`, a rank waits this long for one that may be validating or exporting the model.
-PATIENCE_S = 1800.0
-# It waits only this long where the other rank may never come, or may be waiting for this one. That
-# is half of the shortest time after which a rank counts as hung.
-BRIEF_PATIENCE_S = 5.0
-_POLL_MS = 50
+# In `post`, a rank waits this long for the others, whose scripts may be waiting for this one. It
+# covers the skew of ranks that run the same code, and need not grow with the length of a step.
+PATIENCE_S = 2.0
+_STORE_TIMEOUT_S = 5.0
+_POLL_S = 0.01
+# A rank posts this when it stops waiting. Ranks that post after it are late.
+_TIME_IS_UP = b""
+
+
+@dataclasses.dataclass(frozen=True)
+class Posted:
+    """The values that the ranks have posted so far, by rank, and in the order of their arrival."""
+
+    # All ranks see the same ranks as punctual.
+    punctual: dict[int, bytes] = dataclasses.field(default_factory=dict)
+    late: dict[int, bytes] = dataclasses.field(default_factory=dict)
+    are_all_punctual: bool = False
 
 
 class RankExchange:
@@ -75,38 +87,44 @@ class RankExchange:
                 raise GroupDrained from None
             raise
 
-    def try_exchange(self, name: str, value: bytes, *, is_rescue: bool) -> list[bytes] | None:
-        """Return the `value` of every rank, or None if one does not come in time.
+    def post(self, name: str, value: bytes, *, is_rescue: bool) -> Posted:
+        """Show `value` to the other ranks, whenever they come, and wait briefly for theirs.
 
-        One rank may get None while the others get the values. The training thread calls this, or
-        with `is_rescue` the rescue thread. Raises GroupFailed if a rank is known to be lost.
+        If the store fails, the result is empty, although the others may have seen `value`. The
+        training thread calls this, or with `is_rescue` the rescue thread.
         """
         runtime = self._runtime
         assert runtime.siblings is not None
-        began_at = time.monotonic()
         try:
             with (
                 contextlib.nullcontext() if is_rescue else runtime.waiting(),
                 contextlib.closing(runtime.siblings.connect(name)) as client,
             ):
-                client.bring(name, runtime.group_rank, runtime.group_size, value, BRIEF_PATIENCE_S)
-                poll = select.poll()
-                poll.register(client.fileno(), select.POLLIN)
-                while not poll.poll(_POLL_MS):
-                    runtime.check()
-                    if time.monotonic() - began_at > self._patience_s(is_rescue=is_rescue):
-                        return None
-                return client.take(name, runtime.group_size, BRIEF_PATIENCE_S)
-        except GroupFailed:
-            raise
-        except (EverstepError, TimeoutError):
-            return None
+                board = self._post_and_wait(client, name, value)
+        except (PeerLost, TimeoutError) as error:
+            text = (
+                "this rank copies its whole state for a checkpoint, as rank 0 does not answer: %s"
+            )
+            runtime.log.warning(text, str(error))
+            return Posted()
+        punctual = board.index(_TIME_IS_UP) if _TIME_IS_UP in board else len(board)
+        entries = [msgspec.msgpack.decode(it) for it in board if it != _TIME_IS_UP]
+        return Posted(
+            punctual=dict(entries[:punctual]),
+            late=dict(entries[punctual:]),
+            are_all_punctual=punctual == runtime.group_size,
+        )
 
-    def _patience_s(self, *, is_rescue: bool) -> float:
-        departure = self._runtime.replica.departure
-        is_ending = departure.has_left or departure.has_some_script_ended
-        # With a process group, the other rank may be in a collective of the script's own.
-        return BRIEF_PATIENCE_S if is_rescue or is_ending or dist.is_initialized() else PATIENCE_S
+    def _post_and_wait(self, client: StoreClient, name: str, value: bytes) -> list[bytes]:
+        """Return the board, once it shows which ranks are punctual."""
+        entry = msgspec.msgpack.encode((self._runtime.group_rank, value))
+        board = client.post(name, [entry], 0, _STORE_TIMEOUT_S)
+        deadline = time.monotonic() + PATIENCE_S
+        while len(board) < self._runtime.group_size and _TIME_IS_UP not in board:
+            time.sleep(_POLL_S)
+            values = [_TIME_IS_UP] if time.monotonic() >= deadline else []
+            board += client.post(name, values, len(board), _STORE_TIMEOUT_S)
+        return board
 
 
 class _Interrupted(Exception):

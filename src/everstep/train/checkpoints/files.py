@@ -98,7 +98,8 @@ class Intent(msgspec.Struct, frozen=True):
     job: str
     tensors: dict[str, str]
     history: str = ""
-    # The rank that writes each tensor of the slices (slices.py). Those are not among `tensors`.
+    # These two are rank 0's Division (slices.py). A tensor with a checksum is not among `tensors`.
+    checksums: dict[str, bytes] = {}
     writers: dict[str, int] = {}
 
 

@@ -98,7 +98,12 @@ class Saving:
         try:
             self._written.append(files.intent_name(writer.name))
             intent = Intent(
-                files.VERSION, self._job, digests, writer.ownership.history, self._copy.writers
+                files.VERSION,
+                self._job,
+                digests,
+                writer.ownership.history,
+                checksums=self._copy.division.checksums,
+                writers=self._copy.division.writers,
             )
             self._put(files.intent_name(writer.name), intent)
             wait_for_previous()
@@ -232,17 +237,7 @@ class Saving:
         try:
             intent = self._poll(self._find_intent)
             self._job = intent.job
-            # Rank 0 writes each unsharded tensor outside of the slices. This rank writes it too, as
-            # `rankN.NAME`, only if its values differ.
-            for path, digest in digests.items():
-                if path in intent.writers:
-                    # The ranks have divided their tensors just as this one gave up waiting.
-                    if intent.writers[path] != writer.rank:
-                        self._copy.skip_duplicate(path)
-                elif intent.tensors.get(path) == digest:
-                    self._copy.skip_duplicate(path)
-                else:
-                    self._copy.rename_for_rank(path)
+            self._copy.compare_with_rank_0(intent, digests)
             self._put(receipt_name, self._write_data())
         except StorageFailed as error:
             with contextlib.suppress(StorageFailed):

@@ -9,7 +9,8 @@ resumes with more ranks than it was saved with, the additional ranks read rank 0
 
 A tensor that is not sharded is stored under its name, with rank 0's values. If rank 1 has other
 values, they are stored under `rank1.NAME`, and likewise for the other ranks. A tensor that is equal
-on all ranks may lie in the file of any of them (slices.py).
+on several ranks is stored once, in the file of any of them (slices.py). So rank 2's tree may refer
+to `rank1.NAME`.
 """
 
 import dataclasses
@@ -41,10 +42,10 @@ from everstep.recovery.manifest import (
 from everstep.recovery.sharded import Meshes, is_sharded, local_of
 from everstep.recovery.snapshot import memory_of
 from everstep.train.checkpoints import dcp_format
-from everstep.train.checkpoints.files import Shard, newer_version
+from everstep.train.checkpoints.files import Intent, Shard, newer_version
 from everstep.train.checkpoints.finite import is_finite, weights_among
 from everstep.train.checkpoints.host_copies import HostValues, copy_later, copy_now
-from everstep.train.checkpoints.slices import Exchange, choose_writers
+from everstep.train.checkpoints.slices import Division, Exchange, divide
 from everstep.train.checkpoints.storage import GivenUp
 
 # The version of the trees on disk. Raise it only together with code that reads the older versions.
@@ -78,7 +79,7 @@ class StateCopy:
     Normally all tensors are copied at once. With `is_last` the state will not change any more, so
     each is copied only when it is written. Raises ConfigError for a value that cannot be saved.
 
-    With an `exchange`, this rank copies only its slice of the tensors that all ranks share.
+    With an `exchange`, this rank copies only its slice of the tensors that ranks share.
     """
 
     def __init__(
@@ -93,22 +94,21 @@ class StateCopy:
         self._rank = rank
         self._tree, tensors = flatten(state)
         self._tensors = {path: _described(tensor) for path, tensor in tensors.items()}
-        writers = {} if exchange is None else choose_writers(state, tensors, exchange)
-        self.writers = writers or {}
+        self.division = Division() if exchange is None else divide(state, tensors, exchange)
         own = {
             path: local_of(dcp_format.storable(tensor))
             for path, tensor in tensors.items()
-            if _is_written_here(tensor) and self.writers.get(path, rank) == rank
+            if _is_written_here(tensor) and self.division.writers.get(path, rank) == rank
         }
-        # Ranks that have not met copy far more than usual, which must not stay pinned for good.
+        # A slice that is larger than usual must not stay pinned for good.
         self._values: dict[str, HostValues] = (
-            copy_later(own) if is_last else copy_now(own, may_pin=writers is not None)
+            copy_later(own) if is_last else copy_now(own, may_pin=not self.division.is_uneven)
         )
         self._weights = weights_among(tensors, registry)
         # The paths of the weights that `contents` has yielded, and that are not finite.
         self.nonfinite: set[str] = set()
         # A tensor's *path* is its place in the state, such as "model.weight". It is stored under
-        # that name, unless `rename_for_rank` gives it another.
+        # that name, unless `compare_with_rank_0` gives it another.
         self._names = {path: path for path in tensors}
         self.size = len(self._tree) + sum(local_of(tensor).nbytes for tensor in tensors.values())
         # The weights are worth saving even so, and the limits for peers do not apply to files.
@@ -119,23 +119,29 @@ class StateCopy:
         self.key_paths: dict[str, dcp_format.KeyPath] = {}
 
     def digests(self) -> Iterator[tuple[str, str]]:
-        """Yield a digest of each tensor that is neither sharded nor in a slice, with its path."""
+        """Yield a digest of each tensor that is not sharded and has no checksum, with its path."""
         for path, local in self._tensors.items():
             read = self._values.get(path)
-            if read is not None and not local.is_sharded and path not in self.writers:
+            if read is not None and not local.is_sharded and path not in self.division.checksums:
                 digest = xxhash.xxh3_128(repr(local.shard).encode())
                 values = read()
                 if values.numel():
                     digest.update(memory_of(as_bytes(values)))
                 yield path, digest.hexdigest()
 
-    def skip_duplicate(self, path: str) -> None:
-        """Do not write this tensor, because another rank writes the same values."""
-        self._values.pop(path, None)
-
-    def rename_for_rank(self, path: str) -> None:
-        """Write this tensor under a name of this rank's own, because rank 0 has other values."""
-        self._names[path] = f"rank{self._rank}.{path}"
+    def compare_with_rank_0(self, intent: Intent, digests: Mapping[str, str]) -> None:
+        """Rename the tensors that differ from rank 0's, and drop those that another rank writes."""
+        own = {**digests, **self.division.checksums}
+        of_rank_0 = {**intent.tensors, **intent.checksums}
+        for path, value in own.items():
+            if of_rank_0.get(path) == value:
+                writer = intent.writers.get(path, 0)
+            else:
+                # The writer has this rank's values, so it chooses the same name.
+                writer = self.division.writers.get(path, self._rank)
+                self._names[path] = f"rank{writer}.{path}"
+            if writer != self._rank:
+                self._values.pop(path, None)
 
     def contents(self) -> Iterator[tuple[str, Shard | None, torch.Tensor | bytes]]:
         """Yield what this rank writes: each value with its name."""
