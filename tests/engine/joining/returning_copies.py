@@ -9,6 +9,7 @@ import signal
 import torch
 from torch import nn
 
+from everstep.train.manager import engine_of
 from tests.kit.loop import make_step, wrap
 
 # Each weight is large enough to share no chunk with what a rank has of its own.
@@ -70,5 +71,15 @@ def loses_a_donor(run, mark, fatal_offer):
             except FileExistsError:
                 return
             os.kill(os.getpid(), signal.SIGKILL)
+
+    return train(run, on_save=on_save)
+
+
+def has_a_deaf_donor(run, deaf_group):
+    """Rank 1 of this group trains on, but refuses the connections of joiners."""
+
+    def on_save():
+        if run.life.steps and run.group == deaf_group and os.environ["RANK"] == "1":
+            engine_of(run.manager, "test").participant.session.runtime.transport.close()
 
     return train(run, on_save=on_save)

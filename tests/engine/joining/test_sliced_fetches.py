@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.engine.joining.returning_copies import loses_a_donor, train
+from tests.engine.joining.returning_copies import has_a_deaf_donor, loses_a_donor, train
 from tests.kit.groups import Processes
 from tests.kit.loop import assert_same_weights
 from tests.kit.returns import with_a_return
@@ -26,4 +26,13 @@ def test_it_gets_in_although_a_donor_dies(tmp_path, join, fatal_offer):
     assert mark.exists()
     assert len(lives) == 6
     max(lives, key=lambda life: len(life.steps)).assert_lost_no_step()
+    assert_same_weights([life.seen.weights for life in lives])
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("deaf_group", [0, 2])
+def test_it_gets_in_although_one_rank_can_never_reach_a_donor(deaf_group):
+    on = Processes(ranks=2)
+    lives = with_a_return(has_a_deaf_donor, deaf_group, groups=3, on=on, join="wait")
+    lives[0].assert_lost_no_step()
     assert_same_weights([life.seen.weights for life in lives])

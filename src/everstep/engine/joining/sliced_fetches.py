@@ -8,6 +8,7 @@ import contextlib
 from collections.abc import Callable
 
 import msgspec
+import xxhash
 
 from everstep.collectives.store import StoreClient
 from everstep.core.member.moves import Recover
@@ -65,11 +66,12 @@ class SlicedFetches:
     def choose_primary(self, move: Recover) -> Recover:
         """Put the donor first whose state all ranks take, if they hold copies.
 
-        The donors take turns from quorum to quorum, so that a broken one does not fail every try.
+        Each quorum draws it anew, so that a broken donor does not fail every try. Taking turns
+        would not do, since this group may be in only every second quorum.
         """
         if type(self._runtime.transport) is not HttpTransport or not self._may_hold_copies():
             return move
-        first = move.quorum.id.seq % len(move.donors)
+        first = xxhash.xxh3_64_intdigest(str(move.quorum.id).encode()) % len(move.donors)
         donors = move.donors[first:] + move.donors[:first]
         if not self._read_addresses():
             # This rank fetches without slices, and would take the first donor that answers.
