@@ -171,7 +171,7 @@ compat: ## the tests on each of COMPAT_PYTHONS that is installed (pythonX.Y, or 
 	if [ -n "$$failed" ]; then echo "error: the tests failed on Python$$failed" >&2; exit 1; fi; \
 	echo "== the tests pass on Python$$ran"
 
-BENCHES := steady_state step_calls checkpoints comparison sharded recovery live_recovery failures failover lighthouse rendezvous restart monitor step_watch inprocess
+BENCHES := steady_state node_cost step_calls checkpoints comparison sharded recovery live_recovery failures failover lighthouse rendezvous restart monitor step_watch inprocess
 bench: $(STAMP) ## measure the tables of docs/benchmarks.md again; `make bench-rival` beside torchft
 	@for bench in $(BENCHES); do echo "== bench/$$bench.py"; $(PY) bench/$$bench.py; done
 	@echo "== python -m tests.simulator --groups 100000"; $(PY) -m tests.simulator --groups 100000
@@ -187,7 +187,7 @@ bench-venv: .venv-bench/.installed ## create .venv-bench, with torchft beside Ev
 	touch $@
 
 bench-rival: bench-venv ## the benchmarks that have a rival, beside it in the same run
-	@for bench in steady_state recovery live_recovery; do echo "== bench/$$bench.py"; .venv-bench/bin/python bench/$$bench.py --with torchft; done
+	@for bench in steady_state node_cost recovery live_recovery; do echo "== bench/$$bench.py"; .venv-bench/bin/python bench/$$bench.py --with torchft; done
 
 # `make campaign CAMPAIGN="--failures 15 --model tiny --rivals"` is a short one; --help lists the options.
 CAMPAIGN ?=

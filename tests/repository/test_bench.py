@@ -61,6 +61,17 @@ def test_steady_state_pairs_plain_ddp_and_everstep(run: Run, ranks: str) -> None
 
 
 @pytest.mark.soak
+def test_node_cost_counts_the_memory_and_the_bytes_of_each_case(run: Run) -> None:
+    rows = run("bench/node_cost.py", "--ranks", "2", "--layers", "8")["rows"]
+    ours = {row["case"]: row for row in rows if row["contender"] == "everstep"}
+    sent = {"copies": 1, "copies-bf16": 0.5, "fsdp-bf16": 0.5, "diloco": 1, "diloco-8bit": 0.25}
+    assert {case: ours[case]["between"] for case in sent} == pytest.approx(sent, abs=0.02)
+    assert ours["frozen"]["peak"] < 1.5
+    assert 0.5 < ours["checkpoint"]["saved"] < 1.5
+    assert ours["return"]["fetched"] == pytest.approx(1, abs=0.05)
+
+
+@pytest.mark.soak
 def test_sharded_pairs_hsdp_and_everstep_and_times_a_kill(run: Run) -> None:
     found = run("bench/sharded.py", "--blocks", "2", "--steps", "2", "--kills", "1")
     assert all(len(found[key]) == 3 for key in ("everstep_ms", "hsdp_ms", "ratio", "kill_costs_ms"))

@@ -1,0 +1,328 @@
+"""The memory and the traffic of two groups of 1, 2 or 4 ranks, beside torch's wrappers and torchft.
+
+    python bench/node_cost.py [--ranks 1 2 4] [--layers 51] [--only copies ...] [--with torchft] [--json]
+
+The model has layers of 4 MiB, and trains with fused AdamW. Each row is a job of its own:
+
+    peak       the most memory that a rank has held in a steady step, in sizes of the model
+    between    what a group receives from the other in a step, in sizes of the model
+    late       what a rank receives between its last gradient and the update, and how long that takes
+    saved      the host memory that all ranks together need for a checkpoint, in sizes of the state
+    fetched    what a group sends to one that returns, in sizes of the state
+
+Only the case `overlap` has `late`. Its backward pass sleeps, as if a GPU computed. steady_state.py
+and sharded.py measure the time of a whole step.
+"""
+
+import argparse
+import concurrent.futures
+import contextlib
+import dataclasses
+import json
+import multiprocessing
+import statistics
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+
+import everstep as es
+
+sys.path.insert(0, str(Path(__file__).parent))
+
+from rivals import rival
+from workers.counters import PeakMemory, between_groups, count_served, received_bytes
+
+GROUPS = 2
+WIDTH = 1024
+LAYER_BYTES = 4 * WIDTH * WIDTH
+# torch's DDP arranges its buckets anew in its second step.
+WARM_UP_STEPS = 3
+# For each rank of a group. It is long enough for two cores to move a layer's gradients meanwhile.
+LAYER_S = 0.0125
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Case:
+    contenders: tuple[str, ...] = ("torch", "everstep")
+    # With FSDP2, a rank's activations are three times as large as its shard.
+    is_sharded: bool = False
+    # The gradients travel as bfloat16, or DiLoCo's differences in 8 bits.
+    is_compressed: bool = False
+    # The weights are buffers, and only the biases are trained.
+    is_frozen: bool = False
+    is_diloco: bool = False
+    sleeps: bool = False
+    saves: bool = False
+    # The second group comes late, and joins in this way.
+    join: str | None = None
+    steps: int = 1
+
+
+CASES = {
+    "copies": Case(contenders=("torch", "everstep", "torchft")),
+    "copies-bf16": Case(is_compressed=True),
+    "overlap": Case(sleeps=True, steps=9),
+    "fsdp": Case(is_sharded=True),
+    "fsdp-bf16": Case(is_sharded=True, is_compressed=True),
+    "frozen": Case(is_frozen=True),
+    "diloco": Case(contenders=("everstep",), is_diloco=True),
+    "diloco-8bit": Case(contenders=("everstep",), is_diloco=True, is_compressed=True),
+    "checkpoint": Case(contenders=("everstep",), saves=True),
+    "return": Case(contenders=("everstep",), join="wait"),
+    "return-along": Case(contenders=("everstep",), join="run_along"),
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class Job:
+    case: Case
+    contender: str
+    ranks: int
+    layers: int
+    lighthouse: str
+    folder: str
+
+
+# ---- one rank
+
+
+class Activations(torch.autograd.Function):
+    """Holds some bytes from the forward pass to the backward pass."""
+
+    @staticmethod
+    def forward(context: Any, x: torch.Tensor, size: int) -> torch.Tensor:
+        context.save_for_backward(torch.ones(size, dtype=torch.uint8))
+        return x.clone()
+
+    @staticmethod
+    def backward(_context: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor, None]:
+        return gradients[0], None
+
+
+class Layer(nn.Linear):
+    def __init__(self, job: Job) -> None:
+        super().__init__(WIDTH, WIDTH, bias=job.case.is_frozen)
+        self._activation_bytes = 3 * LAYER_BYTES // job.ranks if job.case.is_sharded else 0
+        if job.case.is_frozen:
+            values = self.weight.detach()
+            del self.weight
+            self.register_buffer("weight", values)
+
+    def forward(self, x: torch.Tensor) -> Any:
+        return Activations.apply(x + 0.1 * super().forward(x), self._activation_bytes)  # type: ignore[no-untyped-call]
+
+
+def make_net(job: Job) -> nn.Module:
+    torch.manual_seed(0)
+    net = nn.Sequential(*(Layer(job) for _ in range(job.layers)))
+    if job.case.is_sharded:
+        both = init_device_mesh("cpu", (GROUPS, job.ranks), mesh_dim_names=("groups", "ranks"))
+        mesh = both if job.contender == "torch" else both["ranks"]
+        dtype = torch.bfloat16 if job.case.is_compressed else None
+        for part in (*net, net):
+            fully_shard(part, mesh=mesh, mp_policy=MixedPrecisionPolicy(reduce_dtype=dtype))
+    return net
+
+
+def wrap(job: Job, net: nn.Module, adamw: Any, stack: contextlib.ExitStack) -> tuple[Any, Any]:
+    """Return the model and the optimizer as the contender's users write them."""
+    case = job.case
+    group, rank = divmod(dist.get_rank(), job.ranks)
+    options: dict[str, Any] = {"gradient_as_bucket_view": True, "forward_sync_buffers": False}
+    model: Any
+    if job.contender == "torchft":
+        import torchft
+
+        store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+        stack.callback(lambda: store)
+        its = stack.enter_context(rival.manager(job.lighthouse, group, store.port, init_sync=False))
+        return torchft.DistributedDataParallel(its, net, **options), torchft.Optimizer(its, adamw)
+    if job.contender == "torch":
+        if case.is_sharded:
+            return net, adamw
+        model = nn.parallel.DistributedDataParallel(net, **options)
+        if case.is_compressed:
+            # torch admits this hook only beside NCCL, which it tells by the hook's name.
+            model.register_comm_hook(None, lambda state, bucket: bf16_compress_hook(state, bucket))
+        return model, adamw
+
+    manager = es.Manager(
+        lighthouse=job.lighthouse,
+        replica_group_id=group,
+        replica_groups=None if case.join else GROUPS,
+        join=case.join,
+        group_rank=rank,
+        group_size=job.ranks,
+    )
+    stack.enter_context(manager)
+    if case.saves:
+        es.Checkpointer(manager, f"{job.folder}/saved", every_steps=WARM_UP_STEPS + case.steps + 1)
+    if case.is_diloco:
+        options = {"ranks": "copies", "should_quantize": case.is_compressed}
+        return net, es.DiLoCo(manager, net, adamw, sync_every=1, **options)
+    ranks = "parts" if case.is_sharded else "copies"
+    model = es.DistributedDataParallel(manager, net, ranks=ranks, **options)
+    if case.is_compressed and not case.is_sharded:
+        model.register_comm_hook(None, bf16_compress_hook)
+    return model, es.Optimizer(manager, adamw)
+
+
+def watch_late(job: Job, net: nn.Module, adamw: Any) -> list[tuple[int, float]]:
+    """Return a list that gets each step's bytes and seconds from the last gradient to the update."""
+    late = []
+    at_last_gradient = []
+
+    def note_last_gradient(_: object) -> None:
+        at_last_gradient.append((sum(received_bytes().values()), time.perf_counter()))
+
+    def note_update(*_: object) -> None:
+        received, then = at_last_gradient.pop()
+        seconds = time.perf_counter() - then
+        late.append((sum(received_bytes().values()) - received, seconds))
+
+    parameters: list[Any] = list(net.parameters())
+    for parameter in parameters:
+        parameter.register_hook(lambda _: time.sleep(LAYER_S * job.ranks))
+    parameters[0].register_hook(note_last_gradient)
+    adamw.register_step_pre_hook(note_update)
+    return late
+
+
+def make_step(model: Any, optimizer: Any) -> Any:
+    model.zero_grad() if isinstance(optimizer, es.DiLoCo) else optimizer.zero_grad()
+    model(torch.randn(2, WIDTH)).square().mean().backward()
+    return optimizer.step()
+
+
+def count_return(job: Job, net: nn.Module, adamw: Any) -> dict[str, Any]:
+    """Let the second group join once the first has a state, and return what the first has served."""
+    is_donor = dist.get_rank() < job.ranks
+    sent = count_served() if is_donor else []
+    with contextlib.ExitStack() as stack:
+        if not is_donor:
+            dist.barrier(dist.group.WORLD)
+        model, optimizer = wrap(job, net, adamw, stack)
+        if is_donor:
+            make_step(model, optimizer)
+            dist.barrier(dist.group.WORLD)
+        while make_step(model, optimizer).participants < GROUPS:
+            pass
+    return {"fetched": sum(sent)}
+
+
+def run_rank(job: Job, number: int) -> dict[str, Any]:
+    torch.set_num_threads(1)
+    meeting = f"file://{job.folder}/meeting"
+    dist.init_process_group("gloo", meeting, rank=number, world_size=GROUPS * job.ranks)
+    # What torch allocates once for its kernels does not count.
+    Layer(job)(torch.ones(2, WIDTH)).sum().backward()
+    # Counting the memory slows allocations down.
+    memory = None if job.case.sleeps or job.case.join else PeakMemory()
+    net = make_net(job)
+    torch.manual_seed(number)
+    adamw = torch.optim.AdamW(net.parameters(), lr=1e-4, fused=True)
+    if job.case.join:
+        return count_return(job, net, adamw)
+    late = watch_late(job, net, adamw) if job.case.sleeps else []
+    with contextlib.ExitStack() as stack:
+        model, optimizer = wrap(job, net, adamw, stack)
+
+        def train(steps: int) -> dict[tuple[int, int], int]:
+            for _ in range(steps):
+                make_step(model, optimizer)
+            received = received_bytes()
+            dist.barrier(dist.group.WORLD)
+            return received
+
+        before = train(WARM_UP_STEPS)
+        if memory is None:
+            train(job.case.steps)
+            return {"late": late[WARM_UP_STEPS:]}
+        memory.reset()
+        after = train(job.case.steps)
+        peak = memory.read()
+        if job.case.saves:
+            # The checkpoint of the first of these steps is copied as the second begins.
+            train(2)
+            return {"saved": memory.read() - peak}
+        received = {ports: after[ports] - before.get(ports, 0) for ports in after}
+        return {"peak": peak, "received": received}
+
+
+# ---- the table
+
+
+def measure(case: Case, contender: str, ranks: int, layers: int) -> dict[str, float]:
+    count = GROUPS * ranks
+    with contextlib.ExitStack() as stack:
+        if contender == "torchft":
+            address = stack.enter_context(rival.lighthouse(min_replicas=GROUPS))
+        else:
+            wait_s = 0.1 if case.join else 300
+            settings = es.LighthouseSettings(port=0, heartbeat_timeout_s=60, join_timeout_s=wait_s)
+            address = stack.enter_context(es.Lighthouse.in_thread(settings)).address
+        folder = stack.enter_context(tempfile.TemporaryDirectory())
+        job = Job(case, contender, ranks, layers, address, folder)
+        context = multiprocessing.get_context("forkserver")
+        with concurrent.futures.ProcessPoolExecutor(count, context) as pool:
+            results = list(pool.map(run_rank, [job] * count, range(count)))
+    size = layers * LAYER_BYTES
+    if case.saves or case.join:
+        # The state is the weights and AdamW's two moments.
+        return {key: sum(it[key] for it in results) / (3 * size) for key in results[0]}
+    if case.sleeps:
+        late_bytes, late_s = zip(*(step for it in results for step in it["late"]), strict=True)
+        return {
+            "late": statistics.median(late_bytes) / size,
+            "late_ms": 1e3 * statistics.median(late_s),
+        }
+    return {
+        "peak": max(result["peak"] for result in results) / size,
+        "between": between_groups([it["received"] for it in results], ranks) / case.steps / size,
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--ranks", type=int, nargs="+", default=[1, 2, 4])
+    parser.add_argument("--layers", type=int, default=51)
+    parser.add_argument("--only", nargs="+", choices=CASES, default=list(CASES))
+    parser.add_argument("--with", dest="rival", choices=["torchft"])
+    parser.add_argument("--json", action="store_true")
+    options = parser.parse_args()
+    # The ranks import nothing large, so that only what they allocate counts.
+    modules = ["torch._dynamo", "torch.distributed.fsdp", "everstep.train.optimizer"]
+    if options.rival:
+        rival.require()
+        modules.append("torchft")
+    multiprocessing.set_forkserver_preload(modules)
+
+    rows = []
+    for name in options.only:
+        for ranks in options.ranks:
+            for contender in CASES[name].contenders:
+                # torchft's wrapper does not average within a group.
+                if contender == "torchft" and (ranks > 1 or not options.rival):
+                    continue
+                found = measure(CASES[name], contender, ranks, options.layers)
+                rows.append({"case": name, "ranks": ranks, "contender": contender, **found})
+                if not options.json:
+                    cells = (f"{key} {value:6.3f}" for key, value in found.items())
+                    print(f"{name:12} ranks {ranks}  {contender:9}", *cells, sep="  ", flush=True)
+    if options.json:
+        print(json.dumps({"benchmark": "node_cost", "rows": rows}))
+
+
+if __name__ == "__main__":
+    main()
