@@ -270,6 +270,7 @@ def test_every_shell_command_is_one_that_this_file_knows() -> None:
         # launcher/test_launcher_documents
         r"until everstep run .* train\.py; do|case \$\? in [\d |]+\) break ;; esac|sleep \d+|done",
         r"python -m tests\.simulator --seed 7 --trace",  # below
+        r"python bench/language_model/precision\.py( --[\w-]+ \S+)*",  # test_bench
         # sim/test_rendezvous
         r"python -m tests\.simulator --rendezvous --(seeds 0:1000|nodes 10000)",
         r"torchrun --rdzv-backend=everstep .* script\.py",  # integrations
