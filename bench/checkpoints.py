@@ -5,8 +5,8 @@
 Both write the same state to a temporary folder. Times are CPU times of the whole process, so the
 speed of the disk and other work on the machine count little.
 
-A second state is a list of small dicts, and is compared with one `torch.save`. Its *stall* is the
-part of a save that the training waits for.
+The *stall* is the part of a save that the training waits for. A second state is a list of small
+dicts, and is compared with one `torch.save`.
 """
 
 import argparse
@@ -51,6 +51,28 @@ def compare(net: torch.nn.Module) -> tuple[float, float]:
     return save / torchs_save, load / torchs_load
 
 
+def stall_s(manager: es.Manager) -> float:
+    """Commit the open step. Its checkpoint is begun with the next one."""
+    manager.should_commit()
+    began_at = time.thread_time()
+    manager.start_step()
+    return time.thread_time() - began_at
+
+
+def compare_stalls(net: torch.nn.Module) -> float:
+    with tempfile.TemporaryDirectory() as folder, es.Manager() as manager:
+        manager.register("model", net)
+        es.Checkpointer(manager, folder, every_steps=1)
+        manager.start_step()
+        stall = stall_s(manager)
+    with tempfile.TemporaryDirectory() as folder:
+        began_at = time.thread_time()
+        saved = dcp.async_save({"model": net.state_dict()}, checkpoint_id=folder)
+        torchs_stall = time.thread_time() - began_at
+        saved.result()
+    return stall / torchs_stall
+
+
 def compare_small_values(count: int) -> tuple[float, float, float]:
     """Return the stall, the whole save and the load, as multiples of one `torch.save`."""
     state = {"history": [{"step": n, "loss": n / 3, "name": f"run-{n}"} for n in range(count)]}
@@ -62,11 +84,7 @@ def compare_small_values(count: int) -> tuple[float, float, float]:
             es.Checkpointer(manager, folder, every_steps=1)
             manager.start_step()
             if manager.current_step() == 0:
-                manager.should_commit()
-                # The checkpoint is begun with the next step.
-                began_at = time.thread_time()
-                manager.start_step()
-                stalls.append(time.thread_time() - began_at)
+                stalls.append(stall_s(manager))
 
     torchs_save = cpu_s(lambda: torch.save(state, io.BytesIO()))
     with tempfile.TemporaryDirectory() as folder:
@@ -90,13 +108,15 @@ def main() -> None:
     net = torch.nn.ParameterList(torch.rand(elements) for _ in range(args.tensors))
     saves, loads = zip(*(compare(net) for _ in range(args.repeats)), strict=True)
     ratios = {"save": statistics.median(saves), "load": statistics.median(loads)}
+    ratios["stall"] = statistics.median(compare_stalls(net) for _ in range(args.repeats))
     small = zip(*(compare_small_values(args.dicts) for _ in range(args.repeats)), strict=True)
     names = ("small_stall", "small_save", "small_load")
     ratios |= dict(zip(names, map(statistics.median, small), strict=True))
     if args.json:
         print(json.dumps(ratios))
     else:
-        print("of torch's CPU time: save {save:.2f}x, load {load:.2f}x".format(**ratios))
+        large = "of torch's CPU time: stall {stall:.2f}x, whole save {save:.2f}x, load {load:.2f}x"
+        print(large.format(**ratios))
         print(
             "small dicts, of one torch.save: stall {small_stall:.1f}x, whole save "
             "{small_save:.1f}x, load {small_load:.1f}x".format(**ratios)

@@ -7,11 +7,12 @@ The model has layers of 4 MiB, and trains with fused AdamW. Each row is a job of
     peak       the most memory that a rank has held in a steady step, in sizes of the model
     between    what a group receives from the other in a step, in sizes of the model
     late       what a rank receives between its last gradient and the update, and how long that takes
+    copy       how long one plain copy of a rank's slice takes, while all other ranks make one too
     saved      the host memory that all ranks together need for a checkpoint, in sizes of the state
     fetched    what a group sends to one that returns, in sizes of the state
 
-Only the case `overlap` has `late`. Its backward pass sleeps, as if a GPU computed. steady_state.py
-and sharded.py measure the time of a whole step.
+Only the case `overlap` has `late` and `copy`. Its backward pass sleeps, as if a GPU computed.
+steady_state.py and sharded.py measure the time of a whole step.
 """
 
 import argparse
@@ -197,6 +198,20 @@ def watch_late(job: Job, net: nn.Module, adamw: Any) -> list[tuple[int, float]]:
     return late
 
 
+def time_slice_copy(job: Job) -> float:
+    """Return the seconds of the one copy that Everstep can make only once the average is final."""
+    source, target = torch.ones(2, job.layers * LAYER_BYTES // job.ranks, dtype=torch.uint8)
+    times = []
+    for _ in range(job.case.steps):
+        dist.barrier(dist.group.WORLD)
+        began_at = time.perf_counter()
+        target.copy_(source)
+        # A step's vote waits for the slowest rank too.
+        dist.barrier(dist.group.WORLD)
+        times.append(time.perf_counter() - began_at)
+    return statistics.median(times)
+
+
 def make_step(model: Any, optimizer: Any) -> Any:
     model.zero_grad() if isinstance(optimizer, es.DiLoCo) else optimizer.zero_grad()
     model(torch.randn(2, WIDTH)).square().mean().backward()
@@ -246,7 +261,7 @@ def run_rank(job: Job, number: int) -> dict[str, Any]:
         before = train(WARM_UP_STEPS)
         if memory is None:
             train(job.case.steps)
-            return {"late": late[WARM_UP_STEPS:]}
+            return {"late": late[WARM_UP_STEPS:], "copy": time_slice_copy(job)}
         memory.reset()
         after = train(job.case.steps)
         peak = memory.read()
@@ -284,6 +299,7 @@ def measure(case: Case, contender: str, ranks: int, layers: int) -> dict[str, fl
         return {
             "late": statistics.median(late_bytes) / size,
             "late_ms": 1e3 * statistics.median(late_s),
+            "copy_ms": 1e3 * statistics.median(result["copy"] for result in results),
         }
     return {
         "peak": max(result["peak"] for result in results) / size,

@@ -281,5 +281,6 @@ def test_the_run_on_a_gpu_works_on_the_processor(tmp_path: Path, spawn: Spawner)
 def test_checkpoints_are_compared_with_torchs_own(run: Run) -> None:
     ratios = run("bench/checkpoints.py", "--megabytes", "1", "--dicts", "100", "--repeats", "1")
     assert ratios["small_stall"] > 0
+    assert ratios["stall"] > 0
     assert ratios["save"] > 0
     assert ratios["load"] > 0
