@@ -32,6 +32,7 @@ class Report:
     at: float
     step: int
     committed: bool
+    is_left_out: bool
     participants: int
     probe: float
     digest: str
@@ -149,7 +150,11 @@ class Job:
             steps = [r.step for r in self.reports if r.pid == pid and r.committed]
             assert steps == list(range(steps[0], steps[-1] + 1))
         excused = self._victims | self._evicted
-        lost = [r for r in self.reports if not r.committed and r.pid not in excused]
+        # The others do not wait for a newcomer whose first step is slow (rule G3b).
+        firsts = {report.pid: report for report in reversed(self.reports)}.values()
+        left_behind = [report for report in firsts if report.is_left_out]
+        aborted = [r for r in self.reports if not r.committed and r not in left_behind]
+        lost = [report for report in aborted if report.pid not in excused]
         assert lost == [], self.agent.output()
 
     def _check_that_replicas_are_equal(self) -> None:

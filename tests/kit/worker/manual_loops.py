@@ -178,6 +178,7 @@ def train(plan: "Plan", pipe: Connection) -> None:
             while pipe.poll():
                 stop_step = pipe.recv()
             found = {"committed": result.committed, "step": result.step, "why": result.why}
+            found["ran_along"] = result.ran_along
             digest = f"{digest_of(net, sgd)} {seen.item()!r} {scaler.get_scale()}"
             lineage = {"lineage": manager.lineage(), "participants": result.participants}
             pipe.send({"event": "step", **found, **lineage, "digest": digest})

@@ -470,6 +470,7 @@ class Worker:
             "step": result.step,
             "committed": result.committed,
             "why": result.why,
+            "ran_along": result.ran_along,
             "at": time.monotonic(),
         }
         lineage = commits.record(result.step) if result.committed else {}

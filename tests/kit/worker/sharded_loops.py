@@ -346,6 +346,7 @@ def train(plan: "Plan", pipe: Connection) -> None:
             while pipe.poll():
                 stop_step = pipe.recv()
             found = {"committed": result.committed, "step": result.step, "why": result.why}
+            found["ran_along"] = result.ran_along
             equal = {"lineage": manager.lineage(), "digest": digest_of(net, inner)}
             pipe.send({"event": "step", "participants": result.participants, **found, **equal})
     dist.destroy_process_group()
