@@ -132,6 +132,28 @@ def test_a_job_that_is_stopped_compares_its_weights_before_its_last_checkpoint(t
 
     with pytest.raises(es.ReplicasDiffer):
         run_groups(2, script)
+    # On a slow machine an emergency save comes before the comparison, and is doubted afterwards.
+    assert saved(tmp_path) == [] or any(tmp_path.glob("step-4/*.doubted"))
+
+
+def interrupt_once_the_weights_differ(manager, group, folder):
+    net = torch.nn.Linear(4, 2)
+    model, optimizer = wrap(manager, net)
+    es.Checkpointer(manager, folder)
+    try:
+        for step in manager.steps(10):
+            make_step(model, optimizer, torch.ones(2, 4))
+            if step == 3:
+                net.bias.detach().add_(group + int(os.environ.get("RANK", "0")))
+    except es.ReplicasDiffer:
+        raise KeyboardInterrupt from None
+
+
+@pytest.mark.parametrize(("groups", "ranks"), [(2, 1), pytest.param(1, 2, marks=pytest.mark.soak)])
+def test_no_emergency_saves_weights_that_were_found_to_differ(tmp_path, groups, ranks):
+    on = Processes(ranks=ranks, may_fail=True)
+    endings = run_groups(groups, interrupt_once_the_weights_differ, tmp_path, on=on)
+    assert "KeyboardInterrupt" in str(endings)
     assert saved(tmp_path) == []
 
 

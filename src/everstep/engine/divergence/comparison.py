@@ -89,6 +89,8 @@ class Comparison:
         self._levelled_at: int | None = None
         # The latest step at which all of this member's weights were found right.
         self._equal_at = _NO_STEP
+        # The latest step at which they were found to differ. A rescue must not save them.
+        self.differed_at = _NO_STEP
         # This member asks for a full comparison in each step, until `_equal_at` has come this far.
         self._asks_until = _NO_STEP
         # It also asks in these steps.
@@ -155,6 +157,7 @@ class Comparison:
 
     def doubt_checkpoints(self, step: int) -> None:
         """Mark the checkpoints that may hold the difference which was found here in `step`."""
+        self.differed_at = step
         if unproven := self._unproven(step):
             self._doubt(unproven)
 
@@ -375,6 +378,7 @@ class Comparison:
         self._levelled_at = state_dict["levelled_at"]
         self._first_step = None
         self._equal_at = _NO_STEP
+        self.differed_at = _NO_STEP
         self._asks_until = _NO_STEP
         self._saved_steps = []
         self._pending_digests.clear()

@@ -37,6 +37,7 @@ BETWEEN_STEPS = (
     "the script is in its own code between two steps, where its state may be half updated"
 )
 WEIGHTS_CHANGED = "the script has changed its weights since that step"
+WEIGHTS_DIFFER = "this group's weights were found to differ from another's"
 
 
 class NotCommitted(EverstepError):
@@ -90,7 +91,9 @@ class CommittedState:
             return BETWEEN_STEPS
         if mark.gpu is not None:
             torch.cuda.set_device(mark.gpu)
-        return "" if mark.fingerprint.is_unchanged() else WEIGHTS_CHANGED
+        if not mark.fingerprint.is_unchanged():
+            return WEIGHTS_CHANGED
+        return WEIGHTS_DIFFER if self._comparison.differed_at == mark.step else ""
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[dict[str, object]]:
