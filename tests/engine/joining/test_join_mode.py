@@ -12,6 +12,8 @@ from tests.kit.groups import Crash, Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
 from tests.kit.returns import DIES_AFTER, said, with_a_return
 
+# The processes are forked from a server that may have inherited a mode.
+TWO_RANKS = Processes(ranks=2, environment={"EVERSTEP_JOIN": ""})
 HINT = 'join="run_along"'
 FETCH = "fetched the weights"
 # The state of a net of this width is fetched before a group joins, if the group is to run along.
@@ -75,7 +77,7 @@ def test_a_loop_over_steps_runs_along_whatever_comes_before_it(before, caplog):
 
 
 def test_all_ranks_run_along_in_groups_that_join_before_their_loop_over_steps():
-    lives = with_a_return(over_steps, prints_the_step, join=None, on=Processes(ranks=2))
+    lives = with_a_return(over_steps, prints_the_step, join=None, on=TWO_RANKS)
     assert lives[2].steps_along == lives[3].steps_along != []
     assert_same_weights([life.seen for life in lives])
 
@@ -142,9 +144,7 @@ def dies_in_turn(manager, group, folder):
 
 
 def test_running_along_is_named_once_in_a_job_whichever_group_is_main(tmp_path):
-    # The processes are forked from a server that may have inherited a mode.
-    without_mode = Processes(ranks=2, environment={"EVERSTEP_JOIN": ""})
-    run_groups(2, dies_in_turn, tmp_path, on=without_mode)
+    run_groups(2, dies_in_turn, tmp_path, on=TWO_RANKS)
     assert (tmp_path / "log").read_text().count(HINT) == 1
 
 
