@@ -82,8 +82,11 @@ SAMPLER = Format(
         "aside": [],
         "floor": 0,
         "skipped": [],
+        "is_order_computed": False,
     },
 )
+# Release 0.3.0 would look for the position in another order, and repeat samples.
+SAMPLER_WITH_COMPUTED_ORDER = dataclasses.replace(SAMPLER, version=4)
 SHARDED_LOADER = Format(
     described_as="a ShardedLoader",
     version=3,
@@ -99,3 +102,8 @@ RNG = Format(
     # state as it is, and derives no new seed from it (rng_state.py).
     defaults={"owner": None},
 )
+
+
+def of_sampler(state: object) -> Format:
+    is_computed = isinstance(state, Mapping) and state.get("is_order_computed")
+    return SAMPLER_WITH_COMPUTED_ORDER if is_computed else SAMPLER

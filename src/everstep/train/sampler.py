@@ -53,6 +53,10 @@ _OTHER_LENGTH_WARNING = (
     "the samples trained on so far, the job is in epoch %d of the new dataset, whose samples come "
     "in a different order"
 )
+_TABLE_NOTE = (
+    "the sampler keeps the order with which an earlier release has begun this job. Each rank needs "
+    "%.1f GB for it, and twice that from the next epoch on"
+)
 
 
 class DistributedSampler(torch.utils.data.Sampler[list[int]]):
@@ -394,11 +398,16 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     # ---- the state that joiners and checkpoints get
 
     def state_dict(self) -> dict[str, object]:
-        own = {"seed": self._seed, "recent_sizes": list(self._recent_sizes)}
-        return formats.SAMPLER.write(own | self._progress.state_dict())
+        state = {
+            "seed": self._seed,
+            "is_order_computed": self._order.is_computed,
+            "recent_sizes": list(self._recent_sizes),
+            **self._progress.state_dict(),
+        }
+        return formats.of_sampler(state).write(state)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        state = formats.SAMPLER.read(state)
+        state = formats.of_sampler(state).read(state)
         if state["seed"] != self._seed:
             raise ConfigError(
                 f"this sampler has seed={self._seed}, but the state was made with "
@@ -410,6 +419,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         length = self._progress.length
         if state["length"] not in (None, length):
             log.warning(_OTHER_LENGTH_WARNING, length, state["length"], self._progress.epoch)
+        elif self._order.is_large and state["is_order_computed"] != self._order.is_computed:
+            self._order.switch(is_computed=state["is_order_computed"])
+            self._blocks.deal_again()
+            if not self._order.is_computed:
+                log.info(_TABLE_NOTE, length * torch.int64.itemsize / 1e9)
         self._blocks.progress_replaced()
         is_in_loop_over_epochs = self._epoch_count > 0
         if not is_in_loop_over_epochs:

@@ -310,7 +310,7 @@ class RankBlocks:
         self._drop_reassigned()
 
     def deal_again(self) -> None:
-        """Drop all uncommitted blocks, since an inquiry has changed who draws what."""
+        """Drop all uncommitted blocks, since it has changed who draws what."""
         self._drop_prefetched()
         self.used.clear()
         self._reduced_blocks = 0
