@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from everstep.core.messages import MembersChange, apply_change, full_list, members_diff
-from everstep.core.recovery import DONORS_MAX, RECEIVERS_MAX, Claim, plan_recovery
+from everstep.core.recovery import DONORS_MAX, FAN_OUT, RECEIVERS_MAX, Claim, plan_recovery
 from everstep.core.types import (
     LineageEntry,
     LocalProtocolError,
@@ -107,6 +107,33 @@ def test_every_joiner_gets_a_source_that_holds_the_state(holds: list[bool]) -> N
         assert all(receiver in plan.receivers_of(donor) for donor in donors)
     readers = [len(plan.receivers_of(rank)) for rank, has in enumerate(holds) if has]
     assert max(readers) <= max(RECEIVERS_MAX + DONORS_MAX, -(-len(first) // len(served)))
+
+
+@pytest.mark.parametrize(("holders", "groups"), [(1, 4), (1, 1000), (3, 10), (40, 300)])
+def test_many_joiners_form_a_shallow_tree_in_which_nobody_serves_many(holders, groups) -> None:
+    claims = [
+        Claim(genesis("h") if rank < holders else None, 0, can_relay=True) for rank in range(groups)
+    ]
+    plan = plan_recovery(claims)
+    states_sent = [0.0] * groups
+    for joiner in range(holders, groups):
+        donors = plan.donors_of(joiner)
+        for donor in donors:
+            states_sent[donor] += 1 / len(donors)
+        ancestor = joiner
+        for _ in range(groups.bit_length()):
+            ancestor = plan.source_of.get(ancestor, ancestor)
+        assert ancestor in plan.holders
+    assert max(states_sent) == pytest.approx(FAN_OUT)
+
+
+def test_no_joiner_is_a_relay_in_every_try() -> None:
+    def sources(attempt: int) -> set[int]:
+        joiners = [Claim(None, 0, can_relay=True)] * 99
+        plan = plan_recovery([Claim(genesis("h"), attempt, can_relay=True), *joiners])
+        return set(plan.source_of.values())
+
+    assert set.intersection(*map(sources, range(8))) == {0}
 
 
 def test_holders_that_disagree_are_a_bug() -> None:

@@ -10,6 +10,7 @@ from everstep.collectives.store import HostedStore
 from everstep.core.types import QuorumId
 from everstep.recovery import Arrival, Meeting, Peer, Place, Snapshot, Transfer
 from everstep.recovery.layout import flatten
+from everstep.recovery.relay import RelayedArrival
 from everstep.recovery.staging import UPLOADS_MAX
 from everstep.recovery.transports import transport_for
 from tests.engine.joining.returning_copies import train
@@ -17,6 +18,7 @@ from tests.gpu import EMULATED
 from tests.kit.groups import Processes
 from tests.kit.loop import assert_same_weights
 from tests.kit.returns import with_a_return
+from tests.recovery.wires import Running, fetching, serving
 
 pytestmark = EMULATED
 
@@ -138,3 +140,10 @@ def test_ranks_that_fetch_slices_need_no_more_of_their_gpus_than_those_that_trai
     assert_same_weights([each.weights for each in seen])
     assert sum(joiner.fetched_states for joiner in joiners) <= states_max
     assert max(joiner.gpu_peak_bytes for joiner in joiners) <= 1.01 * member.gpu_peak_bytes
+
+
+def test_a_relay_passes_on_what_has_landed_on_its_gpu(store: str) -> None:
+    theirs, own = make_state(1, has_stepped=True), make_state(2, has_stepped=False)
+    with serving() as (relay, url), Running(fetching(url)) as reader:
+        fetch("http", store, theirs, RelayedArrival(own, relay.lend, in_place=True))
+        assert_equal(reader.wait().state, theirs)

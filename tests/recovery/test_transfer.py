@@ -274,16 +274,19 @@ def test_a_reader_that_takes_nothing_is_cut_off_after_the_stall_timeout() -> Non
         wait_until(lambda: not _connections(server), DEADLINE_S)
 
 
-def test_connections_beyond_the_limit_are_turned_away() -> None:
-    with serving(Snapshot.lend(state_of())) as (server, url):
-        with contextlib.ExitStack() as joiners:
-            for _ in range(JOINERS_MAX):
-                joiners.enter_context(joining(url))
-            wait_until(lambda: len(server.list_fds()) > JOINERS_MAX, DEADLINE_S)
-            with pytest.raises(RecoveryFailed):
-                fetched(url)
-        wait_until(lambda: not _connections(server), DEADLINE_S)
-        assert_same(fetched(url), state_of())
+def test_a_joiner_beyond_the_limit_of_connections_waits_for_its_turn() -> None:
+    with serving(Snapshot.lend(state_of())) as (server, url), contextlib.ExitStack() as joiners:
+        for _ in range(JOINERS_MAX):
+            joiners.enter_context(joining(url))
+        wait_until(lambda: len(server.list_fds()) > JOINERS_MAX, DEADLINE_S)
+        answers = []
+        with (
+            Proxy(url, lambda _, data: answers.append(data) or data) as proxy,
+            Running(fetching(proxy.url, retries=0)) as running,
+        ):
+            wait_until(lambda: b" 503 " in b"".join(answers), DEADLINE_S)
+            joiners.close()
+            assert_same(running.wait().state, state_of())
 
 
 def _slow_reader(url: str, snapshot: Snapshot) -> socket.socket:

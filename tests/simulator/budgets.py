@@ -231,6 +231,8 @@ class Climate:
     heartbeat_timeout_s: float = 2.0
     link_grace_s: float = 0.02
     patience: float = 1.0  # scales the bound of I7
+    # Triggers whose points nobody has reached after this long strike no more.
+    triggers_limit_s: float = 10.0
 
     def for_many_groups(self) -> "Climate":
         """What a schedule costs grows with its heartbeats, which are nearly all that happens in these two."""
@@ -247,3 +249,11 @@ CLIMATES = (
     Climate(name="heavy", delays=Delays(compute=(1.0, 20.0), transfer=(0.5, 30.0)), patience=20.0),
 )
 SLOW_TRANSFERS = Climate(name="slow-transfers", delays=Delays(transfer=(0.1, 6.0)))
+# Heartbeats are nearly all that happens during these transfers, so they are rare here.
+LONG_TRANSFERS = Climate(
+    name="long-transfers",
+    delays=Delays(compute=(30.0, 60.0), transfer=(1200.0, 1800.0)),
+    heartbeat_timeout_s=60.0,
+    patience=200.0,
+    triggers_limit_s=7200.0,
+)

@@ -1,9 +1,11 @@
 """What must hold in every schedule (invariants I1 to I5 of the design), apart from the machines that they check."""
 
+import collections
 import dataclasses
 import hashlib
 
 from everstep.core.member.replica_state import ReplicaState
+from everstep.core.recovery import FAN_OUT
 from everstep.core.types import Lineage, MemberId, Quorum, QuorumId
 
 Batch = tuple[str, int]  # (name of a process, number of its batch)
@@ -52,6 +54,15 @@ class Offer:
     is_revoked: bool = False
 
 
+@dataclasses.dataclass
+class Arrived:
+    """The chunks that a joiner has verified. Others may read them, until it revokes that."""
+
+    quorum_id: QuorumId
+    chunks: list[Memory]
+    is_revoked: bool = False
+
+
 class Checkers:
     """Fed with every change that a member makes visible. Raises Violation."""
 
@@ -70,6 +81,7 @@ class Checkers:
         self._ends: dict[str, int] = {}
         self._members_of: dict[tuple[str, QuorumId], tuple[MemberId, ...]] = {}
         self._seen: dict[str, Quorum | None] = {}  # what was checked last
+        self._fetching_from: dict[tuple[Quorum, int], set[str]] = collections.defaultdict(set)
         self._quorum_of: dict[str, QuorumId] = {}
         self._lineage_of: dict[str, Lineage] = {}
 
@@ -180,6 +192,13 @@ class Checkers:
         known = self.weights.setdefault(lineage, weights.value)
         if known != weights.value or weights.step != lineage.step:
             raise Violation(f"R1 {process} serves {weights} for step {lineage.step}")
+
+    def fetches(self, group: str, quorum: Quorum, source: int) -> None:
+        """No member is the source of many, however many join."""
+        groups = self._fetching_from[quorum, source]
+        groups.add(group)
+        if len(groups) > FAN_OUT:
+            raise Violation(f"R6 {sorted(groups)} all have one source in quorum {quorum.id}")
 
     def changes(self, process: str, offer: Offer | None) -> None:
         if offer is not None:

@@ -257,7 +257,9 @@ class ScaleWorld:
             raise AssertionError(f"a member does not build the quorum but: {odd}")
         quorum = next(iter(builds.values())).quorum
         by_rank = sorted(builds, key=lambda link: self._members[link].rank or 0)
-        claims = tuple(builds[link].claim for link in by_rank)
+        claims = tuple(
+            msgspec.structs.replace(builds[link].claim, can_relay=True) for link in by_rank
+        )
         for link in by_rank:
             member = self._members[link]
             self._from_member(link, member.receive(BarrierEnded(quorum.id, claims), self.now))

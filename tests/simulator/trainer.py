@@ -3,6 +3,8 @@
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from everstep.core.member.learners import CatchUpStage, Setback
 from everstep.core.member.moves import Ballot, Recover, VoteCast
 from everstep.core.member.replica_events import (
@@ -20,7 +22,7 @@ from everstep.core.messages import Activity
 from everstep.core.recovery import Claim
 from everstep.core.types import NO_ROUND, Lineage, MemberId, Quorum, QuorumId
 from tests.simulator.catching_up import CatchUp, Trouble
-from tests.simulator.checkers import TORN, Batch, Memory, Offer, Unit, Violation, Weights
+from tests.simulator.checkers import TORN, Arrived, Batch, Memory, Offer, Unit, Violation, Weights
 from tests.simulator.network import RUBBISH, NoAnswer, Outcome
 from tests.simulator.party import Party
 
@@ -48,6 +50,7 @@ class Trainer(Party):
         super().__init__(world, name, replica_id, initial)
         self._settling: QuorumId | None = None  # past its own barrier; what comes of it is next
         self.offer: Offer | None = None  # while others may believe what they read here
+        self.arrived: Arrived | None = None  # of its newest fetch
         self.is_torn = False  # what it trains is neither its old state nor a new one
         self._changes = 0  # of what it trains
         self._fetch: object = None  # the newest that is complete
@@ -176,6 +179,7 @@ class Trainer(Party):
         return self.replica.departure.has_left and self._busy[0] not in ("meet", "transfer")
 
     def _build(self, quorum: Quorum, claim: Claim) -> None:
+        self._stop_relaying()
         # no notice may have ended what others wait for in the groups before
         if self.replica.round != self._round:
             self._round = self.replica.round
@@ -184,6 +188,7 @@ class Trainer(Party):
             # The others wait for this member until the Notice, as they do in NCCL.
             self._report_failure(quorum, "barrier", None)
             return
+        claim = msgspec.structs.replace(claim, can_relay=self._world.has_relays)
         self._issue(quorum, "barrier", claim, lambda values: self._built(quorum, values))
 
     def _built(self, quorum: Quorum, values: Sequence[object]) -> None:
@@ -375,7 +380,12 @@ class Trainer(Party):
         self._world.faults.reached("Fetched", self)
 
     def fail_fetch(self, move: Recover, why: str) -> None:
+        self._stop_relaying()
         self._report(CollectiveFailed(move.quorum.id, move.source, f"recovery: {why}"))
+
+    def _stop_relaying(self) -> None:
+        if self.arrived is not None:
+            self.arrived.is_revoked = True
 
     def may_overwrite(self, lineage: Lineage) -> bool:
         """As `fetching.py`: a fresh process of a group of one rank, and not at the beginning of a history."""
@@ -435,6 +445,7 @@ class Trainer(Party):
         self._changes += 1
 
     def _take(self, lineage: Lineage, weights: Weights) -> None:
+        self._stop_relaying()
         self._change()
         self.weights, self.is_torn = weights, False
         self._applied_step, self._history = lineage.step, lineage.history

@@ -36,8 +36,6 @@ WITHOUT_NOTICES_S = 2 * COLLECTIVE_TIMEOUT_S
 LEISURE_S = 0.5  # of a computation by who is far enough already, while the others come back
 
 PATH_PAUSE_S = 1.0
-# triggers that were asked for and whose points nobody reached by then strike no more
-TRIGGERS_LIMIT_S = 10.0
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -98,6 +96,7 @@ class World:
         trouble: Trouble = Trouble.NONE,
         catch_up_type: type[CatchUp] = CatchUp,
         has_gpus: bool = False,
+        has_relays: bool = True,
     ) -> None:
         """What is not given is drawn from the seed. Sabotaged types of machines prove that the checkers can fail."""
         self.seed = seed
@@ -125,6 +124,9 @@ class World:
         self.runs_along = runs_along
         # Reductions are kernels, whose abort may spoil the results of other members (network.py).
         self.has_gpus = has_gpus
+        # False stands for a script's own transport. A tree changes the course of a schedule, so a
+        # seed that has found a bug without one must run without one.
+        self.has_relays = has_relays
         # These groups fail to build a process group with any other, though their hosts answer.
         self.cannot_build: set[str] = set()
         # Each process allows running along only after it has joined, at most this much later.
@@ -321,7 +323,7 @@ class World:
         longest_compute_s = self.delays.compute[1]
         calm_at = self.faults.schedule(window=self.steps * (longest_compute_s + 0.03))
         self._run_until(lambda: self.now >= calm_at, calm_at)
-        self._run_until(lambda: self.faults.is_spent, self.now + TRIGGERS_LIMIT_S)
+        self._run_until(lambda: self.faults.is_spent, self.now + self.climate.triggers_limit_s)
         self._heal()
 
     def _run_until(self, is_reached: Callable[[], bool], until: float) -> bool:

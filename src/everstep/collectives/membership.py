@@ -21,12 +21,18 @@ class Membership:
     prefix: str = ""
     # The job's shared secret, with which the members authenticate each other.
     token: bytes = field(default=b"", repr=False)
+    # The build waits this much longer than `timeout_s` for the other members to come.
+    extra_wait_s: float = 0.0
 
     def __post_init__(self) -> None:
         if not 0 <= self.rank < self.size:
             raise ValueError(f"rank {self.rank} is not within a group of {self.size}")
         if not self.timeout_s > 0:
             raise ValueError(f"timeout_s must be positive, not {self.timeout_s}")
+
+    @property
+    def build_timeout_s(self) -> float:
+        return self.timeout_s + self.extra_wait_s
 
     @property
     def key_prefix(self) -> str:

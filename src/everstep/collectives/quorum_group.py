@@ -193,7 +193,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
         assert client is not None
         key_prefix = me.key_prefix
         try:
-            return client.gather(key_prefix + key, me.rank, me.size, own_value, me.timeout_s)
+            return client.gather(key_prefix + key, me.rank, me.size, own_value, me.build_timeout_s)
         except PeerLost as error:
             self._raise_if_condemned()
             raise PeerLost(f"quorum {me.quorum_id}: {error}", error.peer) from None

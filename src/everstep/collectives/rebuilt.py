@@ -235,7 +235,7 @@ def _await_build(group: QuorumGroup[Any]) -> None:
     """
     # The build has a timeout of its own, which gives a better message and so should expire first.
     # But some calls in the build take no timeout. This longer one is for those.
-    if not group.build_ended_or_condemned.wait(group.membership.timeout_s + BUILD_GRACE_S):
+    if not group.build_ended_or_condemned.wait(group.membership.build_timeout_s + BUILD_GRACE_S):
         group.condemn(PeerLost(f"quorum {group.membership.quorum_id} was not built in time"))
     deadline = time.monotonic() + CUT_BUILD_TIMEOUT_S
     while not group.build_ended.is_set() and time.monotonic() < deadline:

@@ -156,8 +156,10 @@ class AskDonor(msgspec.Struct, frozen=True, tag="ask-donor"):
     # The sender's `replica_id`, and how many ranks it has.
     replica_id: str = ""
     ranks: int = 1
-    # The name in the last Donor that the sender got. It may be reading from that member.
+    # The name of the member from which the sender is reading, if any.
     last_donor: str = ""
+    # The sender knows `Donor.are_all_busy`. Release 0.3 does not, and gets a busy donor instead.
+    can_wait: bool = False
 
 
 class Ready(msgspec.Struct, frozen=True, tag="ready"):
@@ -356,6 +358,13 @@ class Donor(msgspec.Struct, frozen=True, tag="donor"):
     name: str = ""
     # The addresses at which the member's ranks serve their state.
     addresses: tuple[str, ...] = ()
+    # There are donors, but each serves as many groups as it should.
+    are_all_busy: bool = False
+
+    @property
+    def exists(self) -> bool:
+        """Whether some member can serve its state, now or after other groups."""
+        return bool(self.addresses) or self.are_all_busy
 
 
 class Probe(msgspec.Struct, frozen=True, tag="probe"):

@@ -7,9 +7,18 @@ docs/protocol.md). A member that fetches the state shows its progress in a Recov
 A joiner that runs along takes part in steps while it still fetches the state (member/learners.py).
 Otherwise the whole quorum waits until the transfer is done. In a plan, a rank is a member's
 position in the quorum.
+
+If the joiners are many and the holders few, the state spreads as a tree (rule T1a). Each member
+serves FAN_OUT joiners. A joiner that serves is a *relay*, and passes each chunk on as it arrives.
+With one holder and six joiners:
+
+    0 ──> 1 ──> 3, 4
+      └─> 2 ──> 5, 6
 """
 
+import bisect
 import enum
+import hashlib
 from collections.abc import Iterable, Sequence
 
 import msgspec
@@ -18,8 +27,11 @@ from everstep.core.types import Lineage, LocalProtocolError, QuorumId, Seconds, 
 
 # A *receiver* is a joiner that fetches the state. It uses at most this many donors.
 DONORS_MAX = 8
+# A member is the source of at most this many joiners, whatever the size of the job. They share its
+# network, so a tree takes about as long as this many transfers.
+FAN_OUT = 2
 # One donor serves at most this many receivers, unless a receiver would then have no donor.
-RECEIVERS_MAX = 16
+RECEIVERS_MAX = FAN_OUT * DONORS_MAX
 # Heartbeats repeat a recovery's report for this long after its end, so that the lighthouse gets it
 # even if the link has to reconnect.
 REPORT_REPEAT_S = 5.0
@@ -49,6 +61,8 @@ class Claim(msgspec.Struct, frozen=True):
     # The longest time that its script has lately computed between two collectives, or 0. A joiner
     # that runs along compares its own first steps with this, to see if it slows the others down.
     pace_s: float = 0.0
+    # Its transport can serve a state that is still arriving. A script's own transport cannot.
+    can_relay: bool = False
 
 
 class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,6 +71,7 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
     lineage: Lineage
     attempt: int
     # Maps each rank that must fetch now to its *source*, the first donor that it fetches from.
+    # A source is a holder or a relay.
     source_of: dict[int, int]
     # These ranks have the state. They are in rank order.
     holders: tuple[int, ...]
@@ -68,21 +83,33 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
     learners: dict[int, int] = {}
     # The highest `pace_s` of the holders.
     pace_s: float = 0.0
+    # Some of the sources are relays.
+    is_tree: bool = False
 
     def donors_of(self, receiver: int) -> tuple[int, ...]:
         """Return the receiver's source, then other ranks that may send it parts of the state."""
         if receiver in self.learners:
             return (self.learners[receiver],)
-        # The holders' capacity is split evenly among the receivers. For example, 4 holders can
+        source = self.source_of[receiver]
+        is_source_a_relay = source in self.source_of
+        if is_source_a_relay:
+            return (source,)
+        holders = self.holders
+        # The holders' capacity is split evenly among their receivers. For example, 4 holders can
         # serve 4 * 16 = 64 transfers, so each of 20 receivers gets 3 donors.
-        fair_share = RECEIVERS_MAX * len(self.holders) // len(self.source_of)
-        count = min(DONORS_MAX, max(1, fair_share))
-        source_index = self.holders.index(self.source_of[receiver])
-        source_first = self.holders[source_index:] + self.holders[:source_index]
-        return source_first[:count]
+        receiver_count = FAN_OUT * len(holders) if self.is_tree else len(self.source_of)
+        fair_share = RECEIVERS_MAX * len(holders) // receiver_count
+        count = min(DONORS_MAX, len(holders), max(1, fair_share))
+        first = bisect.bisect_left(holders, source)
+        return tuple(holders[index % len(holders)] for index in range(first, first + count))
 
     def receivers_of(self, rank: int) -> tuple[int, ...]:
         return tuple(receiver for receiver in self.source_of if rank in self.donors_of(receiver))
+
+
+def is_crowd(joiner_count: int, holder_count: int) -> bool:
+    """Return whether the joiners are too many for the holders to serve them all."""
+    return joiner_count > FAN_OUT * holder_count
 
 
 def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
@@ -113,6 +140,9 @@ def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
     learners = {
         rank: donor for rank, donor in donor_of.items() if all_run_along or claims[rank].is_learner
     }
+    is_tree = _needs_tree(claims, len(source_of), len(holders))
+    if is_tree:
+        source_of = _tree_of(holders, list(source_of), reference.lineage.step, reference.attempt)
     return RecoveryPlan(
         lineage=reference.lineage,
         attempt=reference.attempt,
@@ -121,7 +151,23 @@ def plan_recovery(claims: Sequence[Claim]) -> RecoveryPlan:
         units=units,
         learners=learners,
         pace_s=max(claims[rank].pace_s for rank in holders),
+        is_tree=is_tree,
     )
+
+
+def _needs_tree(claims: Sequence[Claim], joiner_count: int, holder_count: int) -> bool:
+    return is_crowd(joiner_count, holder_count) and all(claim.can_relay for claim in claims)
+
+
+def _tree_of(holders: list[int], joiners: list[int], step: int, attempt: int) -> dict[int, int]:
+    """Return each joiner's source. That comes before it in `sources`, so no wait is circular."""
+    # The holders make a step or an attempt between two tries. So each try has other relays, and a
+    # joiner that can fetch but cannot serve does not fail them all.
+    draw = hashlib.blake2b(f"{step} {attempt}".encode()).digest()
+    first = int.from_bytes(draw, "little") % len(joiners)
+    joiners = joiners[first:] + joiners[:first]
+    sources = holders + joiners
+    return {joiner: sources[index // FAN_OUT] for index, joiner in enumerate(joiners)}
 
 
 def _may_run_along(claims: Sequence[Claim], lineage: Lineage, holder_count: int) -> bool:
@@ -132,7 +178,11 @@ def _may_run_along(claims: Sequence[Claim], lineage: Lineage, holder_count: int)
     - The history has no step yet, or the holders are too few to commit. Waiting then costs nothing.
     - There is just one holder, and a joiner has an older state. If the holder dies, that state is
       the only one left, and running along would have overwritten it.
+    - The joiners are a crowd. A learner cannot be a relay, so each holder would send many states,
+      while most of the job's machines contribute nothing.
     """
+    if _needs_tree(claims, len(claims) - holder_count, holder_count):
+        return False
     is_before_first_step = lineage == genesis(lineage.history, lineage.step)
     are_too_few = holder_count < max(claim.min_replicas for claim in claims)
     risks_only_backup = holder_count == 1 and any(claim.has_older_state for claim in claims)

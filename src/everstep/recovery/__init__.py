@@ -12,6 +12,7 @@ Begin with transport.py for the interface, and then http_transport.py, the defau
 - Where donors differ, the bytes of the *primary* donor count. A chunk from anywhere else needs a
   *check*: its digest must equal the primary's.
 - Ranks that hold copies each fetch one *slice* of the chunks, and get the rest from each other.
+- A *relay* is a joiner that is also the donor of other joiners.
 """
 
 import torch

@@ -10,6 +10,7 @@ into the arrival, and checked against the primary's digest. It is fetched only i
 In a fetch in slices, the first donor is the primary from start to end, and its loss fails the
 fetch. Groups may differ, as DiLoCo's inner optimizers do, and all ranks must get the state of the
 same one. A rank cannot choose another by itself, since its siblings may have finished already.
+A relay keeps its primary too, since it has passed that one's manifest and bytes on.
 
 The fetch's only lock is here. The threads receive the bytes without it, since each writes only the
 chunks that it has claimed.
@@ -33,6 +34,7 @@ from everstep.net.call import Call
 from everstep.recovery.arrival import Arrival
 from everstep.recovery.chunk_plan import ChunkPlan, Work
 from everstep.recovery.manifest import Manifest
+from everstep.recovery.relay import RelayedArrival
 from everstep.recovery.slices import Slices
 
 # The interval at which an idle donor's thread polls for work, and for a slow donor to replace.
@@ -180,7 +182,10 @@ class DonorPool:
             log.warning("recovery: %s is no longer used as a donor: %s", donor.url, str(error))
 
     def _is_irreplaceable(self, donor_number: int) -> bool:
-        return self._slices is not None and donor_number == 0
+        if self._slices is not None:
+            return donor_number == 0
+        is_primary = self._plan is not None and donor_number == self._plan.primary
+        return is_primary and isinstance(self._arrival, RelayedArrival)
 
     def note_stopped(self, donor: Donor) -> None:
         """Note that the donor's thread has stopped. If the donor was the primary, appoint another.

@@ -9,6 +9,7 @@ The requests are in http_requests.py. What the threads share is in donor_pool.py
 
 import http.client
 import logging
+import math
 import threading
 import time
 from collections.abc import Sequence
@@ -24,8 +25,10 @@ from everstep.net.call import Call, complete
 from everstep.net.fork_guard import guard
 from everstep.net.peer_auth import Badge, NotProven
 from everstep.recovery.arrival import Arrival, FetchReport
+from everstep.recovery.chunk_plan import Work
 from everstep.recovery.donor_pool import POLL_S, Donor, DonorPool
 from everstep.recovery.http_requests import (
+    DonorBusy,
     read_chunk,
     read_digest,
     request_from_sibling,
@@ -41,9 +44,14 @@ PURPOSE = "recovery"
 RETRIES = 3
 # The first retry comes at once. Each later one waits this much longer than the one before.
 RETRY_S = 0.05
-# A donor is dropped if it sends nothing for STALL_S, or offers no state within OFFER_S.
+# A donor is dropped if it sends nothing for this long. One that has nothing to send yet says so
+# every second, so this scales with neither the transfer nor the step.
 STALL_S = 15.0
-OFFER_S = 60.0
+# A donor that answers is waited for without a limit. Its offer may be two steps away, or behind
+# other transfers. If it fails meanwhile, the lighthouse's news of that aborts the fetch.
+OFFER_S = math.inf
+# The pause before a busy donor is asked again.
+BUSY_PAUSE_S = 0.5
 # A sibling that has not begun its fetch is waited for until the donors have nothing else to send,
 # and at least this long. Its script may be elsewhere, and may even wait for this rank's.
 SIBLING_OFFER_S = 5.0
@@ -176,6 +184,10 @@ class Fetch:
         """
         try:
             self._fetch_from(donor)
+        except DonorBusy:
+            self._pool.disconnect(donor)
+            donor.failures = 0
+            self._pool.pause(BUSY_PAUSE_S)
         except OSError as error:
             self._pool.disconnect(donor)
             donor.failures += 1
@@ -191,7 +203,7 @@ class Fetch:
         if donor.manifest is None:
             self._pool.add_manifest(donor, *self._await_manifest(donor, connection))
         while (work := self._pool.next_work(donor)) is not None:
-            response = request_work(connection, donor.url, donor.snapshot_id, work, self._arrival)
+            response = self._await_work(donor, connection, work)
             if work.is_check:
                 self._check_digests(donor, response, work.chunks)
             else:
@@ -236,6 +248,16 @@ class Fetch:
             # avoids a busy loop with a donor that says so at once.
             self._pool.pause(POLL_S)
         return offer
+
+    def _await_work(
+        self, donor: Donor, connection: http.client.HTTPConnection, work: Work
+    ) -> http.client.HTTPResponse:
+        """Ask until the donor has the chunks. A relay whose own fetch fails withdraws its offer."""
+        while True:
+            response = request_work(connection, donor.url, donor.snapshot_id, work, self._arrival)
+            if response is not None:
+                return response
+            self._pool.pause(POLL_S)
 
     def _receive(self, donor: Donor, response: http.client.HTTPResponse, chunks: range) -> None:
         """Read the chunks into the arrival, and tell the pool which of them are intact."""

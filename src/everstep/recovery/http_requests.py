@@ -22,6 +22,10 @@ from everstep.recovery.snapshot import blocks_of
 ID_BYTES = 8
 
 
+class DonorBusy(ConnectionError):
+    """The donor serves as many connections as it can, and has closed this one."""
+
+
 def request_manifest(
     connection: http.client.HTTPConnection, url: str
 ) -> tuple[Manifest, str] | None:
@@ -44,11 +48,12 @@ def request_manifest(
 
 def request_work(
     connection: http.client.HTTPConnection, url: str, snapshot_id: str, work: Work, arrival: Arrival
-) -> http.client.HTTPResponse:
+) -> http.client.HTTPResponse | None:
     """Ask for the range of chunks in `work`, and return the answer with its body still unread.
 
     With `work.is_check`, only the chunks' digests are asked for. `arrival` knows the chunks' sizes.
-    Raises RecoveryFailed if the snapshot has been withdrawn.
+    Return None if the donor is a relay that has yet to fetch them. Raises RecoveryFailed if the
+    snapshot has been withdrawn.
     """
     chunks = work.chunks
     resource = "digests" if work.is_check else "chunks"
@@ -66,10 +71,14 @@ def request_from_sibling(
     """Do as `request_work` for one chunk. Return None if the sibling has yet to fetch it."""
     size = chunk_bytes + DIGEST_BYTES
     response = _get(connection, f"/{snapshot_id}/chunks/{chunk}-{chunk + 1}", size)
-    return None if response.status == http.HTTPStatus.NOT_FOUND else _checked(response, url, size)
+    return _checked(response, url, size)
 
 
-def _checked(response: http.client.HTTPResponse, url: str, size: int) -> http.client.HTTPResponse:
+def _checked(
+    response: http.client.HTTPResponse, url: str, size: int
+) -> http.client.HTTPResponse | None:
+    if response.status == http.HTTPStatus.NOT_FOUND:
+        return None
     if response.status != http.HTTPStatus.OK:
         raise RecoveryFailed(f"{url} has withdrawn the state")
     if response.length != size:
@@ -103,6 +112,8 @@ def _get(
     if response.status != http.HTTPStatus.OK:
         # Discard the body, so that the connection can take the next request.
         response.read()
+    if response.status == http.HTTPStatus.SERVICE_UNAVAILABLE:
+        raise DonorBusy("it serves too many others")
     return response
 
 

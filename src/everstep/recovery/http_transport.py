@@ -7,8 +7,9 @@ A joiner fetches from all donors at once (http_fetch.py):
     GET /{id}/chunks/{first}-{end}    200 the chunks in [first, end), each followed by its digest
     GET /{id}/digests/{first}-{end}   200 only the digests of those chunks
                                       410 (for both) the snapshot has been withdrawn
+    any request                       503 too many are connected; the joiner waits and tries again
 
-A joiner serves its slice to its siblings in the same way (slices.py). It answers 404 for chunks
+A joiner serves its siblings and other joiners in the same way (relay.py). It answers 404 for chunks
 that it has yet to fetch, and 410 for those of another slice.
 
 Each snapshot is served under a *key*, a name that donor and joiner both compute, so that the joiner
@@ -47,19 +48,24 @@ from everstep.net.peer_auth import Badge
 from everstep.recovery.arrival import Arrival
 from everstep.recovery.http_fetch import PURPOSE, Fetch
 from everstep.recovery.manifest import DIGEST_BYTES
-from everstep.recovery.slices import Slices, SliceSnapshot
+from everstep.recovery.relay import ArrivingSnapshot
+from everstep.recovery.slices import Slices
 from everstep.recovery.snapshot import Snapshot, blocks_of
 from everstep.recovery.transport import Place, Transfer
 
+# This many connections are served at once, and further ones wait. A plan gives a donor 16 joiners,
+# whatever the size of the job, and a rank has up to 15 siblings.
 JOINERS_MAX = 64
-# A joiner is disconnected if it sends no request, or reads nothing, for this long.
+# A joiner is disconnected if it sends no request, or reads nothing, for this long. It connects
+# again if it wants more, so this limits neither a transfer nor a step.
 STALL_S = 60.0
-# How long a request for the manifest waits for an offer before it gets 404.
+# How long a request waits for an offer, or for chunks to arrive, before it gets 404.
 OFFER_S = 1.0
 # Digests are sent in batches of this size, so the joiner compares some while more are computed.
 DIGESTS_AT_ONCE = 8
 _THREAD_JOIN_S = 5.0
 _LOCAL_SEND_BYTES = 512 << 10
+_BUSY = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n"
 _CHUNKS_PATH = re.compile(
     r"/(?P<id>[0-9a-f]{16})/(?P<what>chunks|digests)/(?P<first>\d{1,15})-(?P<end>\d{1,15})"
 )
@@ -90,6 +96,9 @@ class HttpTransport:
         self._token = b""
         # This is the lock for the offers and the joiners.
         self._changed = threading.Condition()
+        # Joiners ask for a manifest at the same moment, and that of a large state takes seconds to
+        # make. With this lock one thread makes it, and the others find it cached.
+        self._manifest_lock = threading.Lock()
         self._offer: _Offer | None = None
         # The snapshots of `lend`, by key. They are served in addition to the offer.
         self._live_offers: dict[str, Snapshot] = {}
@@ -179,6 +188,10 @@ class HttpTransport:
             self._changed.wait_for(lambda: self._is_closed or self._snapshot_for(key), wait_s)
             return self._snapshot_for(key)
 
+    def manifest_of(self, snapshot: Snapshot) -> bytes:
+        with self._manifest_lock:
+            return snapshot.manifest_bytes
+
     def _snapshot_for(self, key: str) -> Snapshot | None:
         if self._offer is not None and self._offer.key == key:
             return self._offer.snapshot
@@ -230,7 +243,9 @@ class HttpTransport:
         )
         with self._changed:
             if len(self._joiners) >= JOINERS_MAX or self._is_closed:
-                sock.close()
+                # This answers the joiner's first request, which need not be read for that.
+                with sock, contextlib.suppress(OSError):
+                    sock.send(_BUSY)
                 return
             try:
                 thread.start()
@@ -284,9 +299,9 @@ class _RequestHandler(BaseHTTPRequestHandler):
         chunks = range(int(request["first"]), int(request["end"]))
         if not chunks or chunks.stop > snapshot.chunk_count:
             self._send_header_lines(HTTPStatus.BAD_REQUEST, length=0)
-        elif isinstance(snapshot, SliceSnapshot) and not snapshot.serves(chunks):
+        elif isinstance(snapshot, ArrivingSnapshot) and not snapshot.serves(chunks):
             self._send_header_lines(HTTPStatus.GONE, length=0)
-        elif isinstance(snapshot, SliceSnapshot) and not snapshot.wait_for(chunks, OFFER_S):
+        elif isinstance(snapshot, ArrivingSnapshot) and not snapshot.wait_for(chunks, OFFER_S):
             self._send_header_lines(HTTPStatus.NOT_FOUND, length=0)
         elif request["what"] == "digests":
             self._send_digests(snapshot, chunks)
@@ -298,7 +313,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
         if snapshot is None:
             self._send_header_lines(HTTPStatus.NOT_FOUND, length=0)
             return
-        body = bytes.fromhex(snapshot.id) + snapshot.manifest_bytes
+        body = bytes.fromhex(snapshot.id) + self._transport.manifest_of(snapshot)
         self._send_header_lines(HTTPStatus.OK, DIGEST_BYTES + len(body))
         self.wfile.write(xxhash.xxh3_64_digest(body) + body)
 

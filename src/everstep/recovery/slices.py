@@ -12,18 +12,17 @@ So do the chunks of a sibling that fails, or makes no such fetch. A rank's own s
 sibling, so the ranks cannot wait for each other in a circle.
 """
 
-import threading
 from collections.abc import Sequence
-from functools import cached_property
 from typing import Protocol
 
 import msgspec
 import xxhash
 
 from everstep.recovery.arrival import Arrival, ChunkName, chunk_name, tensors_by_region
-from everstep.recovery.manifest import DIGEST_BYTES, Chunks, Manifest, encode
-from everstep.recovery.pieces import SMALL_BYTES, has_memory
-from everstep.recovery.snapshot import Snapshot, memory_of
+from everstep.recovery.manifest import DIGEST_BYTES, Chunks, Manifest
+from everstep.recovery.pieces import SMALL_BYTES
+from everstep.recovery.relay import ArrivingSnapshot
+from everstep.recovery.snapshot import Snapshot
 
 
 class Server(Protocol):
@@ -32,55 +31,6 @@ class Server(Protocol):
     def lend(self, key: str, snapshot: Snapshot) -> None: ...
 
     def withdraw(self, key: str) -> None: ...
-
-
-class SliceSnapshot(Snapshot):
-    """The memory of an arrival, as the siblings read it. Its manifest is the donor's."""
-
-    def __init__(
-        self, manifest: Manifest, arrival: Arrival, own_slice: set[int], pending: set[int]
-    ) -> None:
-        """`pending` are the chunks that the fetch has yet to verify."""
-        # The base class would read a GPU on a side stream, which does not wait for the uploads.
-        super().__init__(manifest, regions=())
-        self._regions, self._staging = arrival.destination()
-        self._own_slice = own_slice
-        self._pending = pending
-        self._changed = threading.Condition()
-
-    @cached_property
-    def manifest_bytes(self) -> bytes:
-        return encode(self.manifest)
-
-    def note_done(self, chunk: int) -> None:
-        with self._changed:
-            self._pending.discard(chunk)
-            self._changed.notify_all()
-
-    def revoke(self) -> None:
-        with self._changed:
-            super().revoke()
-            self._changed.notify_all()
-
-    def serves(self, chunks: range) -> bool:
-        return self._own_slice.issuperset(chunks)
-
-    def wait_for(self, chunks: range, timeout_s: float) -> bool:
-        """Return whether the chunks are done within that time."""
-        with self._changed:
-            self._changed.wait_for(
-                lambda: self.is_revoked or self._pending.isdisjoint(chunks), timeout_s
-            )
-            return self._pending.isdisjoint(chunks)
-
-    def chunk(self, index: int) -> list[memoryview]:
-        if not all(has_memory(self._regions[region]) for region, _, _ in self.chunks.pieces(index)):
-            raise ConnectionAbortedError("the script has offloaded a tensor")
-        parts = self._parts(index)
-        if self._staging is not None:
-            parts = self._staging.download(parts)
-        # The script may be running, so a reader that is slow must not get a view of its memory.
-        return [memoryview(b"".join(map(memory_of, parts)))]
 
 
 class Slices:
@@ -110,7 +60,7 @@ class Slices:
         self.key = f"slices/{xxhash.xxh3_128_hexdigest(name.encode())}"
         self.needs_check = needs_check
         self._chunks: dict[tuple[ChunkName, bytes], int] = {}
-        self._snapshot: SliceSnapshot | None = None
+        self._snapshot: ArrivingSnapshot | None = None
 
     def begin(self, manifest: Manifest, arrival: Arrival, wanted: Sequence[int]) -> dict[int, int]:
         """Begin to serve this rank's slice. Return the sibling for each chunk of the other slices."""
@@ -131,7 +81,7 @@ class Slices:
         # rest.
         stale = {chunk for chunk in own_slice.difference(wanted) if not arrival.may_have(chunk)}
         offered = _without_samples(manifest, stale)
-        self._snapshot = SliceSnapshot(offered, arrival, own_slice - stale, pending=set(wanted))
+        self._snapshot = ArrivingSnapshot(offered, arrival, own_slice - stale, pending=wanted)
         self._server.lend(self.key, self._snapshot)
         return sibling_of
 

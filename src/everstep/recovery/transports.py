@@ -16,6 +16,7 @@ messages in order:
 import itertools
 import logging
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 
@@ -38,6 +39,7 @@ from everstep.recovery import (
     Transfer,
 )
 from everstep.recovery.manifest import DIGEST_BYTES
+from everstep.recovery.relay import ArrivingSnapshot
 from everstep.recovery.snapshot import digest_of
 from everstep.settings.hosts import is_loopback
 
@@ -107,6 +109,7 @@ class _Pair:
 
     def __init__(self, place: Place, transfer: Transfer, rank: int) -> None:
         self.key = transfer.key
+        self.timeout_s = place.timeout_s
         self._token = place.token
         self._rank = rank
         self.group = GlooProcessGroup(bind_host=place.host)
@@ -181,14 +184,19 @@ def _send_chunks(pair: _Pair, snapshot: Snapshot) -> None:
     """Send the chunks that the joiner does not have already."""
     joiners_digests = pair.receive_now(snapshot.chunk_count * DIGEST_BYTES)
     is_sent = bytearray(snapshot.chunk_count)
+    # A relay can compare only what has reached it. It must answer before the joiner's wait times
+    # out, so it sends the chunks that come later without comparing them.
+    answer_at = time.monotonic() + pair.timeout_s / 2
     for index in range(snapshot.chunk_count):
         digest = joiners_digests[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
-        has_no_copy = not any(digest)
-        is_sent[index] = has_no_copy or digest != snapshot.digest(index)
+        has_copy = any(digest)
+        can_compare = has_copy and _await_chunk(snapshot, index, answer_at - time.monotonic())
+        is_sent[index] = not can_compare or digest != snapshot.digest(index)
     _check_not_revoked(snapshot)
     pair.send(is_sent).wait()
     in_flight = deque[Work]()
     for index in itertools.compress(range(snapshot.chunk_count), is_sent):
+        _await_chunk(snapshot, index, timeout_s=None)
         # This copies the chunk. A GPU's tensors are copied to the host on a separate stream, while
         # training goes on (recovery/snapshot.py).
         chunk = b"".join(snapshot.chunk(index))
@@ -201,6 +209,13 @@ def _send_chunks(pair: _Pair, snapshot: Snapshot) -> None:
             in_flight.popleft().wait()
     for work in in_flight:
         work.wait()
+
+
+def _await_chunk(snapshot: Snapshot, index: int, timeout_s: float | None) -> bool:
+    """Wait until the donor has the chunk or revokes the snapshot. Return whether it has it."""
+    if isinstance(snapshot, ArrivingSnapshot):
+        return snapshot.wait_for(range(index, index + 1), timeout_s)
+    return True
 
 
 def _check_not_revoked(snapshot: Snapshot) -> None:
@@ -310,6 +325,11 @@ def transport_for(choice: object) -> RecoveryTransport:
             "(`everstep help recovery`)"
         )
     return _BUILT_IN[choice]()
+
+
+def can_relay(transport: RecoveryTransport) -> bool:
+    """Return whether the transport can serve a state that is still arriving (relay.py)."""
+    return isinstance(transport, HttpTransport | GroupTransport)
 
 
 def open_transport(transport: RecoveryTransport, place: Place) -> str:

@@ -2,15 +2,19 @@
 
 from collections.abc import Sequence
 
+import msgspec
+
 from everstep.core.member.moves import Recover, Reduce
+from everstep.core.member.replica import Replica
 from everstep.core.member.replica_events import StateRecovered
-from everstep.core.recovery import Claim
+from everstep.core.recovery import Claim, RecoveryPlan
 from everstep.core.types import MemberId, Quorum, QuorumId
-from tests.simulator.checkers import Weights
+from tests.simulator.checkers import Arrived, Memory, Weights
 from tests.simulator.group_ends import FollowerParty, LeaderParty
 from tests.simulator.offers import Seen, Transfer
 from tests.simulator.process import Process
 from tests.simulator.ranks import RankParty
+from tests.simulator.trainer import Trainer
 
 
 class DoesNotKeepStill(Process):
@@ -59,6 +63,28 @@ class BelievesWithoutALook(Transfer):
 
     def _believes(self, seen: Seen) -> bool:
         return True
+
+
+class RelaysWhatHasNotArrived(Transfer):
+    """A relay serves whatever its memory holds."""
+
+    def _next_chunk_of(self, relay: Trainer, arrived: Arrived) -> Memory:
+        return super()._next_chunk_of(relay, arrived) or relay.memory
+
+
+class RelaysOnlyWhileItFetches(Process):
+    """A relay withdraws its offer before the meeting."""
+
+    def _has_fetched(self, quorum: Quorum) -> None:
+        self._stop_relaying()
+        super()._has_fetched(quorum)
+
+
+class PlansNoTree(Replica):
+    """The holders serve all joiners."""
+
+    def _plan(self, claims: tuple[Claim, ...]) -> RecoveryPlan:
+        return super()._plan(tuple(msgspec.structs.replace(it, can_relay=False) for it in claims))
 
 
 # ---- in groups of several ranks

@@ -254,7 +254,7 @@ class WaitsOnAfterTheEnd(Replica):
 
 @pytest.mark.parametrize(("replica", "verdict"), [(Replica, "ok"), (WaitsOnAfterTheEnd, "STUCK")])
 def test_a_new_history_ends_the_members_that_wait_for_one_that_has_ended(replica, verdict):
-    outcome = OutageWorld(1754, groups=4, replica_type=replica).run()
+    outcome = OutageWorld(1754, groups=4, has_relays=False, replica_type=replica).run()
     assert outcome.verdict.startswith(verdict), outcome
 
 

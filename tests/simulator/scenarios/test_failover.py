@@ -380,7 +380,7 @@ def test_a_former_voter_finds_another_that_has_forced_the_lead():
 
 def test_a_node_that_forces_the_lead_invites_former_voters_that_do_not_know_it():
     """In this schedule the only voter dies, and the operator picks a node that has never voted."""
-    outcome = FailoverWorld(273, groups=4, skew=2.0).run()
+    outcome = FailoverWorld(273, groups=4, has_relays=False, skew=2.0).run()
     assert outcome.is_ok, outcome
 
 

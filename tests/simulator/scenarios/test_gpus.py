@@ -46,6 +46,7 @@ def test_a_member_that_does_not_wait_for_the_confirmation_is_caught(process, fir
             triggers=FAILS_AS_IT_REDUCES,
             process_type=process_type,
             has_gpus=True,
+            has_relays=False,
         ).run()
 
     outcomes = (run(seed, process) for seed in range(first_seed, 1000))

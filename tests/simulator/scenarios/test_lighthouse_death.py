@@ -83,7 +83,7 @@ class ForgetsItsOwnQuorum(Replica):
 def test_joiners_get_in_after_a_crash_loop_and_a_restart_of_the_lighthouse_within_one_step(
     replica, verdict
 ):
-    outcome = World(3959, groups=7, steps=12, replica_type=replica).run()
+    outcome = World(3959, groups=7, has_relays=False, steps=12, replica_type=replica).run()
     assert outcome.verdict.startswith(verdict), outcome
 
 
@@ -101,7 +101,7 @@ class WritesAnOlderRecordLast(LighthouseMachine):
     ("lighthouse", "verdict"), [(LighthouseMachine, "ok"), (WritesAnOlderRecordLast, "I10 the")]
 )
 def test_the_record_of_a_takeover_is_not_replaced_by_an_older_one(lighthouse, verdict):
-    outcome = World(1629, groups=8, steps=12, lighthouse_type=lighthouse).run()
+    outcome = World(1629, groups=8, has_relays=False, steps=12, lighthouse_type=lighthouse).run()
     assert verdict in outcome.verdict, outcome
 
 
@@ -116,7 +116,7 @@ class IgnoresALostProposal(LighthouseMachine):
     ("lighthouse", "verdict"), [(LighthouseMachine, "ok"), (IgnoresALostProposal, "STUCK")]
 )
 def test_the_job_goes_on_when_a_lost_proposal_is_adopted_after_a_takeover(lighthouse, verdict):
-    outcome = World(5727, groups=4, steps=12, lighthouse_type=lighthouse).run()
+    outcome = World(5727, groups=4, has_relays=False, steps=12, lighthouse_type=lighthouse).run()
     assert outcome.verdict.startswith(verdict), outcome
 
 

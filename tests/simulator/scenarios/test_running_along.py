@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from everstep.core.lighthouse.failures.decision import RoundView, Won, count_round
-from everstep.core.lighthouse.membership.donors import donor_for
+from everstep.core.lighthouse.membership.donors import Donors
 from everstep.core.member.follower import Follower
 from everstep.core.member.replica import Replica
 from everstep.core.messages import AskDonor
@@ -193,7 +193,7 @@ def test_members_that_allow_it_only_after_they_have_joined_are_donors(ranks: int
     def ask() -> None:
         for member in world.living():
             request = AskDonor(member.replica.config.releases, replica_id="another", ranks=ranks)
-            donors.append(donor_for(world.lighthouse.machine._state, request))
+            donors.append(Donors(world.lighthouse.machine._state).answer(request, world.now))
 
     for seconds in range(1, 100):
         world.at(seconds, ask)
@@ -211,7 +211,7 @@ def test_a_group_keeps_its_donor_whichever_member_it_would_get_now() -> None:
             name = str(holder.member)
             request = AskDonor(holder.hello.releases, replica_id="another", last_donor=name)
             # There is no donor while the members are too few to train.
-            if donor := donor_for(state, request).name:
+            if donor := Donors(state).answer(request, world.now).name:
                 answers.append((name, donor))
 
     for seconds in range(1, 100):
@@ -250,6 +250,8 @@ class GoesByTheStages(Follower):
 def test_no_rank_of_a_partial_group_claims_the_state_when_too_few_whole_groups_stay(
     follower, verdict
 ):
-    world = World(607, groups=5, ranks=3, steps=8, runs_along=True, follower_type=follower)
+    triggers = (*A_RETURN, at("Switch", "drain", "g0", nth=2, by="g1"))
+    world = world_of(0, triggers, ranks=2, follower_type=follower)
+    assert world.lighthouse.config.min_replicas == 2
     outcome = world.run()
     assert verdict in outcome.verdict, outcome

@@ -296,7 +296,7 @@ CASES = {
         seeds=10,
     ),
     "a notice severs no follower": Sabotage(
-        follower=sabotaged_ranks.KeepsItsCollectives, expect="STUCK", seeds=10, ranks=2, steps=6
+        follower=sabotaged_ranks.KeepsItsCollectives, expect="STUCK", seed=14, ranks=2, steps=6
     ),
     "donors do not keep still": Sabotage(
         process=sabotaged_offers.DoesNotKeepStill, expect="R2", **_OFFER

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from everstep.core.lighthouse import lighthouse
+from everstep import core
 from everstep.core.lighthouse.state.job_config import JobConfig
 from tests.simulator.__main__ import main
 from tests.simulator.scale import ScaleWorld
 from tests.simulator.world import World
 
-CORE = lighthouse.__file__.removesuffix("lighthouse.py")
+CORE = core.__file__.removesuffix("__init__.py")
 
 
 def work_of(groups: int) -> dict[str, int]:

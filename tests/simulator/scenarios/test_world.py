@@ -34,8 +34,11 @@ def _regression_seeds() -> list[tuple[int, int, int, str]]:
 @pytest.mark.parametrize(
     ("seed", "groups", "steps", "what"), _regression_seeds(), ids=lambda value: str(value)[:40]
 )
-def test_a_seed_that_once_failed_ends_well(seed: int, groups: int, steps: int, what: str) -> None:
-    outcome = World(seed, groups=groups, steps=steps).run()
+@pytest.mark.parametrize("has_relays", [False, True])
+def test_a_seed_that_once_failed_ends_well(
+    seed: int, groups: int, steps: int, what: str, has_relays: bool
+) -> None:
+    outcome = World(seed, groups=groups, steps=steps, has_relays=has_relays).run()
     assert outcome.is_ok, f"{outcome} ({what})"
 
 

@@ -134,6 +134,7 @@ class LighthouseMachine:
         self._agents = Agents(
             self._state, self._rounds, self._workers, self._stuck, self._incidents
         )
+        self._donors = donors.Donors(self._state)
         self._drains = Drains(self._state, self._rounds, self._proposer)
         self._end = JobEnd(self._state, self._founding, self._workers)
         self._own_pauses = OwnPauses()
@@ -271,7 +272,7 @@ class LighthouseMachine:
             self._incidents.note_hello(message.report.member.replica_id)
             return self._admission.hello(link, message, now)
         if isinstance(message, AskDonor):
-            donor = donors.donor_for(self._state, message)
+            donor = self._donors.answer(message, now)
             if donor.addresses:
                 # The sender is about to join, and first reads the donor's state. If the job's only
                 # member asks to leave meanwhile, it waits a while for the sender to take over.

@@ -10,6 +10,7 @@ when it sends FULL and the step commits. The rules are P1 and P3 in docs/protoco
 from everstep.core.member.learners import CatchUpStage
 from everstep.core.member.moves import Ballot
 from everstep.core.member.replica_events import VoteEnded
+from everstep.core.recovery import is_crowd
 from everstep.core.types import MemberId, Quorum
 
 
@@ -38,9 +39,9 @@ def expected_stages(
     The guess holds from the adoption until the new quorum's first collective, which tells for sure.
     """
     staying = sum(map(proposal.is_member, full_members))
-    if staying < min_replicas:
-        # No step could commit without the joiners, so they fetch the whole state first, and
-        # nobody is a learner (P1).
+    if staying < min_replicas or is_crowd(len(proposal.members) - staying, staying):
+        # No step could commit without the joiners, or they are too many. So they fetch the whole
+        # state first, and nobody is a learner (P1).
         return {}
     members = enumerate(proposal.member_ids)
     return {rank: CatchUpStage.ENTERED for rank, member in members if member not in full_members}

@@ -90,7 +90,9 @@ class Proposals:
 
 def has_joiners(proposal: Quorum, quorum: Quorum) -> bool:
     """Return whether the proposal has a member that is not in `quorum`."""
-    return not all(map(quorum.is_member, proposal.member_ids))
+    # A proposal that is larger needs no search, and most with joiners are.
+    is_larger = len(proposal.members) > len(quorum.members)
+    return is_larger or not all(map(quorum.is_member, proposal.member_ids))
 
 
 def _keeps_a_full_member(proposal: Quorum, full_members: Quorum) -> bool:

@@ -768,7 +768,7 @@ class Replica(ReplicaState):
     ) -> list[Effect]:
         """Handle an event of a process that does not hold the state yet."""
         match event:
-            case LookForDonor():
+            case LookForDonor(reads_from):
                 config = self.config
                 # `serves_at` has one address for each rank of this group.
                 ranks = len(self.joining.serves_at)
@@ -777,7 +777,8 @@ class Replica(ReplicaState):
                     config.min_replicas,
                     config.replica_id,
                     ranks,
-                    self.joining.donor.name,
+                    last_donor=reads_from,
+                    can_wait=True,
                 )
                 return self._link.send(request)
             case StepAside(quorum_id, setback, detail):

@@ -45,6 +45,9 @@ class ReadyToJoin(msgspec.Struct, frozen=True, array_like=True, tag="ready"):
 class LookForDonor(msgspec.Struct, frozen=True, array_like=True, tag="looks"):
     """Ask the lighthouse for a donor: a member whose state this process can read before joining."""
 
+    # The name of the donor from which this rank is reading, if any.
+    reads_from: str = ""
+
 
 class StepAside(msgspec.Struct, frozen=True, array_like=True, tag="steps-aside"):
     """This group does not hold the whole state yet, and cannot go on in this quorum.

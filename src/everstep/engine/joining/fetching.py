@@ -2,7 +2,7 @@
 
 The donors wait in a barrier during the fetch (recovering.py). The joiner either fetches the whole
 state, or only enough to enter as a learner, which copies the rest while the others train
-(catching_up.py).
+(catching_up.py). A relay serves what it has fetched until the barrier ends (recovery/relay.py).
 
 The Stepper calls `fetch` and `apply` on the training thread, when the member's state machine asks
 for them. The bytes travel on the transport's own threads (recovery/transport.py).
@@ -23,6 +23,7 @@ from everstep.engine.state.live_state import LiveState
 from everstep.errors import RecoveryFailed, RemoteProtocolError, StepInterrupted, first_line
 from everstep.recovery import Arrival
 from everstep.recovery.pieces import NotLent
+from everstep.recovery.relay import RelayedArrival
 
 # The pause after a failed fetch doubles with each failure, between these bounds.
 RETRY_PAUSE_MIN_S = 0.05
@@ -60,6 +61,8 @@ class Fetcher:
         move = self._catch_up.fetches.choose_primary(move)
         quorum_id = move.quorum.id
         self._runs_along = move.runs_along
+        # A failure may have kept an earlier state from being loaded. There may be no room for two.
+        self._fetched = None
         try:
             if move.runs_along:
                 self._fetch_as_learner(move)
@@ -71,13 +74,14 @@ class Fetcher:
             return
         except StepInterrupted:
             # A failure round has begun, and the machine has left this quorum already.
-            self._catch_up.fetches.withdraw()
+            self._stop_serving()
             return
         except (RecoveryFailed, RemoteProtocolError) as error:
             runtime.log.warning(
                 "recovery failed: %s; trying again in %.2f s", error, self._retry_pause_s
             )
             runtime.feed(CollectiveFailed(quorum_id, move.source, f"recovery: {first_line(error)}"))
+            self._transfers.withdraw()
             runtime.wait_for_news(self._retry_pause_s)
             self._retry_pause_s = min(2 * self._retry_pause_s, RETRY_PAUSE_MAX_S)
             return
@@ -116,7 +120,12 @@ class Fetcher:
         donor_names = {donor.address or donor.name: donor.name for donor in transfer.donors}
         runtime.log.info("recovering step=%d from=%s", step, ",".join(donor_names.values()))
         is_in_place = self._may_overwrite(move)
-        fetch = self._catch_up.fetches.fetch(transfer, Arrival(own_state, in_place=is_in_place))
+        arrival = (
+            RelayedArrival(own_state, self._transfers.offer, in_place=is_in_place)
+            if self._transfers.outgoing
+            else Arrival(own_state, in_place=is_in_place)
+        )
+        fetch = self._catch_up.fetches.fetch(transfer, arrival)
         report = fetch.report
         progress_template = RecoveryReport(
             quorum_id=move.quorum.id, step=step, transport=runtime.transport.name
@@ -162,12 +171,17 @@ class Fetcher:
             self._transfers.wait_in_barrier()
         self._load_fetched()
 
+    def _stop_serving(self) -> None:
+        """Serve what was fetched no longer, neither to siblings nor to other joiners."""
+        self._catch_up.fetches.withdraw()
+        self._transfers.withdraw()
+
     def _load_fetched(self) -> None:
         assert self._fetched is not None
         state, summary = self._fetched
         self._fetched = None
-        # All ranks of this group have their states by now.
-        self._catch_up.fetches.withdraw()
+        # All joiners' ranks have their states by now, unless the quorum has failed.
+        self._stop_serving()
         started_at = time.monotonic()
         self._state.load(state)
         if self._runs_along:

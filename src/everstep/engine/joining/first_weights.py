@@ -10,10 +10,14 @@ The fetch happens at whichever of these comes first:
   before its first step, for a rollout or an evaluation. The group does not join at that point,
   since its script may have more to register.
 - The beginning of the first step, just before the group joins (`before_joining`).
+
+If all donors are busy with other groups, a forward pass waits for its turn. A group that is about
+to join does so at once: many groups get the state sooner from each other (core/recovery.py).
 """
 
 import threading
 import time
+from collections.abc import Callable
 
 import torch
 from torch.nn.modules.module import register_module_forward_pre_hook
@@ -38,6 +42,8 @@ SMALL_STATE_BYTES = 256 << 10
 ANSWER_TIMEOUT_S = 2.0
 # During the fetch, the lighthouse is asked at this interval whether the donor still trains.
 DONOR_CHECK_INTERVAL_S = 0.25
+# While all donors are busy, the lighthouse is asked at this interval, for as long as that lasts.
+BUSY_INTERVAL_S = 2.0
 TRIES_MAX = 3
 
 
@@ -68,7 +74,7 @@ class FirstWeights:
 
     def watch_forward_passes(self) -> None:
         """If the job is running, have the first forward pass fetch the weights."""
-        if self._ask_for_donor().addresses:
+        if self._ask_for_donor().exists:
             # Scripts also call submodules directly, and only a global hook sees those calls.
             self._hook = register_module_forward_pre_hook(self._before_forward)
 
@@ -82,14 +88,14 @@ class FirstWeights:
 
         Return whether the lighthouse has named a donor, now or for an earlier forward pass.
         """
-        may_fetch = not self._has_tried and bool(self._ask_for_donor().addresses)
+        may_fetch = not self._has_tried and self._ask_for_donor().exists
         # `save()` calls the modules' `state_dict()`, which may be a collective. So all ranks of the
         # group call `save()`, or none.
         if not self._is_true_on_any_rank(may_fetch):
             return self._has_tried
         own_state = self._state.save()
         if may_fetch and _bytes_in(own_state) > SMALL_STATE_BYTES:
-            self._fetch(own_state)
+            self._fetch(own_state, self._ask_for_donor)
         return True
 
     def _is_true_on_any_rank(self, condition: bool) -> bool:
@@ -121,16 +127,16 @@ class FirstWeights:
             self.stop_watching()
             # Save only the modules. Saving an es.Optimizer would start its search for schedulers,
             # which the script may not have created yet.
-            self._fetch(self._state.save_parts(modules))
+            self._fetch(self._state.save_parts(modules), self._wait_for_donor)
 
-    def _fetch(self, own_state: dict[str, object]) -> None:
+    def _fetch(self, own_state: dict[str, object], find_donor: Callable[[], Donor]) -> None:
         """Fetch from the donor that the lighthouse names, if any. Try up to TRIES_MAX times."""
         self._has_tried = True
         timekeeper = self._runtime.timekeeper
         timekeeper.mark(Activity.RECOVERING)
         with timekeeper.section("state"):
             for _ in range(TRIES_MAX):
-                donor = self._ask_for_donor()
+                donor = find_donor()
                 if not donor.addresses:
                     break
                 should_retry = self._fetch_from(donor, own_state)
@@ -163,7 +169,7 @@ class FirstWeights:
             while not fetch.has_ended(DONOR_CHECK_INTERVAL_S):
                 # Give up if the lighthouse no longer names this donor. If it does not answer at
                 # all, the fetch goes on.
-                if self._ask_for_donor(default=donor) != donor:
+                if self._ask_for_donor(current=donor) != donor:
                     break
         finally:
             fetch.stop()
@@ -183,14 +189,25 @@ class FirstWeights:
         runtime.log.info("fetched the weights sent=%d fetch_ms=%.1f", sent, took_ms)
         return False
 
-    def _ask_for_donor(self, default: Donor | None = None) -> Donor:
-        """Ask the lighthouse for a donor. Without a timely answer, return `default`.
+    def _wait_for_donor(self) -> Donor:
+        """Ask the lighthouse until a donor is free, or there is none."""
+        donor = self._ask_for_donor()
+        if donor.are_all_busy:
+            self._runtime.log.info("waiting for the weights: all donors serve other groups")
+        while donor.are_all_busy:
+            self._runtime.wait_until(lambda view: view.has_left, BUSY_INTERVAL_S)
+            donor = self._ask_for_donor(current=donor)
+        return donor
+
+    def _ask_for_donor(self, current: Donor | None = None) -> Donor:
+        """Ask the lighthouse for a donor. Without a timely answer, the `current` one stands.
 
         A Donor without addresses means that there is nobody to fetch from.
         """
         runtime = self._runtime
         answers_before = runtime.view().donors_named
-        runtime.feed(LookForDonor())
+        current = current or Donor()
+        runtime.feed(LookForDonor(reads_from=current.name))
         has_answer = runtime.wait_until(
             lambda view: view.donors_named > answers_before, ANSWER_TIMEOUT_S
         )
@@ -200,7 +217,7 @@ class FirstWeights:
             raise GroupDrained
         if has_answer:
             return view.donor
-        return default or Donor()
+        return current
 
 
 def _bytes_in(value: object) -> int:

@@ -7,10 +7,11 @@ transport, and afterwards wait in the same barrier. A `rank` here is a quorum ra
 import time
 from collections.abc import Sequence
 
+from everstep.core.recovery import RecoveryPlan
 from everstep.core.types import Lineage, Quorum
 from everstep.engine.joining.rank_claim import RankClaim
 from everstep.engine.member.runtime import MemberRuntime
-from everstep.recovery import Meeting, Peer, Transfer
+from everstep.recovery import Meeting, Peer, Snapshot, Transfer
 
 
 class QuorumTransfers:
@@ -24,6 +25,11 @@ class QuorumTransfers:
         # Where each member serves its state to this process. If groups have several processes, the
         # n-th process of one group transfers only with the n-th process of another.
         self._addresses: Sequence[str] = ()
+        # The transfers in which the quorum's plan makes this member a donor, as a holder or a
+        # relay.
+        self.outgoing: list[Transfer] = []
+        # The key and the snapshot of the open offer.
+        self._offer: tuple[str, Snapshot] | None = None
 
     def enter(self, quorum: Quorum, rank: int, claims: Sequence[RankClaim]) -> None:
         """Note the quorum whose process group has just been built, and its members' addresses.
@@ -37,6 +43,29 @@ class QuorumTransfers:
             claim.recovery or member.recovery
             for claim, member in zip(claims, quorum.members, strict=True)
         ]
+
+    def follow(self, plan: RecoveryPlan) -> None:
+        """Note whom this member has to serve in the current quorum."""
+        self.outgoing = [
+            self.describe(plan.lineage, joiner, plan.donors_of(joiner))
+            for joiner in plan.receivers_of(self.rank)
+        ]
+
+    def offer(self, snapshot: Snapshot) -> None:
+        """Serve the snapshot to the joiners of `outgoing`, until `withdraw` is called.
+
+        A relay calls this on a thread of its fetch, while the training thread waits for that fetch.
+        """
+        self._offer = (self.outgoing[0].key, snapshot)
+        self._runtime.transport.offer(snapshot, self.outgoing)
+
+    def withdraw(self) -> None:
+        """End the offer, if there is one. No joiner accepts what it reads after this."""
+        if self._offer is not None:
+            key, snapshot = self._offer
+            self._offer = None
+            snapshot.revoke()
+            self._runtime.transport.withdraw(key)
 
     def address_of(self, rank: int) -> str:
         """Return where the member with this rank in the current quorum serves its state."""

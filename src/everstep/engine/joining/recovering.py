@@ -12,6 +12,8 @@ import contextlib
 import time
 from collections.abc import Iterator, Sequence
 
+import msgspec
+
 from everstep.collectives.membership import Membership
 from everstep.core.member.replica_events import BarrierEnded
 from everstep.core.recovery import Claim, RecoveryPlan
@@ -30,10 +32,15 @@ from everstep.engine.reductions.reduction_log import ReductionLog
 from everstep.engine.state.live_state import Checkpoints, LiveState
 from everstep.errors import BuildFailed, PeerLost
 from everstep.recovery import Snapshot
+from everstep.recovery.relay import snapshot_for_relays
+from everstep.recovery.transports import can_relay
 
 # After this many steps the state is checked once for values that cannot be sent. Optimizers and the
 # script's own objects have made their state by then.
 CHECK_AFTER_STEPS = 2
+# A joiner waits this much longer for a quorum's members, since the one with the state may first
+# have to read a checkpoint. A member that never comes is found by the holders' own timeout.
+JOINER_EXTRA_WAIT_S = 24 * 3600.0
 
 
 class Recovery:
@@ -107,6 +114,8 @@ class Recovery:
         a collective fails.
         """
         runtime = self._runtime
+        # A relay's offer is still open if a failure has come between its fetch and the loading.
+        self.transfers.withdraw()
         # A claim has a lineage only if this group has the state, or is to begin the job's history.
         if claim.lineage is not None:
             # If the job resumes from a checkpoint, `ensure` reads that checkpoint now.
@@ -136,9 +145,10 @@ class Recovery:
             timeout_s=view.config.collective_timeout_s,
             prefix=runtime.rank_prefix,
             token=runtime.token,
+            extra_wait_s=JOINER_EXTRA_WAIT_S if claim.lineage is None else 0.0,
         )
         own = RankClaim(
-            claim,
+            msgspec.structs.replace(claim, can_relay=can_relay(runtime.transport)),
             runtime.group_size,
             runtime.recovery_address,
             transport=runtime.transport.name,
@@ -171,6 +181,7 @@ class Recovery:
         if plan is not None:
             # Every member has used the new process group, so the old ones can be closed.
             group.release_previous()
+            self.transfers.follow(plan)
             # The keys of `source_of` are the quorum ranks of the members that must fetch the state.
             has_joiners = bool(plan.source_of)
             if has_joiners and quorum_rank not in plan.source_of:
@@ -206,24 +217,15 @@ class Recovery:
         runtime = self._runtime
         started_at = time.monotonic()
         summary = ""
-        quorum_rank = self.transfers.rank
-        joiners = plan.receivers_of(quorum_rank)
+        transfers = self.transfers.outgoing
         with contextlib.ExitStack() as offers:
-            if joiners:
+            if transfers:
+                offers.callback(self.transfers.withdraw)
                 with runtime.timekeeper.section("snapshot"):
-                    transfers = [
-                        self.transfers.describe(plan.lineage, each, plan.donors_of(each))
-                        for each in joiners
-                    ]
                     # A joiner that will run along needs another kind of snapshot. Either all these
                     # joiners run along or none does, so the first one's snapshot serves them all.
-                    snapshot = self._snapshot(plan, joiners[0])
-                    shared_key = transfers[0].key
-                    # When the wait ends, the snapshot must first be revoked, and then withdrawn.
-                    # `offers` runs its callbacks in reverse order.
-                    offers.callback(runtime.transport.withdraw, shared_key)
-                    offers.callback(snapshot.revoke)
-                    runtime.transport.offer(snapshot, transfers)
+                    snapshot = self._snapshot(plan, transfers[0].joiner.rank)
+                    self.transfers.offer(snapshot)
                 names = ",".join(transfer.joiner.name for transfer in transfers)
                 summary = f"step={plan.lineage.step} to={names} bytes={snapshot.total_bytes}"
                 runtime.log.debug("offering %s snapshot_ms=%.1f", summary, ms_since(started_at))
@@ -241,12 +243,13 @@ class Recovery:
         if joiner in plan.learners:
             # A learner needs a snapshot that it can read in chunks.
             return self.server.snapshot()
+        lend = snapshot_for_relays if plan.is_tree else Snapshot.lend
         is_before_first_step = lineage == genesis(lineage.history, lineage.step)
         if is_before_first_step:
             # There is no training to lose yet, so an error here is simply raised.
-            return Snapshot.lend(self._state.save())
+            return lend(self._state.save())
         # `LiveState.serve` turns an error into a refusal, so that this rank trains on.
-        return self._state.serve()
+        return self._state.serve(lend)
 
 
 @contextlib.contextmanager

@@ -71,7 +71,9 @@ class SlicedFetches:
         """
         if type(self._runtime.transport) is not HttpTransport or not self._may_hold_copies():
             return move
-        first = xxhash.xxh3_64_intdigest(str(move.quorum.id).encode()) % len(move.donors)
+        # With one draw for all joiners, each donor would always be the primary of some of them.
+        draw = f"{move.quorum.id} {move.source}"
+        first = xxhash.xxh3_64_intdigest(draw.encode()) % len(move.donors)
         donors = move.donors[first:] + move.donors[:first]
         if not self._read_addresses():
             # This rank fetches without slices, and would take the first donor that answers.

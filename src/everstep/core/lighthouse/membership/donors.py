@@ -1,50 +1,108 @@
 """Picks a donor, from which a group can fetch the state before it joins the quorum.
 
-The answer is only advice, and the lighthouse does not store it (rule P7 of docs/protocol.md). The
-group keeps asking during the transfer, and gives the transfer up if the answer changes. So the
-group does not wait for a donor that has stopped training.
+The answer is only advice, and the journal does not store it (rule P7 of docs/protocol.md). Such a
+group is a *reader*. It keeps asking during the transfer, and gives the transfer up if the answer
+changes. So it does not wait for a donor that has stopped training.
+
+A donor has FAN_OUT readers at most. Further groups are told that all donors are busy.
 """
 
+import collections
 import hashlib
+import itertools
+from typing import NamedTuple
 
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.messages import AskDonor, Donor
+from everstep.core.recovery import FAN_OUT
+from everstep.core.types import BoundedDict, MemberId
+
+# A reader asks several times a second, however long its transfer takes. One that has not asked for
+# this long counts no more.
+READER_SILENT_S = 3.0
+READERS_MAX = 20_000
 
 
-def donor_for(state: JobState, request: AskDonor) -> Donor:
-    """Pick a member with as many ranks as the asking group, and the same releases of Everstep.
+class _Reader(NamedTuple):
+    donor: MemberId
+    asked_at: float
 
-    An empty `Donor()` means that there is none.
-    """
-    holders = [
-        peer
-        for peer in state.connected_holders()
-        if peer.member.replica_id != request.replica_id and peer.member not in state.leaving
-    ]
-    min_replicas = max(
-        state.config.min_replicas,
-        request.min_replicas,
-        *(peer.hello.min_replicas for peer in holders),
-    )
-    if len(holders) < min_replicas:
-        # Fetching before the join only serves to let the members train meanwhile. These are too
-        # few to commit a step, so the group may as well join first.
-        return Donor()
+
+class Donors:
+    """Knows who reads from whom in one job."""
+
+    def __init__(self, state: JobState) -> None:
+        self._state = state
+        # The keys are the readers' `replica_id`s.
+        self._readers: dict[str, _Reader] = BoundedDict(READERS_MAX)
+
+    def answer(self, request: AskDonor, now: float) -> Donor:
+        """Name a member with as many ranks as the asking group, and the same releases of Everstep.
+
+        An empty `Donor()` means that there is none.
+        """
+        donor = self._kept_donor(request, now)
+        self._readers.pop(request.replica_id, None)
+        if donor is None:
+            fitting = self._fitting(request)
+            donor = self._choose(fitting, request, now)
+            if donor is None:
+                return Donor(are_all_busy=bool(fitting))
+        self._readers[request.replica_id] = _Reader(donor.member, now)
+        return Donor(str(donor.member), donor.lends_at)
+
+    def _kept_donor(self, request: AskDonor, now: float) -> Peer | None:
+        """Return a reader's donor if that still fits. Most requests end here, without a search."""
+        reader = self._readers.get(request.replica_id)
+        if reader is None or now >= reader.asked_at + READER_SILENT_S:
+            return None
+        donor = self._state.connected_holder(reader.donor)
+        if donor is None or not self._stays(donor, request) or not _fits(donor, request):
+            return None
+        needed = self._min_replicas(request, [donor])
+        holders = (peer for peer in self._state.connected_holders() if self._stays(peer, request))
+        return donor if len(list(itertools.islice(holders, needed))) == needed else None
+
+    def _fitting(self, request: AskDonor) -> list[Peer]:
+        holders = [peer for peer in self._state.connected_holders() if self._stays(peer, request)]
+        if len(holders) < self._min_replicas(request, holders):
+            # Fetching before the join only serves to let the members train meanwhile. These are too
+            # few to commit a step, so the group may as well join first.
+            return []
+        return [peer for peer in holders if _fits(peer, request)]
+
+    def _choose(self, fitting: list[Peer], request: AskDonor, now: float) -> Peer | None:
+        """Return the member with the fewest readers, or None if none is free."""
+        load = collections.Counter(
+            reader.donor
+            for reader in self._readers.values()
+            if now < reader.asked_at + READER_SILENT_S
+        )
+        # A group keeps its donor after a restart of the lighthouse too, since another answer would
+        # end its transfer.
+        kept = [peer for peer in fitting if str(peer.member) == request.last_donor]
+        if kept:
+            return kept[0]
+        if request.can_wait:
+            fitting = [peer for peer in fitting if load[peer.member] < FAN_OUT]
+
+        def load_and_hash(peer: Peer) -> tuple[int, bytes]:
+            # The hash spreads groups that return one after the other over different donors.
+            pair = f"{request.replica_id} {peer.member}"
+            return -load[peer.member], hashlib.blake2b(pair.encode()).digest()
+
+        return max(fitting, key=load_and_hash, default=None)
+
+    def _stays(self, holder: Peer, request: AskDonor) -> bool:
+        is_replaced = holder.member.replica_id == request.replica_id
+        return not is_replaced and holder.member not in self._state.leaving
+
+    def _min_replicas(self, request: AskDonor, holders: list[Peer]) -> int:
+        of_holders = (peer.hello.min_replicas for peer in holders)
+        return max(self._state.config.min_replicas, request.min_replicas, *of_holders)
+
+
+def _fits(holder: Peer, request: AskDonor) -> bool:
     # `lends_at` has one address for each rank, or none if the member does not serve its state.
-    fitting = [
-        peer
-        for peer in holders
-        if len(peer.lends_at) == request.ranks and peer.hello.releases == request.releases
-    ]
-    if not fitting:
-        return Donor()
-
-    def pair_hash(peer: Peer) -> bytes:
-        return hashlib.blake2b(f"{request.replica_id} {peer.member}".encode()).digest()
-
-    # A group keeps its donor while that one fits, since another answer would end its transfer.
-    kept = [peer for peer in fitting if str(peer.member) == request.last_donor]
-    # The hash spreads groups that return together over different donors.
-    donor = max(kept or fitting, key=pair_hash)
-    return Donor(str(donor.member), donor.lends_at)
+    return len(holder.lends_at) == request.ranks and holder.hello.releases == request.releases

@@ -179,12 +179,17 @@ class JobState:
 
     def connected_holders(self) -> Iterator[Peer]:
         """Yield the members of the current quorum that are connected and hold its state."""
-        for member in self.quorums.member_ids:
-            peer = self.roster.of(member)
-            if peer is None or peer.link is None or member in self.suspicions.suspects:
-                continue
-            if peer.holds_state and not peer.has_said_goodbye:
-                yield peer
+        return filter(None, map(self.connected_holder, self.quorums.member_ids))
+
+    def connected_holder(self, member: MemberId) -> Peer | None:
+        """Return this member's Peer if it is one of the `connected_holders`."""
+        current = self.quorums.current
+        if current is None or not current.is_member(member):
+            return None
+        peer = self.roster.of(member)
+        if peer is None or peer.link is None or member in self.suspicions.suspects:
+            return None
+        return peer if peer.holds_state and not peer.has_said_goodbye else None
 
     def has_holder(self) -> bool:
         return next(self.connected_holders(), None) is not None

@@ -1,0 +1,92 @@
+"""Many groups get the state from few, also if a transfer takes half an hour (rules T1a and P7)."""
+
+import collections
+import dataclasses
+
+import pytest
+
+from everstep.core.lighthouse.membership.donors import READER_SILENT_S, Donors
+from everstep.core.messages import AskDonor
+from everstep.core.recovery import FAN_OUT
+from tests.simulator.budgets import LONG_TRANSFERS, SLOW_TRANSFERS, Faults
+from tests.simulator.sabotage import sabotaged_offers
+from tests.simulator.schedules import HEAVY, MOVING_STATE, OFFERS, at
+from tests.simulator.world import World
+
+
+def world_of(seed=0, *triggers, **options):
+    defaults = {"groups": 8, "steps": 4, "faults": Faults(), "climate": SLOW_TRANSFERS}
+    world = World(seed, triggers=triggers, **defaults | options)
+    # Without this, a transfer must end within the collectives' timeout.
+    world.proactive_recovery = True
+    return world
+
+
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
+def test_transfers_of_half_an_hour_open_no_round(ranks):
+    world = world_of(groups=4, ranks=ranks, climate=LONG_TRANSFERS)
+    outcome = world.run()
+    assert outcome.verdict == "ok", str(outcome)
+    assert not world.lighthouse.rounds_opened()
+
+
+@pytest.mark.parametrize("runs_along", [False, True])
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("fault", ["kill", "kill_unnoticed", "stop", "link", "error", "drain"])
+def test_all_get_the_state_although_a_relay_fails(fault, ranks, runs_along):
+    world = world_of(0, at("Relayed", fault, nth=3), ranks=ranks, runs_along=runs_along)
+    outcome = world.run()
+    assert outcome.verdict == "ok", str(outcome)
+    assert world.faults.is_spent
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", OFFERS)
+def test_a_fault_in_a_transfer_of_half_an_hour_ends_well(name):
+    groups, triggers = OFFERS[name]
+    # A fault that is meant to outlast the heartbeat timeout must do so in this climate too.
+    scale = LONG_TRANSFERS.heartbeat_timeout_s / SLOW_TRANSFERS.heartbeat_timeout_s
+    triggers = [
+        dataclasses.replace(it, seconds=it.seconds and it.seconds * scale) for it in triggers
+    ]
+    world = world_of(0, *triggers, groups=groups, climate=LONG_TRANSFERS)
+    outcome = world.run()
+    assert outcome.is_ok, str(outcome)
+    assert world.faults.is_spent
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(20))
+def test_random_faults_among_transfers_of_half_an_hour_end_well(seed):
+    conditions = {"faults": MOVING_STATE, "climate": LONG_TRANSFERS, "runs_along": seed % 2 == 1}
+    outcome = world_of(seed, groups=4 + seed % 5, **conditions).run()
+    assert outcome.is_ok, str(outcome)
+
+
+@pytest.mark.parametrize(
+    ("expected", "types"),
+    [
+        ("R6", {"replica_type": sabotaged_offers.PlansNoTree}),
+        ("I2", {"transfer_type": sabotaged_offers.RelaysWhatHasNotArrived}),
+        ("STUCK", {"process_type": sabotaged_offers.RelaysOnlyWhileItFetches}),
+    ],
+)
+def test_a_dropped_rule_is_caught(expected, types):
+    assert expected in world_of(**types).run().verdict
+
+
+def test_a_donor_gets_few_readers_and_the_others_wait_until_one_is_done():
+    world = world_of(groups=3, climate=HEAVY, runs_along=True)
+    assert world.run().is_ok
+    donors = Donors(world.lighthouse.machine._state)
+    releases = world.living()[0].replica.config.releases
+
+    def ask(group, now, can_wait=True):
+        return donors.answer(AskDonor(releases, replica_id=str(group), can_wait=can_wait), now)
+
+    answers = [ask(group, 0.0) for group in range(20)]
+    readers = collections.Counter(answer.name for answer in answers if not answer.are_all_busy)
+    assert list(readers.values()) == [FAN_OUT] * 3
+    assert [ask(group, 1.0) for group in range(1, 20)] == answers[1:]
+    assert ask(19, READER_SILENT_S) == answers[0]
+    assert ask("of an earlier release", READER_SILENT_S, can_wait=False).addresses
