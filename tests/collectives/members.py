@@ -24,8 +24,10 @@ from everstep.collectives import gloo_work
 from everstep.collectives.gloo import GlooProcessGroup
 from everstep.collectives.membership import Membership
 from everstep.collectives.process_group import ReduceOp, Work
+from everstep.collectives.sockets import find_sockets
 from everstep.collectives.store import HostedStore, connect_store
 from everstep.collectives.torch_private import backends
+from everstep.collectives.wires import VotePort, Wires
 from everstep.core.types import QuorumId, host_and_port
 from everstep.errors import PeerLost
 from tests.kit.forks import Forked
@@ -213,6 +215,18 @@ def _allreduce(state: _State, values: list[float], op: ReduceOp = ReduceOp.SUM) 
     return list(tensor.tolist())
 
 
+def _all_to_all(state: _State) -> list[int]:
+    sent = torch.full((state.pg.size,), state.pg.rank)
+    received = torch.empty_like(sent)
+    state.pg.all_to_all(received, sent, None).wait()
+    return received.tolist()
+
+
+def _connections(state: _State) -> int:
+    _census(state)
+    return len(find_sockets(lambda ends: ends.remote is not None))
+
+
 def _reduce_many(state: _State, elements: int) -> None:
     """Allreduces without end: whoever kills a member hits it in the middle of one."""
     tensor = torch.ones(elements)
@@ -313,20 +327,28 @@ def _stop_before_connecting(
 ) -> None:
     """Takes part in building a group up to the point where its peers wait for its connection, and stops there."""
     client = connect_store(host_and_port(store), lambda: False)
+    membership = Membership(quorum_id=QuorumId(1, seq), rank=rank, size=size, timeout_s=DEADLINE_S)
+    wires = Wires(membership)
+    own_port = msgspec.msgpack.encode(wires.open(host))
+    ports = client.gather(f"1.{seq}//members", rank, size, own_port, DEADLINE_S)
+    wires.connect({r: msgspec.msgpack.decode(it, type=VotePort) for r, it in enumerate(ports)})
+    if size > 3:
+        wires.exchange("lazy Gloo", [1])
 
     def meet_and_stop(mine: bytes) -> list[bytes]:
-        said = msgspec.msgpack.encode((f"{host}:1", mine, (host, 1, b""), b""))
-        everybody = client.gather(f"1.{seq}//members", rank, size, said, DEADLINE_S)
+        said = msgspec.msgpack.encode((f"{host}:1", mine, b""))
+        everybody = wires.all_gather("introductions", said)
         os.kill(os.getpid(), signal.SIGSTOP)
         return everybody
 
-    membership = Membership(quorum_id=QuorumId(1, seq), rank=rank, size=size, timeout_s=DEADLINE_S)
     backends.connect_gloo(membership, 1, backends.gloo_device(host), meet_and_stop)
 
 
 ORDERS: dict[str, Callable[..., Any]] = {
     "configure": _configure,
     "allreduce": _allreduce,
+    "all_to_all": _all_to_all,
+    "connections": _connections,
     "reduce_many": _reduce_many,
     "reduce_in_threads": _reduce_in_threads,
     "reduce_several": _reduce_several,

@@ -14,6 +14,7 @@ from everstep.collectives.gloo import GlooProcessGroup
 from everstep.collectives.membership import Membership
 from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.store import HostedStore
+from everstep.collectives.torch_private.backends import has_lazy_gloo
 from everstep.core.types import LocalProtocolError, QuorumId
 from everstep.errors import ConfigError, PeerLost, StepInterrupted
 from tests.collectives.members import DEADLINE_S, Member, Outcome, configure, members
@@ -106,8 +107,48 @@ def test_an_allreduce_stuck_on_a_stopped_peer_raises_when_aborted(store: str) ->
         assert [o.value for o in outcomes(group[:2], "allreduce", [1.0])] == [[2.0]] * 2
 
 
-def test_every_survivor_names_a_killed_peer_by_its_rank_without_any_abort(store: str) -> None:
-    with members(4) as group:
+@pytest.mark.skipif(not has_lazy_gloo(), reason="this torch connects every member to every other")
+def test_a_member_connects_to_its_neighbours_and_to_all_only_for_an_all_to_all(store: str) -> None:
+    wires = 2 * 3
+    with members(8) as group:
+        configure(group, 1, store)
+        assert [o.value[-1] for o in outcomes(group, "allreduce", [1.0] * 300_000)] == [8.0] * 8
+        assert [m.do("connections") for m in group] == [wires + 2] * 8
+        assert [o.value for o in outcomes(group, "all_to_all")] == [list(range(8))] * 8
+        assert [m.do("connections") for m in group] == [wires + 7] * 8
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_an_all_to_all_that_a_member_never_joins_is_aborted_and_leaves_nothing(
+    store: str, is_first: bool
+) -> None:
+    with members(5) as group:
+        survivors = group[:4]
+        configure(survivors, 1, store)
+        before = [m.do("census") for m in survivors]
+        # With this timeout, only the abort can end the operation.
+        built = [m.begin("configure", 2, rank, 5, store, 600.0) for rank, m in enumerate(group)]
+        assert not any(m.outcome(n).error for m, n in zip(group, built, strict=True))
+        if not is_first:
+            outcomes(group, "all_to_all")
+        stuck = [m.begin("all_to_all") for m in survivors]
+        wait_until_reducing(survivors)
+        since = abort(survivors, 2)
+        assert_interrupted_soon(
+            [m.outcome(n) for m, n in zip(survivors, stuck, strict=True)], since
+        )
+        configure(survivors, 3, store)
+        wait_until(
+            lambda: is_within(before, [m.do("census") for m in survivors]),
+            what="all of the aborted group is gone",
+        )
+
+
+@pytest.mark.parametrize("count", [4, 12])  # of twelve, some have no connection to the victim
+def test_every_survivor_names_a_killed_peer_by_its_rank_without_any_abort(
+    store: str, count: int
+) -> None:
+    with members(count) as group:
         configure(group, 1, store)
         # its helper has ended: it knows who is at the far end of which connection
         for member in group:
@@ -134,23 +175,26 @@ def test_a_build_waiting_for_a_member_that_never_comes_is_aborted(store: str) ->
         configure(group, 2, store)
 
 
+@pytest.mark.parametrize("count", [3, 5])  # a full mesh, and a ring
 def test_a_build_waiting_for_the_connection_of_a_stopped_member_is_aborted_and_leaves_nothing(
-    store: str,
+    store: str, count: int
 ) -> None:
-    with members(3) as group:
+    with members(count) as group:
         for member in group:
             configure([member], 1, store)
-        before = [m.do("census") for m in group[:2]]
-        # The higher address opens the connection, so that the other two wait for it.
-        group[2].begin("stop_before_connecting", 2, 2, 3, store, "127.0.0.2")
-        waiting = [m.begin("configure", 2, rank, 3, store) for rank, m in enumerate(group[:2])]
-        wait_until(lambda: _state_of(group[2].pid) == "T", what="the third member stops")
-        since = abort(group[:2], 2)
+        before = [m.do("census") for m in group[:-1]]
+        # The higher address opens the connection, so that the others wait for it.
+        group[-1].begin("stop_before_connecting", 2, count - 1, count, store, "127.0.0.2")
+        waiting = [
+            m.begin("configure", 2, rank, count, store, 600.0) for rank, m in enumerate(group[:-1])
+        ]
+        wait_until(lambda: _state_of(group[-1].pid) == "T", what="the last member stops")
+        since = abort(group[:-1], 2)
         assert_interrupted_soon(
-            [m.outcome(n) for m, n in zip(group[:2], waiting, strict=True)], since
+            [m.outcome(n) for m, n in zip(group[:-1], waiting, strict=True)], since
         )
         wait_until(
-            lambda: is_within(before, [m.do("census") for m in group[:2]]),
+            lambda: is_within(before, [m.do("census") for m in group[:-1]]),
             what="all of the build is gone",
         )
 

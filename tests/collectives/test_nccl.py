@@ -182,11 +182,21 @@ class Party:
             end_of=self._end_of,
             free_cache=self._free_cache,
         )
-        self.groups = [
-            RebuiltProcessGroup(lambda m: NcclGroup(m, gpu), nccl.HELPER_NAME) for _ in range(count)
-        ]
-        self._hosts = {group: GlooProcessGroup() for group in self.groups}
+        self._hosts: dict[RebuiltProcessGroup, GlooProcessGroup] = {}
+        self.groups = [self._new_member(gpu) for _ in range(count)]
         self._threads = [ThreadPoolExecutor(1) for _ in range(count)]
+
+    def _new_member(self, gpu: Gpu) -> RebuiltProcessGroup:
+        host = GlooProcessGroup()
+
+        def new_group(membership: Membership) -> NcclGroup:
+            """A test that does not configure the host first has the members meet in the store."""
+            is_beside = host.membership == membership and membership.size > 1
+            return NcclGroup(membership, gpu, host.wires if is_beside else None)
+
+        group = RebuiltProcessGroup(new_group, nccl.HELPER_NAME)
+        self._hosts[group] = host
+        return group
 
     def _make(self, rank: int, size: int, timeout_s: float) -> tuple[TorchNccl, Any]:
         if self.is_cache_full:
@@ -204,7 +214,7 @@ class Party:
         self._hosts[group].configure(membership)
         group.configure(membership)
         if membership.size > 1:
-            group._current.confirm_beside(self._hosts[group].wires)
+            group._current.confirm_results()
 
     def _free_cache(self, _device: torch.device) -> None:
         self.is_cache_full = False

@@ -66,6 +66,28 @@ def test_a_hosted_store_listens_on_the_given_address_only_and_not_after_close() 
     hosted.close()
 
 
+def test_each_member_gets_only_the_values_that_it_wants(hosted: HostedStore) -> None:
+    wishes = [(2, 1), (), None]
+    with contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(contextlib.closing(client_of(hosted))) for _ in wishes]
+        for rank, client in enumerate(clients):
+            client.bring("key", rank, 3, b"%d" % rank, DEADLINE_S, wanted=wishes[rank])
+        got = [
+            it.take("key", 3, DEADLINE_S, wanted=wishes[rank]) for rank, it in enumerate(clients)
+        ]
+    assert got == [[b"2", b"1"], [], [b"0", b"1", b"2"]]
+
+
+@pytest.mark.parametrize("wanted", [(1,), (-1,), (0, 0)])
+def test_a_member_that_wants_impossible_ranks_is_dropped_and_the_store_serves_on(
+    hosted: HostedStore, wanted: tuple[int, ...]
+) -> None:
+    with contextlib.closing(client_of(hosted)) as client, pytest.raises(PeerLost, match="gone"):
+        client.gather("key", 0, 1, b"value", DEADLINE_S, wanted=wanted)
+    with contextlib.closing(client_of(hosted)) as client:
+        assert client.gather("key", 0, 1, b"value", DEADLINE_S) == [b"value"]
+
+
 def listeners(port: int) -> list[Ends]:
     found = [
         ends_of(sock)

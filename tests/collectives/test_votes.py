@@ -1,5 +1,6 @@
 """Members, each a thread here, enter a quorum's group with something to tell."""
 
+import os
 import threading
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -20,8 +21,11 @@ HOST = "127.0.0.1"
 DEADLINE_S = 20.0
 
 
-def test_each_member_gets_what_all_have_brought_by_rank_and_can_vote_then() -> None:
-    size = 3
+@pytest.mark.parametrize(("size", "length"), [(3, 1), (7, 1), (3, 3_000_000)])
+def test_each_member_gets_what_all_have_brought_by_rank_and_can_vote_then(
+    size: int, length: int
+) -> None:
+    payloads = [os.urandom(length * (rank + 1)) for rank in range(size)]
     have_ended = threading.Barrier(size)  # nobody leaves the group while another still votes
 
     def enter_and_vote(rank: int) -> tuple[list[bytes], Sequence[int]]:
@@ -35,7 +39,7 @@ def test_each_member_gets_what_all_have_brought_by_rank_and_can_vote_then() -> N
         group = ProcessGroupWithVotes(GlooProcessGroup(bind_host=HOST))
         with group:
             try:
-                return group.configure(place, b"%d" % rank), group.least(
+                return group.configure(place, payloads[rank]), group.least(
                     "a vote", [5 + rank, -rank]
                 )
             finally:
@@ -43,10 +47,10 @@ def test_each_member_gets_what_all_have_brought_by_rank_and_can_vote_then() -> N
 
     with HostedStore() as store, ThreadPoolExecutor(size) as threads:
         answers = list(threads.map(enter_and_vote, range(size)))
-    assert answers == [([b"0", b"1", b"2"], [5, -2])] * size
+    assert answers == [(payloads, [5, 1 - size])] * size
 
 
-@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("size", [1, 3, 5])
 def test_an_all_to_all_gives_each_member_its_row_of_every_member(size: int) -> None:
     rows = torch.arange(size * size * 5, dtype=torch.int8).view(size, size, 5)
 
@@ -56,6 +60,15 @@ def test_an_all_to_all_gives_each_member_its_row_of_every_member(size: int) -> N
         return received
 
     assert torch.equal(torch.stack(together(size, exchange)), rows.transpose(0, 1))
+
+
+@pytest.mark.soak
+def test_freeing_lazy_groups_while_their_connections_end_does_not_end_the_process() -> None:
+    def exchange(group: ProcessGroupWithVotes) -> None:
+        group.all_to_all(torch.empty(5, 5), torch.zeros(5, 5), "rows").wait()
+
+    for _ in range(100):
+        together(5, exchange)
 
 
 def test_a_group_of_one_gets_its_own() -> None:

@@ -16,7 +16,7 @@ class ProcessGroupByDevice(ReconfigurableProcessGroup):
     """Sends CUDA tensors over the group `cuda`, and all others over the group `cpu`.
 
     Votes, and the bytes that `configure` exchanges, go over `cpu`. There is no ordering between an
-    operation on `cpu` and one on `cuda`.
+    operation on `cpu` and one on `cuda`. `cuda` must have been made `beside` the group `cpu`.
     """
 
     def __init__(self, cpu: ReconfigurableProcessGroup, cuda: NcclProcessGroup) -> None:
@@ -32,7 +32,7 @@ class ProcessGroupByDevice(ReconfigurableProcessGroup):
 
     def confirm_results(self) -> None:
         if self.size > 1:
-            self._cuda.confirm_beside(self._cpu.wires)
+            self._cuda.confirm_results()
 
     def warm_up(self) -> None:
         self._cuda.warm_up()

@@ -1,7 +1,14 @@
 """The reconfigurable process group over Gloo, for tensors on the CPU.
 
-Each quorum has a Gloo group of its own, which rebuilt.py builds on a helper thread. A group ends in
-stages (quorum_group.py):
+Each quorum has a Gloo group of its own, which rebuilt.py builds on a helper thread. A build costs
+a member O(log size) connections:
+
+1. In the store it learns the addresses of a few members, and connects its wires to them (wires.py).
+2. Over the wires all members introduce themselves.
+3. Gloo connects it to its two neighbours. That *ring* is all that an allreduce needs. The first
+   operation of another kind connects every member to every other, which is the *full mesh*.
+
+A group ends in stages (quorum_group.py):
 
     condemn      no more operations start
     cut          the operations under way are made to fail
@@ -19,49 +26,52 @@ Even severing does not wake every operation. A stuck one sleeps until its own ti
 import re
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import msgspec
+import torch
 from torch import Tensor
 
 from everstep.collectives.alone import Alone
-from everstep.collectives.gloo_sockets import GlooSockets
+from everstep.collectives.gloo_sockets import GlooSockets, cannot_listen
 from everstep.collectives.gloo_work import GlooWork, free_parked, park
 from everstep.collectives.membership import Membership
 from everstep.collectives.process_group import ReduceOp, Work
 from everstep.collectives.quorum_group import QuorumGroup
 from everstep.collectives.rebuilt import RebuiltProcessGroup
-from everstep.collectives.sockets import open_sockets, route_to
+from everstep.collectives.sockets import open_sockets
 from everstep.collectives.torch_private import backends
 from everstep.collectives.torch_private.backends import TorchGloo, TorchWork
 from everstep.collectives.wires import VotePort, Wires
 from everstep.core.types import host_and_port, joined
 from everstep.errors import PeerLost
+from everstep.net.interfaces import route_to
 
 # When its sockets are severed, an operation usually fails within milliseconds. An operation that is
 # still running after this time counts as stuck, and is given up.
 GIVE_UP_AFTER_S = 0.05
 # How long `take_down` waits for the group's operations. Training goes on meanwhile.
 TAKE_DOWN_TIMEOUT_S = 1.0
+# Up to this size, a ring is a full mesh.
+_RING_IS_MESH_SIZE = 3
 HELPER_NAME = "everstep-gloo"
 _OPTIONS = {op: backends.allreduce_options(op) for op in ReduceOp}
 
 
 class _Introduction(msgspec.Struct, frozen=True, array_like=True):
-    """What each member sends to the others, through the store, while a group is built."""
+    """What each member sends to the others, over the wires, while a group is built."""
 
     # Gloo listens at this `host:port`.
     address: str
     # What Gloo itself publishes, so that the other ranks can connect to this one.
     gloo: bytes
-    # Where this member accepts the connections for votes (wires.py).
-    votes: VotePort
     # The member's payload, as passed to `configure` (rebuilt.py).
     said: bytes
 
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(_Introduction).decode
+_decode_port = msgspec.msgpack.Decoder(VotePort).decode
 
 
 class GlooProcessGroup(RebuiltProcessGroup):
@@ -69,11 +79,19 @@ class GlooProcessGroup(RebuiltProcessGroup):
 
     `bind_host` is the local address on which it accepts the peers' connections. None takes the
     address from which the store is reached. `threads` says how many threads run a group's
-    operations. With one thread they run in the order in which they were issued.
+    operations. With one thread they run in the order in which they were issued. `needs_full_mesh`
+    connects all members at once, so that no operation has to wait for that when it is issued.
     """
 
-    def __init__(self, *, bind_host: str | None = None, threads: int = 1) -> None:
-        super().__init__(lambda membership: GlooGroup(membership, bind_host, threads), HELPER_NAME)
+    def __init__(
+        self, *, bind_host: str | None = None, threads: int = 1, needs_full_mesh: bool = False
+    ) -> None:
+        super().__init__(
+            lambda membership: GlooGroup(
+                membership, bind_host, threads, needs_full_mesh=needs_full_mesh
+            ),
+            HELPER_NAME,
+        )
 
     def broadcast(self, tensor: Tensor, root: int) -> Work:
         """Give every member what `tensor` holds at rank `root`.
@@ -103,7 +121,9 @@ class GlooGroup(QuorumGroup[GlooWork]):
     - `_pending`: the operations that may still be running.
     """
 
-    def __init__(self, membership: Membership, bind_host: str | None, threads: int) -> None:
+    def __init__(
+        self, membership: Membership, bind_host: str | None, threads: int, *, needs_full_mesh: bool
+    ) -> None:
         super().__init__(membership)
         self._bind_host = bind_host
         self._threads = threads
@@ -112,8 +132,8 @@ class GlooGroup(QuorumGroup[GlooWork]):
             self.wires = Wires(membership)
         self._gloo: TorchGloo | None = None
         self._sockets = GlooSockets()
-        # Where each member accepts the connections for votes. The build fills this in.
-        self._vote_ports: list[VotePort] = []
+        self._is_full_mesh = needs_full_mesh or membership.size <= _RING_IS_MESH_SIZE
+        self._is_built = False
         # Several threads may call `cut` at once, so it works under this lock.
         self._cut_lock = threading.Lock()
         # When `cut` was first called, on the monotonic clock.
@@ -122,18 +142,21 @@ class GlooGroup(QuorumGroup[GlooWork]):
     @property
     def is_usable(self) -> bool:
         """Whether the group is built and not condemned. This ignores the errors of operations."""
-        return self._gloo is not None and not self.is_condemned
+        return self._is_built and not self.is_condemned
 
     def allreduce(self, tensor: Tensor, op: ReduceOp) -> GlooWork:
         return self._issue(lambda gloo: gloo.allreduce([tensor], _OPTIONS[op]))
 
     def broadcast(self, tensor: Tensor, root: int) -> GlooWork:
+        self._connect_full_mesh()
         return self._issue(lambda gloo: gloo.broadcast([tensor], backends.broadcast_options(root)))
 
     def all_to_all(self, received: Tensor, sent: Tensor) -> GlooWork:
+        self._connect_full_mesh()
         return self._issue(lambda gloo: backends.all_to_all(gloo, received, sent))
 
     def shift(self, distance: int, sent: Tensor, received: Tensor) -> GlooWork:
+        self._connect_full_mesh()
         me = self.membership
         return self._issue(lambda gloo: backends.start_shift(gloo, me, distance, sent, received))
 
@@ -141,6 +164,36 @@ class GlooGroup(QuorumGroup[GlooWork]):
         if self._gloo is None or self._failure is not None:
             raise self.failure()
         return self._add_pending(GlooWork(self, start(self._gloo)))
+
+    def _connect_ring(self) -> None:
+        me = self.membership
+        neighbours = [(me.rank + distance) % me.size for distance in (-1, 1)]
+        number = torch.zeros(1, dtype=torch.int32, device="cpu")
+        self._connect(neighbours, lambda gloo: gloo.allreduce([number], _OPTIONS[ReduceOp.SUM]))
+
+    def _connect_full_mesh(self) -> None:
+        """Connect to all members, unless that has been done. All must call this together."""
+        if not self._is_full_mesh:
+            received, sent = torch.zeros(2, self.membership.size, dtype=torch.int32, device="cpu")
+            peers = self._sockets.rank_by_address.values()
+            self._connect(peers, lambda gloo: backends.all_to_all(gloo, received, sent))
+            self._sockets.record_connections(among=open_sockets())
+            self._is_full_mesh = True
+
+    def _connect(self, ranks: Iterable[int], start: Callable[[TorchGloo], TorchWork]) -> None:
+        """Make a lazy group connect to these ranks, by a tiny operation that needs them all.
+
+        So an operation on a caller's tensor uses only connections that are known and can be
+        severed.
+        """
+
+        def cut_new_connections() -> None:
+            if self.is_condemned:
+                self.cut()
+
+        self._raise_if_condemned()
+        self._sockets.expect_connections(ranks)
+        self._issue(start).wait(cut_new_connections)
 
     def record_error(self, error: str) -> None:
         """Record an operation's error.
@@ -150,7 +203,9 @@ class GlooGroup(QuorumGroup[GlooWork]):
         affects only its own operation.
         """
         if _is_transport_error(error) and self._failure is None:
-            self._failure = self._to_peer_lost(error)
+            self._failure = lost = self._to_peer_lost(error)
+            if self.wires is not None:
+                self.wires.pass_on_loss(lost.peer)
 
     def exception_for(self, error: str) -> BaseException:
         """Return the exception to raise for an error. Call `record_error` first."""
@@ -172,7 +227,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
             self._first_cut_at = self._first_cut_at or time.monotonic()
             if self.wires is not None:
                 self.wires.sever()
-            self._sockets.sever_all(has_build_ended=self.build_ended.is_set())
+            self._sockets.sever_all()
             if self._store_client is not None:
                 self._store_client.sever()
             if is_idle:
@@ -181,7 +236,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
                 self._sockets.close_severed_later(HELPER_NAME)
 
     def check_connections(self) -> None:
-        """Condemn and cut the whole group if one of its connections has ended.
+        """Condemn and cut the whole group if a connection has ended, here or at another member.
 
         Operations call this while they wait. Gloo itself fails only the operations that wait on
         the closed connection, and not always even those (gloo_work.py).
@@ -189,8 +244,12 @@ class GlooGroup(QuorumGroup[GlooWork]):
         # A group without wires has one member, and so no connections.
         if self.is_condemned or self.wires is None:
             return
-        if self._sockets.has_lost_connection():
+        is_lost = self._sockets.has_lost_connection(
+            has_lost_wire=self.wires.has_closed_connection()
+        )
+        if is_lost or self.wires.reported_losses():
             rank = self.wires.who_left()
+            self.wires.pass_on_loss(rank)
             who = "a member" if rank is None else f"rank {rank}"
             self.condemn(
                 PeerLost(f"quorum {self.membership.quorum_id}: {who} closed its connection", rank)
@@ -199,7 +258,7 @@ class GlooGroup(QuorumGroup[GlooWork]):
 
     def fds(self) -> list[int]:
         """List every socket of the group that is open now, including the listener."""
-        fds = self._sockets.fds(has_build_ended=self.build_ended.is_set())
+        fds = self._sockets.fds()
         if self.wires is not None:
             fds += self.wires.fds()
         if self._store_client is not None:
@@ -244,17 +303,15 @@ class GlooGroup(QuorumGroup[GlooWork]):
         self._sockets.close_severed()
         running = (pending.running_work() for pending in tuple(self._pending))
         stuck = [work for work in running if work is not None]
+        with self._cut_lock:
+            self._sockets.release(is_stuck=bool(stuck))
         if self._gloo is not None and stuck:
-            # A severed socket is always readable, so Gloo's polling thread would use a whole core.
-            self._sockets.hide_from_epoll()
             # Freeing torch's group would block until the stuck operations time out. `park` keeps
             # the group alive instead.
             park(self._gloo, stuck)
         # Break the reference cycle with the operations. It would keep sockets and a thread alive.
         self._pending.clear()
-        # Dropping these references frees torch's objects, unless the group was parked above. Gloo's
-        # device owns the listening socket.
-        self._sockets.device = None
+        # This frees torch's group with its device and sockets, unless it was parked above.
         self._gloo = None
         if self.wires is not None:
             self.wires.close()
@@ -263,25 +320,41 @@ class GlooGroup(QuorumGroup[GlooWork]):
         free_parked()
 
     def _build(self) -> None:
-        me = self.membership
-        if me.size == 1:
+        if self.wires is None:
             self._gloo = Alone()
-            return
-        host = self._bind_host or route_to(host_and_port(me.store))
+        else:
+            host = self._bind_host or route_to(host_and_port(self.membership.store))
+            self._connect_wires(self.wires, host)
+            self._connect_gloo(self.wires, host)
+        self._is_built = True
+
+    def _connect_wires(self, wires: Wires, host: str) -> None:
+        self._connect_to_store()
+        try:
+            own_port = wires.open(host)
+        except OSError as error:
+            raise cannot_listen(host, error) from None
+        ports = map(_decode_port, self._gather("members", _encode(own_port), wires.called_ranks))
+        wires.connect(dict(zip(wires.called_ranks, ports, strict=True)))
+
+    def _connect_gloo(self, wires: Wires, host: str) -> None:
+        me = self.membership
+        sockets = self._sockets
+        if not self._is_full_mesh:
+            # Either all members are lazy or none is, and their releases of torch may differ.
+            (can_all_be_lazy,), _ = wires.exchange("lazy Gloo", [int(backends.has_lazy_gloo())])
+            self._is_full_mesh = not can_all_be_lazy
         # The group's connections will be among the sockets that are opened from here on.
         before = open_sockets()
-        self._connect_to_store()
-        self._sockets.listen(host)
+        sockets.listen(host, is_lazy=not self._is_full_mesh)
         self._raise_if_condemned()
-        assert self.wires is not None
-        # This calls `_exchange_introductions`, and then blocks until all members are connected.
-        gloo = backends.connect_gloo(
-            me, self._threads, self._sockets.device, self._exchange_introductions
-        )
-        self._sockets.record_connections(among=open_sockets() - before)
-        self.wires.connect(self._vote_ports)
-        # Set `_gloo` only at the end, because that makes `is_usable` true.
-        self._gloo = gloo
+        new_gloo = backends.connect_gloo if self._is_full_mesh else backends.lazy_gloo
+        self._gloo = new_gloo(me, self._threads, sockets.device, self._exchange_introductions)
+        if not self._is_full_mesh:
+            self._connect_ring()
+        sockets.record_connections(among=open_sockets() - before)
+        # No member may go on, and perhaps close its connections, while another still connects.
+        wires.exchange("the end of the build", ())
 
     def _exchange_introductions(self, gloo_value: bytes) -> list[bytes]:
         """Exchange introductions with all members, and return each one's Gloo value, by rank.
@@ -294,19 +367,17 @@ class GlooGroup(QuorumGroup[GlooWork]):
         listen_address = self._sockets.listen_address
         assert listen_address is not None
         assert self.wires is not None
-        host, _ = listen_address
-        vote_port = self.wires.open(host)
         # Until the exchange, `self.payloads` holds only this member's own payload.
         (own_payload,) = self.payloads
-        own = _Introduction(joined(listen_address), gloo_value, vote_port, own_payload)
-        # `_gather` puts our value into the store, and returns the values of all members, by rank.
-        members = list(map(_decode, self._gather("members", _encode(own))))
+        own = _Introduction(joined(listen_address), gloo_value, own_payload)
+        members = list(map(_decode, self.wires.all_gather("introductions", _encode(own))))
         self._sockets.rank_by_address = {
             host_and_port(member.address): rank
             for rank, member in enumerate(members)
             if rank != self.membership.rank
         }
-        self._vote_ports = [member.votes for member in members]
+        if self._is_full_mesh:
+            self._sockets.expect_connections(self._sockets.rank_by_address.values())
         self.payloads = [member.said for member in members]
         return [member.gloo for member in members]
 

@@ -51,11 +51,28 @@ def stop_polling(sockets: Iterable[OpenSocket]) -> None:
     to_mute = set(sockets)
     for entry in tuple(_entries()):
         if entry.opened in to_mute:
-            # An epoll reports errors and hang-ups even with an empty mask. EPOLLONESHOT makes it
-            # do so only once.
-            event = _Event(select.EPOLLONESHOT, entry.data)
-            # This fails if the owner has removed the entry meanwhile. Then there is nothing to do.
-            _libc.epoll_ctl(entry.epoll_fd, _EPOLL_CTL_MOD, entry.opened.fd, ctypes.byref(event))
+            _mute(entry)
+
+
+def stop_polling_device(listener: OpenSocket) -> None:
+    """Do as `stop_polling` for all that the Gloo device with this listener waits for."""
+    # The listener comes first, so that no new connection takes the descriptor of a listed one.
+    stop_polling([listener])
+    entries = tuple(_entries())
+    epolls = {entry.epoll_fd for entry in entries if entry.opened == listener}
+    for entry in entries:
+        # A connection that is still being made is reported only once anyway. It must be left
+        # alone, since Gloo is about to replace its user data.
+        if entry.epoll_fd in epolls and not entry.events & select.EPOLLONESHOT:
+            _mute(entry)
+
+
+def _mute(entry: _Entry) -> None:
+    # An epoll reports errors and hang-ups even with an empty mask. EPOLLONESHOT makes it do so only
+    # once.
+    event = _Event(select.EPOLLONESHOT, entry.data)
+    # This fails if the owner has removed the entry meanwhile. Then there is nothing to do.
+    _libc.epoll_ctl(entry.epoll_fd, _EPOLL_CTL_MOD, entry.opened.fd, ctypes.byref(event))
 
 
 def watched_by_gloo() -> list[OpenSocket]:

@@ -1,7 +1,7 @@
 """Finds, watches and severs the sockets of one Gloo group, for the GlooGroup in gloo.py.
 
 torch does not expose the sockets, so we have to find them. Each group listens on a port of its
-own, and the members exchange these ports through the store. Every connection of the group was
+own, and the members exchange these ports before they connect. Every connection of the group was
 either accepted at our port or leads to a peer's port. So the group's sockets are known exactly,
 whatever else the process opens.
 """
@@ -9,8 +9,9 @@ whatever else the process opens.
 import socket
 import threading
 import time
+from collections.abc import Iterable
 
-from everstep.collectives.gloo_epoll import stop_polling
+from everstep.collectives.gloo_epoll import stop_polling_device
 from everstep.collectives.sockets import (
     Ends,
     OpenSocket,
@@ -40,36 +41,46 @@ OWN_END_CLOSED_GRACE_S = 0.1
 PEER_END_CLOSED_GRACE_S = 0.5
 
 
+def cannot_listen(host: str, error: Exception) -> ConfigError:
+    return ConfigError(
+        f"cannot listen on {host}; set bind_host to an address of this machine: {error}"
+    )
+
+
 class GlooSockets:
     """The listener and the connections of one Gloo group.
 
-    The group's build calls `listen`, sets `rank_by_address`, and calls `record_connections`. Until
-    the build has ended, Gloo may open more connections. So `sever_all` and `fds` search the whole
-    process for them unless `has_build_ended` is true.
+    The group's build calls `listen` and sets `rank_by_address`. Gloo opens connections only between
+    `expect_connections` and `record_connections`. Meanwhile, `sever_all` and `fds` search the whole
+    process for them.
 
     Only one thread at a time may call `sever_all` and `close_severed_later`.
     """
 
     def __init__(self) -> None:
-        # Gloo's device owns the listener. gloo.py sets this to None to free the device.
+        # Gloo's device owns the listener. `release` frees it.
         self.device: object = None
+        self._is_lazy = False
         self._listen_socket: OpenSocket | None = None
         self.listen_address: Address | None = None
         # This has the addresses at which the peers listen.
         self.rank_by_address: dict[Address, int] = {}
-        # This list is complete once the group is built.
+        # The peers to which Gloo is connecting now.
+        self._expected_ranks: tuple[int, ...] = ()
+        # This list is complete while no rank is expected.
         self._connections: list[OpenSocket] = []
 
         # When `has_lost_connection` first saw a dead connection, on the monotonic clock.
         self._first_seen_closed_at: float | None = None
 
-        self._has_woken_build = False
+        self._has_knocked = False
+        self._severed_inodes: set[int] = set()
         # A `dup()` of each severed socket. It keeps the connection open even if Gloo closes its own
         # descriptor. `linger_timer` closes the duplicates after LINGER_S.
         self._duplicates: list[socket.socket] = []
         self.linger_timer: threading.Timer | None = None
 
-    def listen(self, host: str) -> None:
+    def listen(self, host: str, *, is_lazy: bool) -> None:
         """Make Gloo's device, which listens on a free port, and find out its socket and port."""
 
         def is_listener(ends: Ends) -> bool:
@@ -77,47 +88,50 @@ class GlooSockets:
 
         try:
             self.device, self._listen_socket = open_and_identify(
-                lambda: backends.gloo_device(host), is_listener
+                lambda: backends.gloo_device(host, is_lazy=is_lazy), is_listener
             )
         except RuntimeError as error:
-            raise ConfigError(
-                f"cannot listen on {host}; set bind_host to an address of this machine: {error}"
-            ) from None
+            raise cannot_listen(host, error) from None
         ends = ends_of(self._listen_socket)
         assert ends is not None
         self.listen_address = ends.local
+        self._is_lazy = is_lazy
+
+    def expect_connections(self, ranks: Iterable[int]) -> None:
+        """Note that Gloo is about to connect to these peers."""
+        self._expected_ranks = tuple(ranks)
 
     def record_connections(self, among: set[OpenSocket]) -> None:
-        """Pick the group's connections from these sockets, once Gloo has connected to all peers."""
+        """Pick the group's connections from these sockets, once the expected ones are made."""
         self._connections = find_without_duplicates(self._is_connection, among=among)
         close_on_exec(self._connections)
+        self._expected_ranks = ()
+
+    def _current_connections(self) -> list[OpenSocket]:
+        return find_sockets(self._is_connection) if self._expected_ranks else self._connections
 
     def _is_connection(self, ends: Ends) -> bool:
         """Return whether a socket with these ends is one of this group's connections."""
         if ends.remote is None or self.listen_address is None:
             return False
-        _, local_port = ends.local
-        _, listening_port = self.listen_address
-        was_accepted = local_port == listening_port
+        was_accepted = ends.local == self.listen_address
         return was_accepted or ends.remote in self.rank_by_address
 
-    def fds(self, *, has_build_ended: bool) -> list[int]:
+    def fds(self) -> list[int]:
         """List the listener, the connections and the duplicates. A closed duplicate gives -1."""
         gloo_sockets = [self._listen_socket] if self._listen_socket is not None else []
-        if has_build_ended:
-            gloo_sockets += self._connections
-        else:
-            gloo_sockets += find_sockets(self._is_connection)
+        gloo_sockets += self._current_connections()
         fds = [opened.fd for opened in gloo_sockets if is_open(opened)]
         fds += [duplicate.fileno() for duplicate in self._duplicates]
         return fds
 
-    def has_lost_connection(self) -> bool:
+    def has_lost_connection(self, *, has_lost_wire: bool) -> bool:
         """Return whether a connection has been closed for longer than its grace period.
 
         The period begins at the first call that sees a closed connection, so call this repeatedly.
+        `has_lost_wire` says that one of the connections for votes is closed, which counts too.
         """
-        if not all(map(is_open, self._connections)):
+        if has_lost_wire or not all(map(is_open, self._connections)):
             grace_s = OWN_END_CLOSED_GRACE_S
         elif any(map(has_peer_gone, self._connections)):
             grace_s = PEER_END_CLOSED_GRACE_S
@@ -130,20 +144,37 @@ class GlooSockets:
             return False
         return now - self._first_seen_closed_at >= grace_s
 
-    def sever_all(self, *, has_build_ended: bool) -> None:
+    def sever_all(self) -> None:
         """Sever every connection. Each stays open until `close_severed` is called."""
-        if has_build_ended:
-            self._duplicates += sever(self._connections)
-        else:
-            self._duplicates += sever(find_sockets(self._is_connection))
-            self._wake_build_once()
+        # A search also finds the duplicates of earlier calls, which must not be duplicated again.
+        new = [it for it in self._current_connections() if it.inode not in self._severed_inodes]
+        self._severed_inodes.update(opened.inode for opened in new)
+        self._duplicates += sever(new)
+        self._knock_once()
 
-    def _wake_build_once(self) -> None:
-        """Wake a build that waits for its peers to connect, and so has no socket to sever."""
-        if self.listen_address is not None and self.rank_by_address and not self._has_woken_build:
-            self._has_woken_build = True
+    def _knock_once(self) -> None:
+        """Wake Gloo if it waits for its peers to connect, and so has no socket to sever."""
+        if self.listen_address is not None and self._expected_ranks and not self._has_knocked:
+            self._has_knocked = True
             # Connect to our own listener as each peer, and disconnect. Gloo takes them for dead.
-            knock(self.listen_address, ranks=self.rank_by_address.values())
+            knock(self.listen_address, ranks=self._expected_ranks)
+
+    def release(self, *, is_stuck: bool) -> None:
+        """Let go of the device. Call this before torch's group is freed or parked.
+
+        In two cases Gloo's thread must not hear of its sockets any more:
+
+        - The group `is_stuck`, and lives on. A severed socket is always readable, so that thread
+          would use a whole core.
+        - The device is lazy. While its group is freed, Gloo closes an ended connection without
+          taking it out of the epoll. If a duplicate is open anywhere, the epoll reports it again,
+          and Gloo ends the process (`state_ <= CONNECTED` in pair.cc, torch 2.13).
+        """
+        if self._listen_socket is not None and (is_stuck or self._is_lazy):
+            stop_polling_device(self._listen_socket)
+        # The device's port may be reused from now on, so nothing must search by it or knock at it.
+        self._expected_ranks = ()
+        self.device = None
 
     def close_severed(self) -> None:
         while self._duplicates:
@@ -157,10 +188,3 @@ class GlooSockets:
             linger.name = thread_name
             linger.start()
             self.linger_timer = linger
-
-    def hide_from_epoll(self) -> None:
-        """Keep Gloo's thread from polling the severed connections of a group that is not freed.
-
-        A severed socket is always readable, so that thread would otherwise use a whole core.
-        """
-        stop_polling(connection for connection in self._connections if is_open(connection))

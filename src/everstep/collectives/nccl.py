@@ -15,10 +15,11 @@ from collections.abc import Mapping
 
 import torch
 
+from everstep.collectives.membership import Membership
 from everstep.collectives.nccl_gpu import Gpu
 from everstep.collectives.nccl_group import HELPER_NAME, NcclGroup
+from everstep.collectives.process_group import ReconfigurableProcessGroup
 from everstep.collectives.rebuilt import RebuiltProcessGroup
-from everstep.collectives.wires import Wires
 from everstep.errors import ConfigError
 from everstep.settings.torch_version import release_of, warn_of_untried_nccl
 
@@ -42,6 +43,9 @@ class NcclProcessGroup(RebuiltProcessGroup):
     A group of one member needs no NCCL. `uses_nccl_when_alone` builds a communicator for it anyway,
     which is how to try NCCL on one GPU.
 
+    `beside` is a process group of the same members, which is always configured before this one.
+    The members then find each other over its wires. `confirm_results` needs that.
+
     The constructor raises ConfigError if NCCL cannot work, or would end the process when a peer
     dies. For that check, `environ` has the process's original TORCH_* variables. (The Manager sets
     some of them itself: see `check_nccl`.)
@@ -56,16 +60,21 @@ class NcclProcessGroup(RebuiltProcessGroup):
         *,
         environ: Mapping[str, str],
         uses_nccl_when_alone: bool = False,
+        beside: ReconfigurableProcessGroup | None = None,
     ) -> None:
         check_nccl(device, environ)
         gpu = Gpu(device=device, uses_nccl_when_alone=uses_nccl_when_alone)
-        super().__init__(lambda membership: NcclGroup(membership, gpu), HELPER_NAME)
+
+        def new_group(membership: Membership) -> NcclGroup:
+            votes = beside.wires if beside is not None and membership.size > 1 else None
+            return NcclGroup(membership, gpu, votes)
+
+        super().__init__(new_group, HELPER_NAME)
         self._device = device
 
-    def confirm_beside(self, votes: Wires) -> None:
-        """Do what `confirm_results` says, between the members that `votes` connects."""
+    def confirm_results(self) -> None:
         assert isinstance(self._current, NcclGroup), "an operation before the first configure"
-        self._current.confirm_beside(votes)
+        self._current.confirm_results()
 
     def warm_up(self) -> None:
         if self.size > 1:

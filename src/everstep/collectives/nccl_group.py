@@ -6,6 +6,15 @@ in their output, and in that of other members. confirmation.py decides which res
 
 quorum_group.py describes the stages in which a group ends: condemn, cut, drain and take down.
 
+The survivors of a failure build a whole new communicator. torch's two ways to keep the old one do
+not serve (torch 2.14 and 2.16):
+
+- `shrink_group` is a collective on the old communicator, which every survivor must still have. But
+  a member aborts that as soon as it notices a failure, before anybody knows who survives, and
+  perhaps while it is cut off. The call also takes no timeout, in case a second member dies, and it
+  cannot add a member that returns.
+- The experimental `reconfigure` tears the communicator down and bootstraps a fresh one, as we do.
+
 This has run on emulated GPUs only (docs/gpu.md).
 """
 
@@ -129,8 +138,13 @@ class NcclWork:
 class NcclGroup(QuorumGroup[NcclWork]):
     """The NCCL communicator of one quorum."""
 
-    def __init__(self, membership: Membership, gpu: Gpu) -> None:
+    def __init__(self, membership: Membership, gpu: Gpu, votes: Wires | None = None) -> None:
+        """If the members are connected by `votes` already, they need not meet in the store."""
         super().__init__(membership)
+        self._votes = votes
+        if votes is not None:
+            prefix = f"{membership.prefix}/confirmations"
+            self.wires = Wires(dataclasses.replace(membership, prefix=prefix))
         self.confirmations = Confirmations()
         self._confirmer: threading.Thread | None = None
         self._abort_done = threading.Event()
@@ -186,14 +200,10 @@ class NcclGroup(QuorumGroup[NcclWork]):
             work = start()
         return self._add_pending(NcclWork(self, work, self.gpu.end_of(work, self.stream)))
 
-    def confirm_beside(self, votes: Wires) -> None:
-        """From now on, confirm each operation with the members that `votes` connects."""
-        me = self.membership
-        wires = self.wires = Wires(dataclasses.replace(me, prefix=f"{me.prefix}/confirmations"))
-        # A `cut` before the line above has missed the new wires.
-        self._raise_if_condemned()
-        wires.connect_beside(votes)
-        self.confirmations.wires = wires
+    def confirm_results(self) -> None:
+        """From now on, confirm each operation with the other members."""
+        assert self.wires is not None, "the group was built without `votes`"
+        self.confirmations.wires = self.wires
 
     def _confirm(self) -> None:
         try:
@@ -347,7 +357,10 @@ class NcclGroup(QuorumGroup[NcclWork]):
         confirmer.start()
         self._confirmer = confirmer
         if me.size > 1:
-            self._connect_to_store()
+            if self.wires is not None and self._votes is not None:
+                self.wires.connect_beside(self._votes)
+            else:
+                self._connect_to_store()
             self._share_id(store)
         self._raise_if_condemned()
         nccl.eager_connect_single_device(gpu.device)
@@ -360,6 +373,9 @@ class NcclGroup(QuorumGroup[NcclWork]):
             raise PeerLost(
                 f"quorum {me.quorum_id}: NCCL counted {count} members instead of {me.size}"
             )
+        if self._id_sender is not None:
+            # It must be done with the wires before they carry confirmations.
+            self._id_sender.join()
         self._is_connected = True
 
     def _share_id(self, store: Store) -> None:
@@ -367,7 +383,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
 
         NCCL needs the same id on all ranks. torch writes it to `store` on rank 0, and reads it from
         `store` on the others. But each process has a private `store`, in its own memory. So the id
-        travels through the quorum's shared store (`_gather`).
+        travels over the wires, or through the quorum's shared store.
         """
         if self.membership.rank == 0:
             # torch makes the id only within the call that connects, and that call may wait for the
@@ -378,14 +394,18 @@ class NcclGroup(QuorumGroup[NcclWork]):
             sender.start()
             self._id_sender = sender
         else:
-            id_from_rank_0, *_ = self._gather("nccl", b"")
-            backends.put_nccl_id(store, id_from_rank_0)
+            backends.put_nccl_id(store, self._value_of_rank_0(b""))
+
+    def _value_of_rank_0(self, own_value: bytes) -> bytes:
+        if self.wires is not None:
+            return self.wires.all_gather("nccl", own_value)[0]
+        return self._gather("nccl", own_value, wanted=(0,))[0]
 
     def _send_id(self, store: Store) -> None:
         nccl_id = backends.wait_for_nccl_id(store, self.build_ended_or_condemned)
         if nccl_id is not None:
             try:
-                self._gather("nccl", nccl_id)
+                self._value_of_rank_0(nccl_id)
             except StepInterrupted as error:
                 self.abort_with(error)
 

@@ -150,7 +150,7 @@ class QuorumGroup(ABC, Generic[WorkT]):
         return work
 
     def build(self) -> None:
-        """Connect to every member. Afterwards `is_usable` is true, or `failure()` says why not."""
+        """Connect the members. Afterwards `is_usable` is true, or `failure()` says why not."""
         try:
             self._build()
         except StepInterrupted as error:
@@ -185,15 +185,17 @@ class QuorumGroup(ABC, Generic[WorkT]):
             key_prefix=me.key_prefix,
         )
 
-    def _gather(self, key: str, own_value: bytes) -> list[bytes]:
-        """Exchange a value through the store, and return every member's by rank."""
+    def _gather(self, key: str, own_value: bytes, wanted: tuple[int, ...]) -> list[bytes]:
+        """Meet all members in the store, and return the values of the `wanted` ranks."""
         me = self.membership
         client = self._store_client
         self._raise_if_condemned()
         assert client is not None
         key_prefix = me.key_prefix
         try:
-            return client.gather(key_prefix + key, me.rank, me.size, own_value, me.build_timeout_s)
+            return client.gather(
+                key_prefix + key, me.rank, me.size, own_value, me.build_timeout_s, wanted=wanted
+            )
         except PeerLost as error:
             self._raise_if_condemned()
             raise PeerLost(f"quorum {me.quorum_id}: {error}", error.peer) from None

@@ -197,15 +197,6 @@ def close_on_exec(sockets: Iterable[OpenSocket]) -> None:
             os.set_inheritable(opened.fd, False)
 
 
-def route_to(address: Address) -> str:
-    """Return the numeric local address from which this host reaches `address`. Nothing is sent."""
-    family, kind, protocol, _, target = socket.getaddrinfo(*address, type=socket.SOCK_DGRAM)[0]
-    with socket.socket(family, kind, protocol) as probe:
-        probe.connect(target)
-        host, _ = _to_address(probe.getsockname())
-        return host
-
-
 def _each_socket() -> Iterator[OpenSocket]:
     for name in os.listdir("/proc/self/fd"):
         try:

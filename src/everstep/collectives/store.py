@@ -4,7 +4,8 @@ This small server does for Everstep's process groups what torch's TCPStore does 
 own, but it has its own protocol, so neither can serve the other's clients.
 
 Its main operation is an all-gather or *gathering*: each member sends some bytes under a key,
-and gets everybody's. Building a group needs no more than that, in one round trip.
+and gets everybody's, or only those that it asks for. To build a group, a member asks for the
+addresses of log2(size) others, and learns the rest from them (wires.py).
 
 torch's TCPStore is not suitable here. Both ends of each connection do a reverse DNS lookup of the
 other end (torch 2.13). That takes 5 s whenever a DNS reply is lost, and the server answers nobody
@@ -13,7 +14,7 @@ meanwhile. Also, aborting a wait on a TCPStore prints pages of warnings.
 A member first proves that it knows the job token (net/peer_auth.py), and names the prefix of all
 keys that it will use. Then both sides send frames (net/frames.py):
 
-    member   Bring(key, rank, size, value)    once for each key
+    member   Bring(key, rank, size, value, …) once for each key
     store    Gathered(values)                 when all `size` members have sent their values
              Left(rank)                       if a member disconnects while it waits for Gathered
     member   AskMissing(key)
@@ -31,7 +32,7 @@ import socket
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -45,7 +46,9 @@ from everstep.net.gate import Gate
 from everstep.net.peer_auth import Badge, NotProven, seal, unseal
 
 MEMBERS_MAX = 4096
-# Every rank of every member connects to the same store, all at about the same time.
+# A member that asks for only some values gets a reply of its own, which must stay small.
+WANTED_MAX = MEMBERS_MAX.bit_length()
+# Every rank of every member may connect to the same store, all at about the same time.
 CONNECTIONS_MAX = 256 * 1024
 REQUEST_BYTES_MAX = 256 * 1024
 REPLY_BYTES_MAX = 256 * 1024 * 1024
@@ -72,6 +75,8 @@ class Bring(msgspec.Struct, frozen=True, tag="bring"):
     rank: int
     size: int
     value: bytes
+    # The ranks whose values the reply is to hold, in this order. None asks for all.
+    wanted: tuple[int, ...] | None = None
 
 
 class AskMissing(msgspec.Struct, frozen=True, tag="ask-missing"):
@@ -143,6 +148,8 @@ class _Gathering(msgspec.Struct):
     # msgspec gives each instance new dicts, so these defaults are not shared.
     values: dict[int, bytes] = {}
     members: dict[int, Connection] = {}
+    # This has an entry for each member that wants only some of the values.
+    wanted: dict[int, tuple[int, ...]] = {}
 
 
 class _Gatherings:
@@ -209,6 +216,8 @@ class _Gatherings:
     def _add_value(self, member: Connection, request: Bring) -> None:
         if not 0 <= request.rank < request.size <= MEMBERS_MAX:
             raise IllegalFrame("the rank or the size is out of range")
+        if request.wanted and not _are_few_ranks(request.wanted, request.size):
+            raise IllegalFrame("the wanted ranks are too many, repeated or out of range")
         if request.key in self._failed:
             self.server.send(member, frame(Left(self._failed[request.key])))
             return
@@ -224,6 +233,8 @@ class _Gatherings:
         self._held_bytes += len(request.value)
         gathering.values[request.rank] = request.value
         gathering.members[request.rank] = member
+        if request.wanted is not None:
+            gathering.wanted[request.rank] = request.wanted
         self._awaited_keys[member].add(request.key)
         if len(gathering.values) == gathering.size:
             values = [gathering.values[rank] for rank in range(gathering.size)]
@@ -234,9 +245,17 @@ class _Gatherings:
         gathering = self._gatherings.pop(key)
         self._held_bytes -= sum(map(len, gathering.values.values()))
         encoded = frame(reply)
-        for member in gathering.members.values():
+        for rank, member in gathering.members.items():
             self._awaited_keys[member].discard(key)
-            self.server.send(member, encoded)
+            if isinstance(reply, Gathered) and rank in gathering.wanted:
+                values = [reply.values[wanted] for wanted in gathering.wanted[rank]]
+                self.server.send(member, frame(Gathered(values)))
+            else:
+                self.server.send(member, encoded)
+
+
+def _are_few_ranks(ranks: Sequence[int], size: int) -> bool:
+    return len(set(ranks)) == len(ranks) <= WANTED_MAX and min(ranks) >= 0 and max(ranks) < size
 
 
 _reply_decoder: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
@@ -256,16 +275,25 @@ class StoreClient:
         self._lock = threading.Lock()
         self._is_closed = False
 
-    def gather(self, key: str, rank: int, size: int, value: bytes, timeout_s: float) -> list[bytes]:
-        """Send `value`, wait for the other members, and return all values by rank.
+    def gather(
+        self,
+        key: str,
+        rank: int,
+        size: int,
+        value: bytes,
+        timeout_s: float,
+        *,
+        wanted: tuple[int, ...] | None = None,
+    ) -> list[bytes]:
+        """Send `value`, wait for all members, and return the values of the `wanted` ranks, or all.
 
         Raise PeerLost if a member disconnects or sends nothing in time. The error names the rank,
         if the store has reported it.
         """
         deadline = time.monotonic() + timeout_s
         try:
-            self.bring(key, rank, size, value, timeout_s)
-            return self.take(key, size, deadline - time.monotonic())
+            self.bring(key, rank, size, value, timeout_s, wanted=wanted)
+            return self.take(key, size, deadline - time.monotonic(), wanted=wanted)
         except TimeoutError:
             missing = self._ask_missing(key)
             if not missing:
@@ -277,17 +305,28 @@ class StoreClient:
                 f"ranks {missing} did not come within {timeout_s:g} s", missing[0]
             ) from None
 
-    def bring(self, key: str, rank: int, size: int, value: bytes, timeout_s: float) -> None:
+    def bring(
+        self,
+        key: str,
+        rank: int,
+        size: int,
+        value: bytes,
+        timeout_s: float,
+        *,
+        wanted: tuple[int, ...] | None = None,
+    ) -> None:
         """Do the first half of `gather`: send the value, without waiting for the others.
 
         Raise TimeoutError after `timeout_s`, and PeerLost if the store is gone.
         """
         # The signature also covers the key, rank and size, so the store cannot swap two values.
         sealed = seal(self._token, f"{key} {rank}/{size}", value)
-        self._send(Bring(key, rank, size, sealed), time.monotonic() + timeout_s)
+        self._send(Bring(key, rank, size, sealed, wanted), time.monotonic() + timeout_s)
 
-    def take(self, key: str, size: int, timeout_s: float) -> list[bytes]:
-        """Do the second half of `gather`: wait for all values.
+    def take(
+        self, key: str, size: int, timeout_s: float, *, wanted: tuple[int, ...] | None = None
+    ) -> list[bytes]:
+        """Do the second half of `gather`: wait for the values that `bring` has asked for.
 
         `fileno()` becomes readable when the reply arrives. Raise TimeoutError after `timeout_s`,
         and PeerLost if a member has left, the store is gone, or the reply is invalid.
@@ -295,9 +334,13 @@ class StoreClient:
         reply = self._receive(time.monotonic() + timeout_s)
         if isinstance(reply, Left):
             raise PeerLost(f"rank {reply.rank} left while the group was being built", reply.rank)
-        if not isinstance(reply, Gathered) or len(reply.values) != size:
+        ranks = range(size) if wanted is None else wanted
+        if not isinstance(reply, Gathered) or len(reply.values) != len(ranks):
             raise PeerLost("the store's reply does not match the request")
-        return [self._unseal(f"{key} {rank}/{size}", it) for rank, it in enumerate(reply.values)]
+        return [
+            self._unseal(f"{key} {rank}/{size}", it)
+            for rank, it in zip(ranks, reply.values, strict=True)
+        ]
 
     def post(self, key: str, values: list[bytes], start: int, timeout_s: float) -> list[bytes]:
         """Append `values` to a board, and return that board's values from index `start` on.

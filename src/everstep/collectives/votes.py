@@ -149,10 +149,12 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
 
     def all_to_all(self, received: Tensor, sent: Tensor, what: str | None) -> Work:
         """Compare the operation among the members unless `what` is None, and then issue it."""
-        if what is not None and self.size > 1:
-            with self._waiting():
-                self._inner.wires.exchange(f"{what} of {sent.nbytes} bytes (all-to-all)", ())
-        return self._inner.all_to_all(received, sent, what)
+        if what is None or self.size == 1:
+            return self._inner.all_to_all(received, sent, what)
+        with self._waiting():
+            self._inner.wires.exchange(f"{what} of {sent.nbytes} bytes (all-to-all)", ())
+            # The first all-to-all of a quorum also waits until all members are connected.
+            return self._inner.all_to_all(received, sent, what)
 
     def least(
         self, what: str, numbers: Sequence[int], *, is_patient: bool = False

@@ -12,6 +12,11 @@ numbers reach a member twice, which does not change a minimum. The pattern is th
 barrier of Hensgen, Finkel and Manber (1988).
 
 An exchange can also all-gather a few bytes from each member, which are called its *content*.
+`all_gather` takes the same hops with values of any size. The members use it to introduce themselves
+while they build a group, so no process has to serve all the others.
+
+All of that flows from a caller to the member that it has called. The other direction of a
+connection carries only the news that a member is lost (`pass_on_loss`).
 """
 
 import contextlib
@@ -22,7 +27,7 @@ import socket
 import struct
 import time
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -31,7 +36,7 @@ from everstep.core.types import LocalProtocolError
 from everstep.errors import OperationsDiffer, PeerLost, StepInterrupted
 from everstep.net.call import Call, wait_for
 from everstep.net.gate import Gate
-from everstep.net.peer_auth import Badge
+from everstep.net.peer_auth import Badge, NotProven, seal, unseal
 
 CONNECT_TIMEOUT_S = 10.0
 # `who_left` has to wait, since the kernel closes a dead process's connections one by one.
@@ -62,6 +67,12 @@ _PORT = struct.Struct("<H")
 # The maximum bytes of content in one exchange, over all members. A socket's buffer holds more than
 # that, so a send never blocks.
 CONTENT_MAX = 1 << 14
+# The maximum bytes in one hop of `all_gather`. A hop has the values of at most 2,048 members.
+_GATHERED_BYTES_MAX = 256 * 1024 * 1024
+_LENGTH = struct.Struct("<Q")
+_decode_values = msgspec.msgpack.Decoder(list[bytes]).decode
+_LOST_RANK = struct.Struct("<q")
+_UNKNOWN_RANK = -1
 
 
 class VotePort(msgspec.Struct, frozen=True, array_like=True):
@@ -90,9 +101,14 @@ class Wires:
         # it can predict the reduction, votes.py skips that exchange and adds the 1 itself.
         self.operations = 0
         self._own_port = VotePort()
-        self._ports: Sequence[VotePort] = ()
+        self._ports: Mapping[int, VotePort] = {}
         # The listener and the pending connections, from `open` until the end of `connect`.
         self._connecting: list[socket.socket | Gate | Call] = []
+
+    @property
+    def called_ranks(self) -> tuple[int, ...]:
+        """The members that this one connects to, by hop."""
+        return tuple(map(self.rank_ahead, range(self.hops)))
 
     def rank_ahead(self, hop: int) -> int:
         return (self.membership.rank + (1 << hop)) % self.membership.size
@@ -127,8 +143,37 @@ class Wires:
             if endpoint is not None:
                 endpoint.close()
 
+    def pass_on_loss(self, rank: int | None) -> None:
+        """Tell this member's callers that the group has lost `rank`, or an unknown member.
+
+        Few members have a connection to the lost one. If each that hears of the loss passes it on,
+        all know of it after log2(size) hops, even while the lighthouse is away.
+        """
+        news = _LOST_RANK.pack(_UNKNOWN_RANK if rank is None else rank)
+        for sock in filter(None, self.incoming):
+            with contextlib.suppress(OSError):
+                sock.send(news, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+
+    def reported_losses(self) -> list[int | None]:
+        """Return the ranks that other members have given to `pass_on_loss`."""
+        ranks = [
+            _LOST_RANK.unpack(it)[0] for it in self._peek_at_news() if len(it) == _LOST_RANK.size
+        ]
+        return [rank if 0 <= rank < self.membership.size else None for rank in ranks]
+
+    def has_closed_connection(self) -> bool:
+        """Return whether a member that this one has called is gone without a word."""
+        return b"" in self._peek_at_news()
+
+    def _peek_at_news(self) -> list[bytes]:
+        """Return what has come on the outgoing connections. One that has ended gives no bytes."""
+        return [news for news in map(_peek, self.outgoing) if news is not None]
+
     def who_left(self) -> int | None:
-        """Return the rank of a directly connected member whose process has ended, or None."""
+        """Return the rank of a member whose process has ended, or None if none is known."""
+        # Reports come first, since a member that has heard of a loss closes its connections too.
+        if reported := self.reported_losses():
+            return next((rank for rank in reported if rank is not None), None)
         ranks = {sock.fileno(): self.rank_ahead(k) for k, sock in enumerate(self.outgoing)}
         ranks |= {
             sock.fileno(): self.rank_behind(k)
@@ -146,7 +191,7 @@ class Wires:
             raise StepInterrupted(f"quorum {self.membership.quorum_id} was aborted")
 
     def open(self, host: str, secret: bytes = b"") -> VotePort:
-        """Listen on a free port. The caller must send the result to all members, then `connect`."""
+        """Listen on a free port. Send the result to the members that call, then `connect`."""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host, 0), family=family, backlog=_BACKLOG)
         self._connecting = [listener]
@@ -154,11 +199,11 @@ class Wires:
         self._own_port = VotePort(host, port, secret or secrets.token_bytes(16))
         return self._own_port
 
-    def connect(self, members: Sequence[VotePort]) -> None:
+    def connect(self, members: Mapping[int, VotePort]) -> None:
         """Make all connections at once: each member calls some others, and is called by some.
 
-        `members` has each rank's result of `open`. Raise StepInterrupted if the wires are severed,
-        and PeerLost if a connection fails or is not made within CONNECT_TIMEOUT_S.
+        `members` has the result of `open` for each of `called_ranks`. Raise StepInterrupted if the
+        wires are severed, and PeerLost if a connection fails or takes over CONNECT_TIMEOUT_S.
         """
         self._ports = members
         (listener,) = self._connecting
@@ -196,6 +241,8 @@ class Wires:
         self._connecting = []
         for sock in self.outgoing:
             _set_blocking_with_timeout(sock, me.timeout_s)
+        # A `sever` since the last check may have missed some of the sockets.
+        self.check()
 
     def connect_beside(self, other: "Wires") -> None:
         """Open and connect, between the members that `other` connects already.
@@ -206,10 +253,10 @@ class Wires:
         own = self.open(other._own_port.host, other._own_port.secret)
         _, content = other.exchange("the ports of new wires", (), _PORT.pack(own.port))
         ports = [port for (port,) in _PORT.iter_unpack(content)]
-        members = [
-            msgspec.structs.replace(member, port=ports[(me.rank - rank) % me.size])
-            for rank, member in enumerate(other._ports)
-        ]
+        members = {
+            rank: msgspec.structs.replace(member, port=ports[(me.rank - rank) % me.size])
+            for rank, member in other._ports.items()
+        }
         self.connect(members)
 
     def _timeout_error(self, unanswered_hops: Iterable[int]) -> PeerLost:
@@ -271,6 +318,48 @@ class Wires:
             raise OperationsDiffer(what)
         return padded_minima[: len(numbers)], content
 
+    def all_gather(self, what: str, value: bytes) -> list[bytes]:
+        """Return every member's value, by rank. The values may differ in length.
+
+        Unlike `exchange`, this cannot cope with members that are at different operations, so it is
+        only for the fixed course of a build. It raises StepInterrupted and PeerLost as that does.
+        """
+        me = self.membership
+        # The list has this rank's value first, then that of the rank before it, and so on.
+        values = [value]
+        for hop in range(self.hops):
+            missing = values[: me.size - len(values)]
+            # The members' values are much alike, so they shrink to a few bytes each.
+            packed = zlib.compress(msgspec.msgpack.encode(missing), level=1)
+            # They hold addresses to which members will connect, so they are signed.
+            label = f"{me.key_prefix}{what}, hop {hop}, from"
+            received = self._send_and_receive(hop, seal(me.token, f"{label} {me.rank}", packed))
+            sender = self.rank_behind(hop)
+            try:
+                packed = unseal(me.token, f"{label} {sender}", received)
+            except NotProven as error:
+                raise self._connection_error(sender, error) from None
+            values += _decode_values(zlib.decompress(packed))
+        return [values[(me.rank - rank) % me.size] for rank in range(me.size)]
+
+    def _send_and_receive(self, hop: int, sent: bytes) -> bytes:
+        """Send any number of bytes to the member ahead, and return those of the member behind.
+
+        All members send at once, so they would block each other with more than a socket's buffer
+        holds. Therefore each sends and receives pieces in turn.
+        """
+        self._write(hop, _LENGTH.pack(len(sent)))
+        (length,) = _LENGTH.unpack(self._read(hop, _LENGTH.size, is_patient=False))
+        if length > _GATHERED_BYTES_MAX:
+            error = ConnectionError(f"{length} bytes were announced, which is too many")
+            raise self._connection_error(self.rank_behind(hop), error)
+        received = bytearray()
+        for start in range(0, max(len(sent), length), CONTENT_MAX):
+            if start < len(sent):
+                self._write(hop, sent[start : start + CONTENT_MAX])
+            received += self._read(hop, min(CONTENT_MAX, length - len(received)), is_patient=False)
+        return bytes(received)
+
     def has_pending_exchange(self, operation: int) -> bool:
         """Return whether another member waits in an exchange numbered `operation` or lower.
 
@@ -290,8 +379,11 @@ class Wires:
         return False
 
     def _send(self, hop: int, numbers: list[int], content: bytes) -> None:
+        self._write(hop, _FRAME.pack(*numbers, len(content)) + content)
+
+    def _write(self, hop: int, data: bytes) -> None:
         try:
-            self.outgoing[hop].sendall(_FRAME.pack(*numbers, len(content)) + content)
+            self.outgoing[hop].sendall(data)
         except OSError as error:
             raise self._connection_error(self.rank_ahead(hop), error) from None
 
@@ -333,9 +425,18 @@ class Wires:
         )
 
 
+def _peek(outgoing: socket.socket) -> bytes | None:
+    try:
+        return outgoing.recv(_LOST_RANK.size, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    except BlockingIOError:
+        return None
+    except OSError:
+        return b""
+
+
 def _name_of_connection(membership: Membership, caller: int, called: int, hop: int) -> bytes:
     quorum_prefix = membership.key_prefix
-    # The name is part of the handshake. Members of other releases expect the word "round" in it.
+    # The name is part of the handshake.
     return f"{quorum_prefix}{caller} to {called} round {hop}".encode()
 
 

@@ -52,7 +52,7 @@ class WithinGroup:
         """
         self._membership = membership
         self._environ = environ
-        self._gloo = GlooProcessGroup(bind_host=host)
+        self._gloo = GlooProcessGroup(bind_host=host, needs_full_mesh=True)
         self._nccl_by_name: dict[str, NcclProcessGroup] = {}
         self._early_stream: torch.cuda.Stream | None = None
         # A reduce-scatter on the CPU receives into these bytes. They are None while one uses them.

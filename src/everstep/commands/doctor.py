@@ -120,10 +120,12 @@ def _check_host_name(target: LinkTarget | None) -> Finding:
 
 
 def _check_open_files() -> Finding:
-    # A negative value is RLIM_INFINITY, which means that there is no limit.
-    limit, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = min(hard, FILES_RECOMMENDED) if hard > 0 else FILES_RECOMMENDED
-    remedy = f"run `ulimit -n {wanted}` before the job: each peer and data file needs a descriptor"
+    # Everstep's processes raise their soft limit themselves. A negative value means no limit.
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    remedy = (
+        f"raise the hard limit (`ulimit -Hn`) to {FILES_RECOMMENDED} in limits.conf, the service "
+        "or the container: each peer and data file needs a descriptor"
+    )
     is_too_low = 0 < limit < FILES_MIN
     return Finding("open files", f"at most {limit}", remedy if is_too_low else "")
 

@@ -182,6 +182,13 @@ class Quorum(msgspec.Struct, frozen=True, array_like=True, dict=True):
     def _ranks(self) -> dict[MemberId, int]:
         return {member.id: rank for rank, member in enumerate(self.members)}
 
+    def store_for(self, group_rank: int) -> str:
+        """Return the store in which the processes with this rank in their groups meet.
+
+        The ranks use the stores of different members, so that no member has to serve all processes.
+        """
+        return self.members[group_rank % len(self.members)].store if group_rank else self.store
+
     def rank_of(self, member: MemberId) -> int | None:
         return self._ranks.get(member)
 

@@ -33,11 +33,13 @@ from everstep.launcher.hosting.embedded import (
 )
 from everstep.launcher.hosting.failover import Access, access_to_lighthouse
 from everstep.launcher.hosting.failover_news import log_which_node_is_needed
+from everstep.launcher.reports.network_news import log_network
 from everstep.launcher.reports.notifier import Notifier
 from everstep.launcher.workers.starter import Standbys, Starter
 from everstep.launcher.workers.worker_variables import common_environment
 from everstep.link.group_assignment import AssignmentClient
 from everstep.monitor.reader import Monitor
+from everstep.net.descriptors import raise_descriptor_limit
 
 STANDBYS_MAX = 8
 
@@ -55,6 +57,8 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
     if settings.run_as is RunAs.SCRIPT:
         _check_script(settings.options.script)
     check_start(settings)
+    # This agent may come to run the lighthouse, or a proxy for all other nodes.
+    raise_descriptor_limit()
     settings = with_token(settings)
     # `access.url` is the lighthouse's URL. `access.hosted` is None unless this agent runs the
     # lighthouse, or may take it over from a lost node (*failover*).
@@ -167,6 +171,8 @@ def _run_agent(
 ) -> int | None:
     """Run an Agent. Return its exit code, or None if the job must restart as replica groups."""
     settings = dataclasses.replace(settings, environment=common_environment(settings))
+    if settings.replica_groups:
+        log_network(lighthouse_url, settings.environment, has_token=bool(settings.token))
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(
             tempfile.TemporaryDirectory(prefix="everstep-agent-", ignore_cleanup_errors=True)

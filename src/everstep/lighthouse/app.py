@@ -17,7 +17,6 @@ import contextlib
 import functools
 import ipaddress
 import logging
-import resource
 import signal
 import socket
 import ssl
@@ -265,9 +264,6 @@ def serve(settings: LighthouseSettings, on_ready: Callable[[Lighthouse], None]) 
         with contextlib.suppress(asyncio.CancelledError):
             await serving
 
-    # Each member needs a descriptor, and the soft limit is usually 1024.
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     run_until_complete(until_signalled)
 
 

@@ -20,6 +20,7 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.typedefs import Middleware
 
+from everstep.net.descriptors import raise_descriptor_limit
 from everstep.net.tcp_options import set_tcp_options
 
 BACKLOG = 4096
@@ -146,6 +147,7 @@ def protocol_factory(
     """
     server = runner.server
     assert server is not None
+    raise_descriptor_limit()
     fds_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     fds_in_use = len(os.listdir("/proc/self/fd"))
     connections_max = max(1, fds_max - fds_in_use - FDS_RESERVED)

@@ -29,6 +29,7 @@ from everstep.settings.checks import (
 )
 from everstep.settings.hosts import LIGHTHOUSE_PORT, is_loopback, lighthouse_url
 from everstep.settings.nccl_variables import NCCL_VARIABLES, missing_nccl_defaults
+from everstep.settings.networks import NETWORK_VARIABLES
 from everstep.settings.receiver import Receiver
 from everstep.settings.tokens import check_token, read_token_file, token_in
 from everstep.settings.worker_environment import Grouping, grouping
@@ -96,6 +97,8 @@ class ManagerSettings:
     # These are the TORCH_* variables as they were before `manager_settings` set NCCL_VARIABLES.
     # collectives/nccl.py looks in them for values that would end this process when a peer dies.
     nccl_environment: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)
+    # These are the variables that choose a network interface (networks.py).
+    network_environment: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)
     group: GroupSettings = dataclasses.field(default_factory=GroupSettings)
     # The id by which the agent (`everstep run`) knows this process. It is empty without an agent.
     worker: str = ""
@@ -294,6 +297,7 @@ def manager_settings(
         replica_group_id=group_name or "0",
         replica_groups=replica_groups,
         nccl_environment=nccl_environment,
+        network_environment={name: env[name] for name in NETWORK_VARIABLES if name in env},
         proactive_recovery=proactive_recovery,
         group=own_group(group_rank, group_size, env),
         worker=env.get("EVERSTEP_WORKER", ""),

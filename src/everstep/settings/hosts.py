@@ -6,6 +6,7 @@ addresses.py parses the text. Only `is_ipv6` asks the system's resolver.
 import contextlib
 import ipaddress
 import socket
+from urllib.parse import urlsplit
 
 from everstep.errors import ConfigError
 from everstep.settings import addresses, spelling
@@ -26,6 +27,12 @@ def lighthouse_url(address: str, name: str = "lighthouse") -> str:
         advice = error if is_explained else "give host:port or http://host:port"
         shown = addresses.without_secrets(str(address))
         raise ConfigError(f"{name}={shown!r} is no address of a lighthouse; {advice}") from None
+
+
+def first_address(urls: str) -> tuple[str, int]:
+    """Return the host and port of the first of these URLs, which are separated by commas."""
+    parts = urlsplit(urls.partition(",")[0])
+    return parts.hostname or "", parts.port or 80
 
 
 def is_ipv6(host: str) -> bool:

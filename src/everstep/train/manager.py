@@ -72,8 +72,9 @@ class Manager(FormerMethods):
     - `init_sync`: before step 1, all groups fetch the initial weights of the first group.
     - `backend`: "gloo" reduces tensors on the CPU. "nccl" also reduces those on this process's
       current GPU.
-    - `host`: the local address at which other groups reach this one. By default it is the local
-      address of the connection to the lighthouse.
+    - `host`: the local address at which other groups reach this one. By default it is that of
+      GLOO_SOCKET_IFNAME, or else that of the connection to the lighthouse. With "nccl" and without
+      `host`, the state is served on NCCL_SOCKET_IFNAME, if that is set.
     - `connect_timeout_s`: how long `start()` or `with` waits for the lighthouse.
     - `collective_timeout_s`: how long a reduction may take before it counts as failed.
     - `proactive_recovery` (EVERSTEP_PROACTIVE_RECOVERY): if True, the default, this group's

@@ -40,6 +40,9 @@ class TorchWork(Protocol):
 # A subclass of `Store`: Gloo asks a store where the other ranks listen. torch's TCPStore can
 # stall on DNS lookups (see store.py). So the members exchange their addresses without it, and our
 # subclass hands the addresses to Gloo.
+#
+# The keys of Gloo's store: a lazy group reads its store later, on its own threads, which must not
+# depend on Python. So it gets a HashStore, and we put the addresses under the keys that it expects.
 
 
 class TorchGloo(Protocol):
@@ -50,17 +53,21 @@ class TorchGloo(Protocol):
     def broadcast(self, tensors: list[Tensor], opts: object) -> TorchWork: ...
 
 
-def gloo_device(host: str) -> object:
+def has_lazy_gloo() -> bool:
+    """Return whether this torch has lazy Gloo devices. torch 2.6 has none."""
+    return "lazy_init" in (torch.distributed.ProcessGroupGloo.create_device.__doc__ or "")
+
+
+def gloo_device(host: str, *, is_lazy: bool = False) -> object:
     """Return a Gloo device that listens on a free port of `host`.
 
-    It is never lazy, whatever TORCH_GLOO_LAZY_INIT says. A lazy device would connect within the
-    first operation, so we could not record its sockets while the group is built.
+    A *lazy* device connects to a peer within the first operation that needs that peer. The caller
+    must know when that is, so TORCH_GLOO_LAZY_INIT has no effect here.
     """
     create = torch.distributed.ProcessGroupGloo.create_device
-    # torch 2.6 has no lazy devices yet.
-    if "lazy_init" not in (create.__doc__ or ""):
+    if not has_lazy_gloo():
         return create(hostname=host)
-    return create(hostname=host, lazy_init=False)
+    return create(hostname=host, lazy_init=is_lazy)
 
 
 class _AllGatherStore(Store):
@@ -104,12 +111,30 @@ def connect_gloo(
     threads for the group's operations. `all_gather` takes the value that Gloo publishes for this
     rank, and returns every rank's. An exception from `all_gather` propagates.
     """
+    return _new_gloo(me, threads, device, _AllGatherStore(all_gather))
+
+
+def lazy_gloo(
+    me: Membership, threads: int, device: object, all_gather: Callable[[bytes], list[bytes]]
+) -> TorchGloo:
+    """Do as `connect_gloo` for a lazy device. The group knows every rank, and connects to none."""
+    store = _c10d.HashStore()
+    gloo = _new_gloo(me, threads, device, store)
+    # A key is a prefix and the rank. Older releases cannot list keys, but their prefix is known.
+    (own_key,) = store.list_keys() if hasattr(store, "list_keys") else [f"0/{me.rank}"]
+    prefix = own_key.removesuffix(str(me.rank))
+    for rank, value in enumerate(all_gather(store.get(own_key))):
+        store.set(f"{prefix}{rank}", value)  # type: ignore[arg-type]  # bytes are taken as they are
+    return gloo
+
+
+def _new_gloo(me: Membership, threads: int, device: object, store: Store) -> TorchGloo:
     gloo = torch.distributed.ProcessGroupGloo
     options = gloo._Options()  # type: ignore[attr-defined]  # the stub calls it Options
     options._devices = [device]
     options._timeout = timedelta(seconds=me.timeout_s)
     options._threads = threads
-    return cast(TorchGloo, gloo(_AllGatherStore(all_gather), me.rank, me.size, options))
+    return cast(TorchGloo, gloo(store, me.rank, me.size, options))
 
 
 # ---- an NCCL group for one quorum

@@ -141,7 +141,7 @@ class Recovery:
             quorum_id=quorum.id,
             rank=quorum_rank,
             size=len(quorum.members),
-            store=quorum.store,
+            store=quorum.store_for(runtime.group_rank),
             timeout_s=view.config.collective_timeout_s,
             prefix=runtime.rank_prefix,
             token=runtime.token,

@@ -36,10 +36,9 @@ from everstep.core.member.leader import Leader
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import AskToLeave, Leave
 from everstep.core.messages import Activity, Goodbye
-from everstep.core.types import DETAIL_CHARS_MAX, QuorumId, joined
+from everstep.core.types import DETAIL_CHARS_MAX, QuorumId
 from everstep.engine.member.group_channel import GroupClient, GroupServer
 from everstep.engine.member.leader_address import STARTUP_MARGIN_S, LeaderAddress
-from everstep.engine.member.own_address import address_towards
 from everstep.engine.member.runtime import WAIT_SLICE_S, MemberRuntime
 from everstep.engine.member.siblings import Siblings
 from everstep.errors import GroupDrained, GroupFailed
@@ -93,24 +92,13 @@ class RankRuntime(MemberRuntime):
             maxlen=REQUESTS_TO_LEAVE_MAX
         )
 
-    def _own_host(self) -> str:
-        """Return the address at which other processes reach this host."""
-        if self._host is not None:
-            return self._host
-        if self._settings.lighthouse is not None:
-            return address_towards(self._settings.lighthouse)
-        store = self._settings.group.store
-        if store is not None:
-            return address_towards(f"http://{joined(store)}")
-        return "127.0.0.1"
-
     def _connect_siblings(self, store: str, key: bytes) -> None:
         """Set up the exchange among this group's ranks, through the store that the leader hosts."""
         self.siblings = Siblings(
             self,
             store=store,
             key=key,
-            host=self._own_host(),
+            host=self._addresses.collectives,
             timeout_s=self._settings.collective_timeout_s,
             is_watched=self._settings.lighthouse is not None or bool(self._worker_name),
             environ=self._settings.nccl_environment,
@@ -223,8 +211,8 @@ class LeaderRuntime(RankRuntime):
         secret = secrets.token_hex(16)
         key = self._leader_address.auth_key(secret)
         self._channel = GroupServer(self.group_size, key, self)
-        address = self._channel.listen(self._own_host())
-        self._siblings_store = HostedStore(self._own_host(), key)
+        address = self._channel.listen(self._addresses.collectives)
+        self._siblings_store = HostedStore(self._addresses.collectives, key)
         store = self._siblings_store.address
         self._connect_siblings(store, key)
         self._leader_address.publish(address, secret, store)
@@ -315,7 +303,7 @@ class FollowerRuntime(RankRuntime):
 
     def _start(self) -> None:
         if self._settings.lighthouse is not None:
-            self.recovery_address = self._open_servers(self._own_host())
+            self.recovery_address = self._open_servers()
         self._start_machine(self._config)
         self._channel = GroupClient(self.group_rank, self, self._worker_name)
         timeout_s = self._settings.connect_timeout_s + STARTUP_MARGIN_S

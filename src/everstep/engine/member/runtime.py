@@ -16,6 +16,7 @@ The sentences for the log are in news_log.py, and the end of a stuck process is 
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import logging
 import os
 import sys
@@ -75,7 +76,7 @@ from everstep.core.types import (
     worker_name,
 )
 from everstep.engine.member.news_log import NewsLog
-from everstep.engine.member.own_address import address_towards
+from everstep.engine.member.own_address import OwnAddresses, choose_addresses
 from everstep.engine.member.own_gpu import OwnGpu
 from everstep.engine.member.parking import Parking
 from everstep.engine.member.path_watch import LongWait, PathWatch
@@ -107,6 +108,7 @@ from everstep.monitor.error_file import (
     write_error,
 )
 from everstep.monitor.steps_file import StepsFile
+from everstep.net.descriptors import raise_descriptor_limit
 from everstep.recovery import Fetching, Place
 from everstep.recovery.transports import open_transport, transport_for
 from everstep.settings.config import ManagerSettings
@@ -142,7 +144,7 @@ class MemberRuntime:
         self.group_rank = settings.group.rank
         self.group_size = settings.group.size
         # In a quorum, rank 0 of all groups forms one process group, rank 1 another, and so on. They
-        # all meet in one store, where this prefix keeps their keys apart.
+        # may meet in one store, where this prefix keeps their keys apart.
         self.rank_prefix = f"rank{self.group_rank}" if self.group_rank > 0 else ""
         # The agent's name for this process, or "" without an agent. It includes the process id,
         # because a child that has inherited the environment is another process.
@@ -211,6 +213,8 @@ class MemberRuntime:
     def __enter__(self) -> "MemberRuntime":
         # An earlier Manager of this process may have recorded an error.
         forget_error()
+        if self.has_lighthouse or self.group_size > 1:
+            raise_descriptor_limit()
         try:
             self._start()
         except BaseException:
@@ -225,9 +229,8 @@ class MemberRuntime:
             self._start_machine(self._config)
             self.feed(TrainAlone(history="alone"))
             return
-        host = self._host or address_towards(lighthouse)
-        url = self._open_servers(host)
-        self._store = HostedStore(host, self.token)
+        url = self._open_servers()
+        self._store = HostedStore(self._addresses.collectives, self.token)
         self._start_machine(
             dataclasses.replace(self._config, store=self._store.address, recovery=url)
         )
@@ -253,18 +256,23 @@ class MemberRuntime:
             self._client.close()
             raise
 
-    def _open_servers(self, host: str) -> str:
+    @functools.cached_property
+    def _addresses(self) -> OwnAddresses:
+        return choose_addresses(self._settings, self._host, self.log)
+
+    def _open_servers(self) -> str:
         """Open the process group and the recovery transport. Return the transport's address."""
+        host = self._addresses.collectives
         group: ReconfigurableProcessGroup = GlooProcessGroup(bind_host=host, threads=2)
         if self._settings.backend == "nccl":
             index = torch.cuda.current_device() if torch.cuda.is_available() else 0
             device = torch.device("cuda", index)
-            nccl = NcclProcessGroup(device, environ=self._settings.nccl_environment)
+            nccl = NcclProcessGroup(device, environ=self._settings.nccl_environment, beside=group)
             group = ProcessGroupByDevice(group, nccl)
             self._device = device
         self.process_group = ProcessGroupWithVotes(group, self.waiting)
         place = Place(
-            host=host,
+            host=self._addresses.state,
             token=self._settings.token or b"",
             timeout_s=self._settings.collective_timeout_s,
         )
