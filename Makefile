@@ -109,7 +109,7 @@ build/kubernetes/.installed:
 	touch $@
 
 # An environment of its own: a trainer or a loader must never become a dependency. It sees what .venv has, since torch is large.
-$(TRAINERS)/.installed: $(STAMP) bench/constraints.txt
+$(TRAINERS)/.installed: $(STAMP) bench/rivals/constraints.txt
 	rm -rf $(TRAINERS)
 	$(PY) -m venv $(TRAINERS)
 	packages="import sysconfig; print(sysconfig.get_path('purelib'))"; \
@@ -120,7 +120,7 @@ $(TRAINERS)/.installed: $(STAMP) bench/constraints.txt
 	$(TRAINERS)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt \
 	  transformers accelerate peft lightning torchdata datasets webdataset tyro einops tensorboard triton wandb \
 	  expecttest s3fs 'moto[s3]' flask flask-cors
-	$(TRAINERS)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -c bench/constraints.txt \
+	$(TRAINERS)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -c bench/rivals/constraints.txt \
 	  --no-deps torchtitan spmd_types torch_checkpointing torchft  # by what they declare they do not go with the others
 	touch $@
 
@@ -171,18 +171,18 @@ compat: ## the tests on each of COMPAT_PYTHONS that is installed (pythonX.Y, or 
 	if [ -n "$$failed" ]; then echo "error: the tests failed on Python$$failed" >&2; exit 1; fi; \
 	echo "== the tests pass on Python$$ran"
 
-BENCHES := steady_state node_cost step_calls checkpoints comparison sharded recovery live_recovery failures failover lighthouse rendezvous restart monitor step_watch inprocess
+BENCHES := steady_state node_cost step_calls checkpoints comparison sharded recovery live_recovery failures failover lighthouse scale rendezvous restart monitor step_watch inprocess
 bench: $(STAMP) ## measure the tables of docs/benchmarks.md again; `make bench-rival` beside torchft
 	@for bench in $(BENCHES); do echo "== bench/$$bench.py"; $(PY) bench/$$bench.py; done
 	@echo "== python -m tests.simulator --groups 100000"; $(PY) -m tests.simulator --groups 100000
 
 # An environment of its own for the rival: it must never become a dependency.
 bench-venv: .venv-bench/.installed ## create .venv-bench, with torchft beside Everstep
-.venv-bench/.installed: constraints.txt bench/constraints.txt
+.venv-bench/.installed: constraints.txt bench/rivals/constraints.txt
 	python3.11 -m venv .venv-bench
-	.venv-bench/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -c bench/constraints.txt \
+	.venv-bench/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -c bench/rivals/constraints.txt \
 	  torchft numpy -e .
-	.venv-bench/bin/python -m pip install --quiet --disable-pip-version-check --no-deps -c bench/constraints.txt \
+	.venv-bench/bin/python -m pip install --quiet --disable-pip-version-check --no-deps -c bench/rivals/constraints.txt \
 	  nvidia-resiliency-ext psutil nvidia-ml-py defusedxml packaging
 	touch $@
 

@@ -18,6 +18,7 @@ import statistics
 import subprocess
 import sys
 import time
+from pathlib import Path
 from typing import Any
 
 import aiohttp
@@ -40,6 +41,10 @@ from everstep.core.types import Lineage, MemberId, Phase, QuorumId, Report, gene
 from everstep.link.websocket import codec
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget, dial
+
+sys.path.insert(0, str(Path(__file__).parent))
+
+from workers.counters import processor_s
 
 HEARTBEAT_S = 0.5
 BEAT = Heartbeat(
@@ -161,9 +166,9 @@ class Bench:
             beats = asyncio.create_task(self._beat(members))
             tasks += [asyncio.create_task(self._watch(session, address)) for _ in range(pages)]
             await asyncio.sleep(1.0)
-            cpu, began_at = cpu_of(server), time.perf_counter()
+            cpu, began_at = processor_s(server), time.perf_counter()
             await asyncio.sleep(quiet_s)
-            share = (cpu_of(server) - cpu) / (time.perf_counter() - began_at)
+            share = (processor_s(server) - cpu) / (time.perf_counter() - began_at)
             found["heartbeat_cpu_percent"] = round(100 * share, 1)
             notified, granted = [], []
             for _ in range(failures):
@@ -216,12 +221,6 @@ class Bench:
 def memory_of(pid: int) -> int:
     with open(f"/proc/{pid}/statm") as file:
         return int(file.read().split()[1]) * resource.getpagesize()
-
-
-def cpu_of(pid: int) -> float:
-    with open(f"/proc/{pid}/stat") as file:
-        fields = file.read().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def spread(values: list[float]) -> list[float]:

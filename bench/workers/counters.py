@@ -1,4 +1,4 @@
-"""Counts a process's peak memory and its TCP traffic. Neither depends on the machine's load."""
+"""Counts a process's peak memory, TCP traffic and processor time. They hardly depend on the load."""
 
 import contextlib
 import ctypes
@@ -39,6 +39,12 @@ def _status() -> dict[str, int]:
     return {words[0].rstrip(":"): 1024 * int(words[1]) for words in lines if words[-1] == "kB"}
 
 
+def processor_s(pid: int) -> float:
+    """Return the processor time of all of a process's threads, with that in the kernel."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
 def received_bytes() -> dict[Ports, int]:
     """Return what each open TCP connection has received."""
     found = {}
@@ -47,13 +53,13 @@ def received_bytes() -> dict[Ports, int]:
             if not entry.is_socket():
                 continue
             with socket.socket(fileno=os.dup(int(entry.name))) as connection:
-                _, received = _sent_and_received(connection)
+                _, received = sent_and_received(connection)
                 ports = connection.getsockname()[1], connection.getpeername()[1]
                 found[ports] = received
     return found
 
 
-def _sent_and_received(connection: socket.socket) -> tuple[int, ...]:
+def sent_and_received(connection: socket.socket) -> tuple[int, ...]:
     info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
     return struct.unpack_from("QQ", info, _COUNTS_OFFSET)
 
@@ -65,7 +71,7 @@ def count_served() -> list[int]:
 
     def count_and_finish(self: socketserver.StreamRequestHandler) -> None:
         with contextlib.suppress(OSError):
-            sent.append(_sent_and_received(self.connection)[0])
+            sent.append(sent_and_received(self.connection)[0])
         finish(self)
 
     socketserver.StreamRequestHandler.finish = count_and_finish  # type: ignore[method-assign]

@@ -99,6 +99,16 @@ def test_recovery_splits_the_time_and_counts_what_was_lost(run: Run) -> None:
 
 
 @pytest.mark.soak
+def test_scale_counts_a_real_job_and_the_servers_of_a_thousand_nodes(run: Run) -> None:
+    found = run("bench/scale.py", "--groups", "8", "--transfer-s", "0.2")
+    (job,) = found["groups"]
+    assert job["start"] >= 1
+    assert job["store_kb"] > 0
+    assert [row["event"] for row in found["nodes"]] == ["start", "failure", "return"]
+    assert all(0 < row["lighthouse_mb"] + row["stores_mb"] < 100 for row in found["nodes"])
+
+
+@pytest.mark.soak
 def test_lighthouse_times_a_failure_among_its_members(run: Run) -> None:
     found = run("bench/lighthouse.py", "--members", "20", "--failures", "2", "--quiet-s", "0.5")
     assert found["members"] == 20
