@@ -45,6 +45,7 @@ nav:
       - docs/failures.md
       - docs/bad-data.md
       - docs/hangs.md
+      - docs/time-limits.md
       - docs/campaign.md
       - docs/troubleshooting.md
   - Look up:

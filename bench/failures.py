@@ -58,7 +58,12 @@ def silence(times: int, timeout_s: float) -> list[float]:
 def hang(times: int, device: str) -> list[float]:
     """Seconds beyond the limit."""
     found = []
-    with Campaign(GROUPS, device=device, stuck_timeout_s=STUCK_TIMEOUT_S) as job:
+    with Campaign(
+        GROUPS,
+        device=device,
+        stuck_timeout_s=STUCK_TIMEOUT_S,
+        stuck_kill_timeout_s=2 * STUCK_TIMEOUT_S,
+    ) as job:
         for _ in range(times):
             job.until_whole()
             job.until(

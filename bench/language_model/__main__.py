@@ -77,6 +77,8 @@ def main() -> int:
         seed=said.seed,
         kinds=said.kinds,
         nproc_per_node=said.nproc_per_node,
+        # A hung worker is killed as soon as the rivals' are.
+        run_options=(*Plan.run_options, "--stuck-kill-timeout", str(said.rival_timeout)),
         checkpoints=checkpoints,
         save_every=SAVE_EVERY,
         replay=HERE / "task.py",

@@ -37,6 +37,21 @@ def test_each_node_in_turn_loses_power_and_the_others_go_on(spawn, tmp_path, cou
         nodes.finish()
 
 
+def test_the_limits_of_run_hold_after_a_failover(spawn, tmp_path):
+    options = f"--nnodes 3 --replica-groups auto --stuck-timeout 3 {MEETING}"
+    with Nodes(spawn, tmp_path, 3, options) as nodes:
+        nodes.start_all()
+        nodes.until_any_may_fail()
+        lose(nodes, nodes.leader("node0"))
+        slow = others(nodes)[0]
+        wait_until(lambda: len(nodes.commits(slow)) > 20, DEADLINE_S)
+        (tmp_path / f"halt-{slow}-between").touch()
+        nodes.until_logged(slow, "(limit 3.0 s)")
+        nodes.go_on(slow)
+        nodes.until_all_train()
+        nodes.finish()
+
+
 def test_five_nodes_lose_their_leader_for_good_until_two_are_left(spawn, tmp_path):
     with Nodes(spawn, tmp_path, 5) as nodes:
         nodes.start_all()

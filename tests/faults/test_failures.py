@@ -114,7 +114,7 @@ def test_a_call_that_holds_the_gil_for_longer_than_the_timeout_costs_its_group_a
 
 
 def test_a_hung_training_thread_is_found_shown_and_ended() -> None:
-    with Job(3, stuck_timeout_s=1.0) as job:
+    with Job(3, stuck_timeout_s=1.0, stuck_kill_timeout_s=2.0) as job:
         job.start_all({1: {"stall_at_step": 16, "stall_s": 60.0}})
         victim, survivors = job.running[1], [job.running[0], job.running[2]]
         job.until(lambda: victim.is_holding, "it hangs")

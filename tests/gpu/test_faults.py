@@ -29,7 +29,9 @@ def test_no_group_commits_what_another_groups_abort_has_left_in_its_reduction(sp
     ids=["the host runs ahead", "16 bits", "the queue is full", "sharded", "copies"],
 )
 def test_the_others_go_on_without_a_group_whose_gpu_hangs(spawn, tmp_path, model, ranks, launches):
-    with Job(spawn, tmp_path, model, groups=2, ranks=ranks) as job:
+    with Job(
+        spawn, tmp_path, model, groups=2, ranks=ranks, EVERSTEP_STUCK_KILL_TIMEOUT="15"
+    ) as job:
         job.until_whole(steps=20)
         job.doom(group=1, rank=ranks - 1, order=f"hang-gpu {launches}")
         job.until(lambda report: report.group == 0 and report.participants == 1)

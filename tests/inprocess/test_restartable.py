@@ -47,7 +47,7 @@ def test_a_script_of_one_process_is_restarted_out_of_whatever_it_waits_for() -> 
 
 @pytest.mark.soak
 def test_a_replica_group_that_raises_or_hangs_joins_the_others_anew_in_its_process() -> None:
-    settings = LighthouseSettings(port=0, stuck_timeout_s=2.0)
+    settings = LighthouseSettings(port=0, stuck_timeout_s=2.0, stuck_kill_timeout_s=3.0)
     with (
         Lighthouse.in_thread(settings) as lighthouse,
         World(replica_groups(2, lighthouse.address), functions.train_as_group, steps=600) as world,

@@ -47,7 +47,8 @@ def load_slowly(state):
 FAULTS.before = slow_disk
 data = torch.randn(100_000, 4)
 net = torch.nn.Linear(4, 4)
-with es.Manager(min_replicas=int(options.get("min_replicas", 1))) as manager:
+grace = {"drain_grace_s": float(options["grace"])} if "grace" in options else {}
+with es.Manager(min_replicas=int(options.get("min_replicas", 1)), **grace) as manager:
     model, optimizer = wrap(manager, net)
     sampler = es.DistributedSampler(manager, data, batch_size=4)
     loader = DataLoader(data, batch_sampler=sampler, num_workers=int(options.get("workers", 0)))
@@ -60,6 +61,9 @@ with es.Manager(min_replicas=int(options.get("min_replicas", 1))) as manager:
             x = next(batches)
             if os.environ["RANK"] == str(int(os.environ["WORLD_SIZE"]) - 1):
                 pause_while("hang")
+            if step == int(options.get("long_from", -1)):
+                print("a long step")
+                time.sleep(300)
             optimizer.zero_grad()
             model(x).square().mean().backward()
             result = optimizer.step()
@@ -160,6 +164,21 @@ def test_the_last_holder_saves_at_once_although_a_group_is_joining(run, tmp_path
         lose_power(joiner)
         holder.wait(PATIENCE_S)
     assert max(saved_steps(tmp_path)) == last_step(holder)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("notice_s", "settings"), [(30, ""), (9, "grace=4")])
+def test_a_notice_that_is_shorter_than_a_step_saves_the_last_committed_step(
+    run, tmp_path, notice_s, settings
+):
+    agent = run(
+        f"--standalone --replica-groups 2 --term-timeout {notice_s}", f"long_from=5 {settings}"
+    )
+    for _ in range(2):
+        agent.expect_line("a long step", PATIENCE_S)
+    agent.kill(signal.SIGTERM)
+    assert agent.wait(PATIENCE_S) == ExitCode.DRAINED, agent.output()
+    assert saved_steps(tmp_path) == [last_step(agent)]
 
 
 # ---- the agent ends a hang

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable
 
 from everstep.core.member.replica import Replica
+from tests.simulator.budgets import MINUTES
 from tests.simulator.outages import OutageWorld
 from tests.simulator.rendezvous.rendezvous import RendezvousWorld
 from tests.simulator.rendezvous.rendezvous_scale import scale_rounds
@@ -36,6 +37,7 @@ class Size:
     outages: bool = False
     runs_along: bool = False
     has_gpus: bool = False
+    has_long_steps: bool = False
 
     def world(self, seed: int, replica_type: type[Replica]) -> World:
         (fewest, most), (few, many) = self.groups, self.ranks
@@ -55,6 +57,7 @@ class Size:
             agents=self.agents,
             runs_along=self.runs_along,
             has_gpus=self.has_gpus,
+            climate=MINUTES if self.has_long_steps else None,
         )
 
 
@@ -84,6 +87,9 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
     parser.add_argument(
         "--outages", action="store_true", help="the lighthouse's machine fails, with its journal"
     )
+    parser.add_argument(
+        "--minutes", action="store_true", help="steps take up to 5 minutes, and transfers up to 30"
+    )
     parser.add_argument("--runs-along", action="store_true", help="groups that return run along")
     parser.add_argument(
         "--gpus", action="store_true", help="an abort may spoil the reductions of other members"
@@ -100,7 +106,16 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
     groups, ranks = _span(args.groups), _span(args.ranks)
     if groups[0] >= SCALE_GROUPS_MIN:
         return _run_at_scale(groups[0])
-    size = Size(groups, ranks, args.steps, args.agents, args.outages, args.runs_along, args.gpus)
+    size = Size(
+        groups,
+        ranks,
+        args.steps,
+        args.agents,
+        args.outages,
+        args.runs_along,
+        args.gpus,
+        args.minutes,
+    )
     if args.seed is not None:
         return 0 if _run(args.seed, size, args.trace, replica_type).is_ok else 1
     run_chunk = functools.partial(
@@ -148,6 +163,8 @@ def _how_to_reproduce(world: World) -> str:
         size += " --runs-along"
     if world.has_gpus:
         size += " --gpus"
+    if world.climate is MINUTES:
+        size += " --minutes"
     return f"reproduce: python -m tests.simulator --seed {world.seed} {size} --trace"
 
 

@@ -233,6 +233,10 @@ class Climate:
     patience: float = 1.0  # scales the bound of I7
     # Triggers whose points nobody has reached after this long strike no more.
     triggers_limit_s: float = 10.0
+    # The limits for hangs and collectives are the users' defaults, and not the short ones.
+    has_default_limits: bool = False
+    # A fault whose length is drawn lasts this many times as long.
+    fault_scale: float = 1.0
 
     def for_many_groups(self) -> "Climate":
         """What a schedule costs grows with its heartbeats, which are nearly all that happens in these two."""
@@ -256,4 +260,13 @@ LONG_TRANSFERS = Climate(
     heartbeat_timeout_s=60.0,
     patience=200.0,
     triggers_limit_s=7200.0,
+)
+# Heartbeats are nearly all that happens here, so they are rarer, and faults as much longer.
+MINUTES = Climate(
+    name="minutes",
+    delays=Delays(compute=(60.0, 300.0), transfer=(60.0, 1800.0), startup=(0.0, 120.0)),
+    heartbeat_timeout_s=40.0,
+    patience=400.0,
+    has_default_limits=True,
+    fault_scale=20.0,
 )

@@ -274,8 +274,10 @@ class Injector:
             return
         victim.drain()
 
-    def _hang(self, victim: "Party", _seconds: float | None) -> None:
+    def _hang(self, victim: "Party", seconds: float | None) -> None:
         victim.hang()
+        if seconds is not None:
+            self._world.after(seconds, victim.wake_up)
 
     def _drain_group(self, victim: "Party", _seconds: float | None) -> None:
         if len(self._world.living()) < 2:
@@ -303,4 +305,6 @@ class Injector:
         victim.leave()
 
     def _or(self, seconds: float | None, choices: tuple[float, ...]) -> float:
-        return seconds if seconds is not None else self._rng.choice(choices)
+        if seconds is not None:
+            return seconds
+        return self._rng.choice(choices) * self._world.climate.fault_scale

@@ -134,7 +134,12 @@ class Trainer(Party):
             if not has_ended:
                 done(None)
 
-        if not self.replica.config.proactive_recovery:
+        if self._world.climate.has_default_limits:
+            # The meeting after a transfer has no timeout.
+            if kind != "meet" or not self.replica.config.proactive_recovery:
+                transfer_s = 2 * self._world.delays.transfer[1] if kind == "meet" else 0.0
+                self._world.after(self.replica.config.collective_timeout_s + transfer_s, time_out)
+        elif not self.replica.config.proactive_recovery:
             self._world.after(COLLECTIVE_TIMEOUT_S, time_out)
         self._world.joined(self, quorum)
         collectives = self._world.collectives_of(self.rank)

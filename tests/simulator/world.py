@@ -163,7 +163,7 @@ class World:
     def _job_config(self) -> JobConfig:
         timeout = self.climate.heartbeat_timeout_s
         patience_s = max(1.0, 3 * self.delays.compute[1])
-        return JobConfig(
+        config = JobConfig(
             job_id="sim",
             lighthouse=f"lh{self.seed}",
             history=f"h{self.seed}",
@@ -173,8 +173,16 @@ class World:
             heartbeat_timeout_s=timeout,
             link_grace_s=self.climate.link_grace_s,
             path_pause_s=PATH_PAUSE_S,
+        )
+        if self.climate.has_default_limits:
+            return config
+        # A stuck member is killed at once, soon, or so late that it wakes up before.
+        kill_factor = random.Random(f"reprieve {self.seed}").choice((1, 3, 60))
+        return dataclasses.replace(
+            config,
             stuck_floor_s=patience_s,
             stuck_initial_s=2 * patience_s,
+            stuck_kill_timeout_s=kill_factor * patience_s,
         )
 
     # ---- services for the parties

@@ -44,6 +44,11 @@ LIGHTHOUSE_OPTIONS = (
     seconds_option(
         "--stuck-timeout", "How long one group may keep all others waiting. Default: learned."
     ),
+    seconds_option(
+        "--stuck-kill-timeout",
+        "When such a group is killed. Default: after six times as long, and at least 60.",
+    ),
+    seconds_option("--node-timeout", "How long a node's agent may be silent. Default: 6."),
     option("--tls-cert", type=nonempty_path, metavar="PATH", help="The TLS certificate, as PEM."),
     option("--tls-key", type=nonempty_path, metavar="PATH", help="The certificate's key, as PEM."),
     option(

@@ -145,6 +145,8 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     lends_at: tuple[str, ...] = ()
     # The member knows the message Death, which release 0.3 lacks.
     hears_deaths: bool = False
+    # The member knows `Refused.reprieve_s`. Release 0.3 would ignore it, and hang for ever.
+    takes_reprieve: bool = False
 
 
 class AskDonor(msgspec.Struct, frozen=True, tag="ask-donor"):
@@ -238,7 +240,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     # The member takes part in steps, but is still fetching the state of `step`
     # (member/learners.py).
     is_partial: bool = False
-    # The group has left the quorum after a failed try to join, and must not be let in again yet.
+    # The group has left the quorum as stuck or after a failed join, and must not be let in yet.
     is_away: bool = False
     # The reason why the group has stopped trying to join, or "" if it has not.
     stays_out_for: str = ""
@@ -380,6 +382,8 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
     member: MemberId | None = None
     # If `code` is EVICTED, the process goes on under this incarnation, without state.
     incarnation: int = 0
+    # If this is above 0, the evicted member is stuck. It must end unless it wakes up in this time.
+    reprieve_s: Seconds = 0.0
 
 
 ToLighthouse = Hello | Ready | Adopted | Failed | Diverged | Heartbeat | Drain | Goodbye | AskDonor

@@ -343,7 +343,7 @@ class RefusalCode(str, enum.Enum):
     BAD_CONFIG = "bad-config"
     # The others went on without the member, at its own request or the operator's.
     DRAINED = "drained"
-    # The member's training thread stood still while the others waited. The process ends.
+    # The member's training thread has stood still for too long. The process ends.
     STUCK = "stuck"
     # The lighthouse has no room for another job, or the job is just starting again. The process
     # tries again.

@@ -517,6 +517,10 @@ class Agent:
         rendezvous.vouch = lambda worker: (
             self._workers[group].vouch(worker) if group in self._workers else ""
         )
+        # It also says when it times a slow worker itself.
+        rendezvous.on_spare = lambda worker, seconds: (
+            self._workers[group].spare(worker, seconds) if group in self._workers else None
+        )
         rendezvous.show_logs = lambda: (
             self._workers[group].output_tails() if group in self._workers else ""
         )

@@ -88,6 +88,7 @@ def make_machine(
         stuck_timeout_s=settings.stuck_timeout_s,
         stuck_floor_s=settings.stuck_floor_s,
         stuck_initial_s=settings.stuck_initial_s,
+        stuck_kill_timeout_s=settings.stuck_kill_timeout_s,
         gone_return_timeout_s=gone_return_timeout_s,
         ids_above=min(max(0, int(time.time() - START_OF_2026)), CLOCK_EPOCH_MAX),
     )

@@ -68,6 +68,7 @@ class NodeClient:
       end with `worker_ended`, like any other.
     - `vouch(worker)` is called when the lighthouse hears nothing from a worker's group. It returns
       the state of the worker's process: a letter as in /proc, or "" if the process is gone.
+    - `on_spare(worker, seconds)` asks not to kill a worker as hung yet: the lighthouse times it.
     - `on_incident(incident)` is called for each failure in the job.
     - `on_order(order)` gets an operator's orders, if `spec.launched` is set, as by `everstep run`.
     - `show_logs()` returns the end of what the workers have written. It may block.
@@ -79,6 +80,7 @@ class NodeClient:
     def __init__(self, target: LinkTarget, group: str, spec: NodeSpec) -> None:
         self.target = target
         self.on_fence: Callable[[str], object] = lambda _: None
+        self.on_spare: Callable[[str, float], object] = lambda _worker, _seconds: None
         self.vouch: Callable[[str], str] = lambda _: ""
         self.on_incident: Callable[[Incident], object] = lambda _: None
         self.on_order: Callable[[Order], object] = lambda _: None
@@ -373,7 +375,9 @@ class NodeClient:
 
     def on_message(self, message: ToNode) -> None:
         match message:
-            case VouchFor(worker):
+            case VouchFor(worker, spare_s):
+                if spare_s:
+                    self.on_spare(self._local_names.get(worker, worker), spare_s)
                 process_state = self.vouch(self._local_names.get(worker, worker))
                 self._client.send(Vouched(worker, process_state))
             case Fence(worker):

@@ -156,6 +156,11 @@ class Monitor:
             self._external_hangs.append(hung)
         self._wake()
 
+    def spare(self, rank: int, seconds: float) -> None:
+        """Let no learned limit end what the rank is doing now, for this long."""
+        with self._lock:
+            self._judge.spare(rank, seconds, time.monotonic())
+
     def restarts_itself(self, rank: int) -> bool:
         """Return whether the rank runs an `es.restartable` function, and so restarts in-process."""
         with self._lock:

@@ -18,7 +18,9 @@ KEPT_FOR_RUN = {
     "--fault-tol-cfg-path": "--fa",
     "--ft-storage-healthcheck-path": "--ft-stor",
     "--ft-timeouts": "--ft-t",
+    "--health-check": "--hea",
     "--help": "--h",
+    "--json": "--j",
     "--log-dir": "--log-",
     "--log-level": "--log-l",
     "--no-standby": "--no-s",
@@ -26,7 +28,7 @@ KEPT_FOR_RUN = {
     "--restart-policy": "--res",
 }
 # The table for all other commands.
-KEPT_FOR_OTHERS = {"--token-file": "--t"}
+KEPT_FOR_OTHERS = {"--stuck-timeout": "--stu", "--token-file": "--t"}
 
 
 class AbbreviatingParser(argparse.ArgumentParser):

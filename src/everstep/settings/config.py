@@ -159,6 +159,8 @@ class LighthouseSettings:
     - `stuck_timeout_s`: how long one group may keep all others waiting. With None the limit is
       learned from each job's steps. It is then at least `stuck_floor_s`. In the first steps of a
       process, the limit is at least `stuck_initial_s`.
+    - `stuck_kill_timeout_s`: when such a group, which the others have left behind, is killed. With
+      None that is after six times its limit, and at least a minute.
     - `state_dir`: jobs are remembered in this folder. Without it or `state`, they end with the
       process.
     - `state`: with `etcd://HOST:PORT/PREFIX`, jobs are remembered there. This lighthouse then
@@ -182,6 +184,7 @@ class LighthouseSettings:
     stuck_timeout_s: float | None = None
     stuck_floor_s: float = 10.0
     stuck_initial_s: float = 300.0
+    stuck_kill_timeout_s: float | None = None
     state_dir: Path | None = None
     state: str = ""
     token: bytes | None = dataclasses.field(default=None, repr=False)

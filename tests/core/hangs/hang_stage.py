@@ -141,6 +141,10 @@ class HangStage:
     def _excuse(self, *ranks: str) -> None:
         self.judge.excuse(map(int, ranks), self.now)
 
+    def _spare(self, seconds: str, *ranks: str) -> None:
+        for rank in ranks:
+            self.judge.spare(int(rank), float(seconds), self.now)
+
     def _asleep(self, seconds: str) -> None:
         self.judge.next_deadline()  # it has gone to sleep until then
         self.now += float(seconds)

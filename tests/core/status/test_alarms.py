@@ -146,3 +146,12 @@ def test_the_first_turn_goes_to_an_agent_that_may_outlive_all_voters():
     assert [night.ask(asker=name).turn for name in "cd"] == [0, 1]
     assert night.ask(asker="c", is_voter=True).turn == 3
     assert night.ask(asker="d").turn == 0
+
+
+def test_steps_of_minutes_are_no_low_goodput():
+    night = Night()
+    for second in range(0, 7200, 10):
+        night.at += 10
+        step = second // 320
+        job = {"step": step, "wall_s": 1.0 + 320 * step, "usual_steps_per_s": 1 / 320}
+        assert night.ask(job).alarms == ()

@@ -12,6 +12,7 @@ from everstep.core.node_news import Launched, NodeNews, Stall
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.status import explanation
 from everstep.core.status.node_book import NodeBook
+from everstep.core.status.summary import stall_of_members
 from everstep.engine.member.job_time import JobTimes
 from everstep.lighthouse.orders import Orders
 from tests.core.lighthouse.split_brain import test_strangers
@@ -239,3 +240,16 @@ def test_a_second_stop_after_the_agents_have_left_keeps_the_job_stopped():
     orders.book.gone(0)
     asyncio.run(stop())
     assert orders.book.is_stopped
+
+
+@pytest.mark.parametrize(
+    ("silence_s", "waited_s", "is_stalled"), [(300, 20, False), (300, 290, True), (700, 20, True)]
+)
+def test_a_first_step_of_minutes_is_no_stall(silence_s, waited_s, is_stalled):
+    row = {"connected": True, "state": "member", "steps": 0, "replica_id": "0", "section": ""}
+    members = [
+        row | {"activity": "computing", "activity_s": silence_s},
+        row | {"activity": "waiting", "activity_s": waited_s},
+    ]
+    job = {"pace": {"step_s_ago": silence_s, "usual_steps_per_s": None}, "members": members}
+    assert bool(stall_of_members(job)) == is_stalled

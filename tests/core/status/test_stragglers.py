@@ -59,3 +59,7 @@ def test_a_new_quorum_begins_with_a_clean_slate() -> None:
     other = Quorum(QuorumId(1, 2), QUORUM.members)
     assert run(stragglers, 100, 100, 130, 100, minutes=0, quorum=other) == []
     assert stragglers.status() == {}
+
+
+def test_a_slow_group_is_named_within_a_few_steps_of_five_minutes():
+    assert run(Stragglers(), 250_000, 250_000, 300_000, 250_000, minutes=20) == ["c"]

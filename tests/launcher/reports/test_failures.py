@@ -558,7 +558,8 @@ with es.Manager() as manager:
 def test_a_group_that_hangs_is_told_with_the_line_where_it_does(
     spawn: Spawner, tmp_path: Path
 ) -> None:
-    with Lighthouse.in_thread(LighthouseSettings(port=0, stuck_timeout_s=1.0)) as lighthouse:
+    settings = LighthouseSettings(port=0, stuck_timeout_s=1.0, stuck_kill_timeout_s=3.0)
+    with Lighthouse.in_thread(settings) as lighthouse:
         common = (
             "--no-standby",
             "--lighthouse",
@@ -572,10 +573,8 @@ def test_a_group_that_hangs_is_told_with_the_line_where_it_does(
             spawn, tmp_path, *common, "--num-replica-groups", "2", script(tmp_path, HANGS)
         )
         wait_until(lambda: incidents(agent), START_S)
-        assert (
-            "group 1 died (Hang: it stood still while the others waited, script.py:7, "
-            in incidents(agent)[0]
-        )
+        assert "group 1 died (Hang: no progress for " in incidents(agent)[0]
+        assert "manager.section(NAME):`, script.py:7, " in incidents(agent)[0]
         agent.kill(signal.SIGTERM)
         agent.wait(START_S)
 

@@ -236,7 +236,7 @@ class SabotagedLighthouse(LighthouseMachine):
         self._admission = self.admission_type(
             self._state, self._rounds, self._proposer, self._workers, self._strangers
         )
-        self._stuck = StuckMembers(self._state, self._rounds, self._proposer)
+        self._stuck = StuckMembers(self._state, self._rounds, self._proposer, self._workers)
         self._agents = Agents(
             self._state, self._rounds, self._workers, self._stuck, self._incidents
         )

@@ -2,7 +2,7 @@
 
 hang.py asks `running_clocks`, and decides what follows when a clock runs out.
 
-These are the rules. hang.py has the others, R5 to R7.
+These are the rules. hang.py has the others, R5 to R7 and R9.
 
 R1  The initial limit runs from the start of the process to its first heartbeat or section. It
     covers imports, joining and loading.

@@ -4,13 +4,16 @@ The monitor (monitor/reader.py, in the agent) polls the ranks. It asks `HangJudg
 to poll, and passes a `View` of each (rank_view.py) to `receive`. That judges the views, schedules
 the next polls, and returns what it has found (findings.py).
 
-The rules R1 to R4 and R8, in clocks.py, say which clocks run. This file adds three:
+The rules R1 to R4 and R8, in clocks.py, say which clocks run. This file adds four:
 
 R5  Suppose rank 0 waits, and rank 1 of the node has not arrived at that wait. Then rank 1 *blocks*
     rank 0, and rank 0 does not count as hung. Rank 1 is judged by its own limits or, if it has
     none, by the limit of rank 0. When rank 1 is found to hang, the clocks of rank 0 restart.
 R6  If the monitor itself was stopped or late, all deadlines are extended by that delay.
 R7  A rank is found to hang only once. After `forget` and `watch` it is judged again.
+R9  While other groups wait for a rank's group, the lighthouse decides when that is killed. It has
+    the rank *spared*: the clocks that run at that moment get more time, if their limits are
+    learned.
 """
 
 import math
@@ -21,7 +24,7 @@ import msgspec
 
 from everstep.core.hangs.clocks import Clock, HangPolicy, Mechanism, running_clocks
 from everstep.core.hangs.findings import Cleared, Finding, Hung, Suspected
-from everstep.core.hangs.limits import Limits
+from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, Limits
 from everstep.core.hangs.rank_view import STATE_UNINTERRUPTIBLE, View
 
 # The minimum interval between two polls of a rank, unless a hard deadline comes sooner.
@@ -39,6 +42,7 @@ PAUSE_MIN_S = 0.05
 PAUSES_MAX = 16
 # These limits are on the state of the process, and not on what its script does.
 _OF_PROCESS = (Mechanism.STOPPED, Mechanism.UNINTERRUPTIBLE)
+_KEY_OF = {Mechanism.HEARTBEAT: HEARTBEAT, Mechanism.OUTSIDE: OUTSIDE}
 
 
 class _Rank(msgspec.Struct):
@@ -57,6 +61,9 @@ class _Rank(msgspec.Struct):
     timeouts_restarted_at: float = -math.inf
     # R8 applies: the rank is held up, or another rank moves its state.
     is_excused: bool = False
+    # When the rank was last spared, and until when (R9).
+    spared_at: float = -math.inf
+    spared_until: float = -math.inf
     is_suspect: bool = False
     is_hung: bool = False
 
@@ -98,6 +105,12 @@ class HangJudge:
         for rank in ranks:
             if rank in self._ranks:
                 self._ranks[rank].timeouts_restarted_at = now
+
+    def spare(self, rank: int, seconds: float, now: float) -> None:
+        """Let no learned limit end what the rank is doing now, for this long (R9)."""
+        if rank in self._ranks:
+            self._ranks[rank].spared_at = now
+            self._ranks[rank].spared_until = now + seconds
 
     def next_deadline(self) -> float | None:
         self._wake_at = min((rank.poll_at for rank in self._ranks_not_hung()), default=None)
@@ -176,7 +189,12 @@ class HangJudge:
         )
 
     def _hard_deadline(self, rank: _Rank, clock: Clock) -> float:
-        return self._deadline(rank, clock, clock.limit_s)
+        deadline = self._deadline(rank, clock, clock.limit_s)
+        return max(deadline, rank.spared_until) if self._is_spared(rank, clock) else deadline
+
+    def _is_spared(self, rank: _Rank, clock: Clock) -> bool:
+        key = _KEY_OF.get(clock.mechanism, clock.section)
+        return clock.since <= rank.spared_at and bool(key) and self.limits.is_left_to_learning(key)
 
     def _soft_deadline(self, rank: _Rank, clock: Clock) -> float:
         return self._deadline(rank, clock, clock.limit_s * self._policy.soft_share)

@@ -129,7 +129,7 @@ class LighthouseMachine:
         self._admission = Admission(
             self._state, self._rounds, self._proposer, self._workers, self._strangers
         )
-        self._stuck = StuckMembers(self._state, self._rounds, self._proposer)
+        self._stuck = StuckMembers(self._state, self._rounds, self._proposer, self._workers)
         self._incidents = Incidents(self._state, self._workers)
         self._agents = Agents(
             self._state, self._rounds, self._workers, self._stuck, self._incidents
@@ -219,7 +219,7 @@ class LighthouseMachine:
         out += self._founding.try_found(now)
         if self._state.suspicions.round is None:
             out += self._stuck.probe(now)
-        out += fence_left_out(self._state, self._workers, self._incidents)
+        out += fence_left_out(self._state, self._workers, self._incidents, now)
         return out + self._incidents.announce_failures()
 
     def _extend_deadlines_if_paused(self, now: float) -> None:
@@ -230,6 +230,7 @@ class LighthouseMachine:
             self._founding.extend_deadline(extension_s)
             self._proposer.handover.extend_deadline(extension_s)
             self._end.extend_deadline(extension_s)
+            self._workers.extend_deadlines(extension_s)
 
     def _on_timeout(self, suspicion: Suspicion[MemberId], now: float) -> list[Effect]:
         """Handle a member whose deadline has passed, using the most certain cause that is known."""
@@ -256,6 +257,7 @@ class LighthouseMachine:
             self._detector.next_deadline(),
             self._founding.next_deadline(),
             self._end.next_deadline(),
+            self._workers.next_deadline(),
             self._advice_withheld_until if self._is_advice_withheld else None,
             self._proposer.next_deadline(),
             self._state.paths.next_deadline(),

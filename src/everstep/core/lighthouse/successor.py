@@ -55,4 +55,5 @@ class Successor(LighthouseMachine):
         # There is no wait to extend if the member has connected, or if its short wait has run out.
         # In the second case the failure detector suspects it, and has stopped watching it.
         if member in state.return_deadlines and self._detector.is_watched(member):
-            state.expect_back(member, state.returns_due_at)
+            # The user may have given a heartbeat timeout that is longer still.
+            state.expect_back(member, max(state.returns_due_at, state.return_deadlines[member]))

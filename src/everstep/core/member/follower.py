@@ -214,6 +214,7 @@ class Follower(ReplicaState):
         # `evictions` counts how often the group has lost its state.
         has_lost_state = had_state and view.evictions != self.evictions
         if has_lost_state:
+            self.stopwatch.note_eviction()
             # This rank's script must still get the units that were complete before the loss.
             # `ReplicaState.given_in` says why. Save their count before the view overwrites it.
             self._dropped_attempt = DroppedAttempt(self.attempt_id, self.units)

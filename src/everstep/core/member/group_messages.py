@@ -47,6 +47,7 @@ class RankBeat(msgspec.Struct, frozen=True, array_like=True, tag="beat"):
     longest_s: float = 0.0
     recovery: RecoveryReport | None = None
     computed_ms: dict[str, int] = {}
+    place: str = ""
 
 
 class RankFroze(msgspec.Struct, frozen=True, array_like=True, tag="froze"):

@@ -34,6 +34,13 @@ class Left(Log, frozen=True, kw_only=True):
     others_stay: bool
 
 
+class LeftBehind(Log, frozen=True, kw_only=True):
+    """The others have gone on without this stuck group, which has `reprieve_s` to wake up."""
+
+    detail: str
+    reprieve_s: float
+
+
 class SteppedAside(Log, frozen=True, kw_only=True):
     """This group has left the quorum before it had the state. Unless `stays_out`, it retries."""
 

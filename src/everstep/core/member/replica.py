@@ -31,11 +31,12 @@ import dataclasses
 import msgspec
 
 from everstep.core.batches.evidence import Death
+from everstep.core.hangs.reprieve import Reprieve, why_killed
 from everstep.core.member import replica_log
 from everstep.core.member.catch_up_stages import expected_stages, stage_to_send, stages_after
 from everstep.core.member.learners import COLD_STEPS, LATENESS_CHECK_S, CatchUpStage, Setback
 from everstep.core.member.moves import Ballot, VoteCast
-from everstep.core.member.news import JoinedWithinIteration, Left
+from everstep.core.member.news import JoinedWithinIteration, Left, LeftBehind
 from everstep.core.member.proposals import has_joiners
 from everstep.core.member.replica_events import (
     AskToLeave,
@@ -153,6 +154,8 @@ class Replica(ReplicaState):
         A group that was asked to leave does so here if its grace period ends before its step does.
         """
         out: list[Effect] = []
+        if self._reprieve is not None:
+            out += self._check_reprieve(self._reprieve, now)
         if self._link.is_beat_due(now):
             out += self._link.send(self.heartbeat(now))
             self._link.schedule_beat(now)
@@ -173,7 +176,8 @@ class Replica(ReplicaState):
         """Return when `tick` has something to do next, or None."""
         lateness_at = self._check_lateness_at if self._may_be_late else None
         deadlines = (self._link.next_beat_at, self._resend_failure_at, self._leave_at, lateness_at)
-        return min([at for at in deadlines if at is not None], default=None)
+        reprieve_at = self._reprieve.check_at if self._reprieve is not None else None
+        return min([at for at in (*deadlines, reprieve_at) if at is not None], default=None)
 
     @property
     def _leave_at(self) -> float | None:
@@ -294,7 +298,7 @@ class Replica(ReplicaState):
             case Probe():
                 return self._link.send(self.heartbeat(now))
             case Refused():
-                return self._refused(message)
+                return self._begin_reprieve(message, now) + self._refused(message)
         raise LocalProtocolError(f"unknown message {message!r}")
 
     def _welcome(self, message: Welcome, now: float) -> list[Effect]:
@@ -473,6 +477,24 @@ class Replica(ReplicaState):
         self.departure.refusal = message
         return [replica_log.refused(message)]
 
+    def _begin_reprieve(self, message: Refused, now: float) -> list[Effect]:
+        """If this member is evicted as stuck, begin the time in which it may wake up (L5a)."""
+        if not message.reprieve_s or message.member != self.member or self._reprieve is not None:
+            return []
+        self._reprieve = Reprieve(message.reprieve_s, self.heartbeat(now), now)
+        return [LeftBehind("left behind", {}, detail=message.detail, reprieve_s=message.reprieve_s)]
+
+    def _check_reprieve(self, reprieve: Reprieve, now: float) -> list[Effect]:
+        beat = self.heartbeat(now)
+        reprieve.check_later(beat, now)
+        if reprieve.has_woken(beat):
+            self._reprieve = None
+        elif reprieve.is_over(beat):
+            self._reprieve = None
+            why = why_killed(beat.activity_s)
+            return self._refused(Refused(RefusalCode.STUCK, why, self.member))
+        return []
+
     def _job_ended(self, message: Refused) -> list[Effect]:
         """End this member, since the job has ended or was given up.
 
@@ -519,6 +541,7 @@ class Replica(ReplicaState):
         self.is_frozen = False
         self.departure.is_relieved = False
         self.evictions += 1
+        self.stopwatch.note_eviction()
 
     # ---- the training thread's results (T1 to T6)
 

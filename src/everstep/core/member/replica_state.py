@@ -10,6 +10,7 @@ member tells others, how its time is counted, and the state changes that the rul
 from typing import NamedTuple
 
 from everstep.core.batches.death_reports import DeathReports
+from everstep.core.hangs.reprieve import Reprieve
 from everstep.core.ledger import Account
 from everstep.core.member.attempts import AttemptId, Beginning
 from everstep.core.member.departure import Departure
@@ -142,6 +143,8 @@ class ReplicaState:
         self._suspects: OrderedSet[MemberId] = OrderedSet()
         # How often this member has lost its training state, by an eviction or otherwise.
         self.evictions = 0
+        # This is set from an eviction as stuck until the script wakes up.
+        self._reprieve: Reprieve | None = None
         self._dropped_attempt: DroppedAttempt | None = None
         # When a member reports that it has no state, the lighthouse normally assumes that it has
         # never voted in its quorum. Since a commit needs all votes, the quorum then cannot have
@@ -387,6 +390,10 @@ class ReplicaState:
             pace_s=self.stopwatch.pace_s,
         )
 
+    @property
+    def _must_not_be_proposed(self) -> bool:
+        return self.joining.is_away or self._reprieve is not None
+
     def report(self) -> Report:
         """Return what this member tells the lighthouse about itself in Hello and Ready."""
         return Report(
@@ -401,7 +408,7 @@ class ReplicaState:
             voted_for=self.voted_for if self.phase is Phase.VOTING else None,
             has_dropped=self.may_have_voted_without_state,
             newest=max(self._known_quorums, default=None),
-            is_away=self.joining.is_away,
+            is_away=self._must_not_be_proposed,
         )
 
     def hello(self) -> Hello:
@@ -432,6 +439,7 @@ class ReplicaState:
             peers=tuple(member.replica_id for member in peers),
             round=self.round,
             hears_deaths=True,
+            takes_reprieve=True,
             lends_at=self.joining.serves_at if self.joining.runs_along else (),
         )
 
@@ -459,7 +467,7 @@ class ReplicaState:
             # past the job's end.
             may_overrun=self.departure.counts_by_itself and self.has_returned,
             is_partial=self.is_learner,
-            is_away=self.joining.is_away,
+            is_away=self._must_not_be_proposed,
             stays_out_for=self.joining.setbacks.stays_out_for,
             lends_at=self.joining.serves_at if self.joining.has_allowed_late else (),
         )

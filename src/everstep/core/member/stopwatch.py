@@ -55,6 +55,8 @@ class Stopwatch:
     _sections: tuple[str, ...] = ()
     # A section was open during the current stretch of computing, so its duration is not typical.
     _had_section: bool = False
+    # When the activity began during which the member was last evicted.
+    _evicted_in: float | None = None
     # The longest stretch of computing in the current step, and in each recent step. Unlike
     # `longest_s`, these include the warm-up steps, and do not decay.
     _longest_in_step_s: float = 0.0
@@ -87,7 +89,7 @@ class Stopwatch:
         if before is not Activity.COMPUTING:
             return
         # A stretch of computing ends here.
-        if not self._had_section:
+        if not self._had_section and since != self._evicted_in:
             stretch_s = now - since
             if self.steps > WARM_UP:
                 self.longest_s = max(stretch_s, self.longest_s * LONGEST_DECAY)
@@ -171,6 +173,10 @@ class Stopwatch:
         self._counted_at = now
 
     # ---- for heartbeats, on any thread
+
+    def note_eviction(self) -> None:
+        """Learn nothing from the current stretch, or a hang would raise the limit for the next."""
+        _, self._evicted_in = self.doing
 
     def note_heartbeat(self, due_at: float, now: float) -> None:
         """Note when a heartbeat is made. A very late one shows that the process has paused."""

@@ -63,6 +63,7 @@ class Vouching:
             activity=shown.activity,
             activity_s=shown.activity_s,
             section=shown.section,
+            place=shown.place,
             longest_s=max(beat.longest_s for beat in beats),
             computed_ms=_computed_by_group(computed_ms),
             slowest_rank=_slowest_rank(computed_ms),

@@ -433,9 +433,12 @@ class NodesExcluded(msgspec.Struct, frozen=True, tag="nodes_excluded"):
 
 
 class VouchFor(msgspec.Struct, frozen=True, tag="vouch_for"):
-    """The lighthouse asks whether this worker's process lives, since its group is silent."""
+    """The lighthouse asks whether this worker's process lives, since its group is silent or slow."""
 
     worker: str
+    # The other groups wait for this worker's, and the lighthouse decides when it is killed. For
+    # this long, the agent's learned limits do not apply to what the worker is doing now.
+    spare_s: Seconds = 0.0
 
 
 class Fence(msgspec.Struct, frozen=True, tag="fence"):

@@ -29,6 +29,10 @@ BUSY_STANDSTILL_S = 1800.0
 # Goodput and speed are sampled every SAMPLE_S. They are judged over the last hour, as soon as the
 # samples span SPAN_MIN_S.
 SPAN_MIN_S = 600.0
+# Both grow only at the end of a step. So the samples must also span this many usual steps, or else
+# most of the hour.
+SPAN_STEPS_MIN = 10
+SPAN_ENOUGH_S = 3000.0
 SAMPLE_S = 30.0
 # Goodput is the fraction of wall time that goes into training.
 GOODPUT_MIN = 0.8
@@ -240,7 +244,9 @@ class Alarms:
         first = self._samples[0]
         last = self._samples[-1]
         wall_s = last.at - first.at
-        if wall_s < SPAN_MIN_S:
+        usual = summary["usual_steps_per_s"]
+        steps_s = min(SPAN_STEPS_MIN / usual, SPAN_ENOUGH_S) if usual else 0.0
+        if wall_s < max(SPAN_MIN_S, steps_s):
             return ""
         when = f"in the last {exact_span(min(wall_s, HOUR_S))}"
         if first.training_s is not None and last.training_s is not None:
@@ -253,7 +259,7 @@ class Alarms:
             goodput = min(goodput, mean_group_share)
             if goodput < ask.goodput_min:
                 return f"the goodput was {100 * goodput:.0f} % {when}"
-        if usual := summary["usual_steps_per_s"]:
+        if usual:
             share = (last.steps - first.steps) / wall_s / usual
             # A low `goodput_min` lowers the limit for the speed too. With 0.3, for example, the
             # alarm comes only at 30 % of the usual speed or less.

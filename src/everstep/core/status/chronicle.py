@@ -87,6 +87,8 @@ class GroupRecord(msgspec.Struct):
     last_words: str = ""
     # The others went on without the group at this step.
     step: int | None = None
+    # The failure is that the group is stuck. It waits as a joiner, until it wakes up or is killed.
+    is_left_behind: bool = False
     restarts: int = 0
     restarts_max: int = 0
     # The group's timeline: when it entered which state.
@@ -236,6 +238,7 @@ class Chronicle:
         self._note_return(name, at)
 
     def _note_return(self, name: str, at: float) -> None:
+        self._record_of(name).is_left_behind = False
         incident = self._open_incidents.pop(name, None)
         if incident is not None:
             incident.back_after_s = at - incident.at
@@ -249,6 +252,7 @@ class Chronicle:
         record = self._record_of(event.replica_id)
         record.enter(state, event.at, why)
         record.failure = why
+        record.is_left_behind = event.cause is Cause.STUCK
         record.failed_at = event.at
         record.agent_action = ""
         record.log = ""
@@ -280,7 +284,9 @@ class Chronicle:
         record.restarts = event.restarts
         record.restarts_max = event.restarts_max
         # The group may be on its way back by now. In that case, its state does not change.
-        if record.state in (GroupState.FAILED, GroupState.SILENT, GroupState.RUNNING):
+        is_away = record.state in (GroupState.FAILED, GroupState.SILENT, GroupState.RUNNING)
+        if is_away or record.is_left_behind:
+            record.is_left_behind = False
             state = GroupState.RESTARTING if event.is_restarted else GroupState.FAILED
             record.enter(state, event.at, event.evidence)
             # Count from the failure itself, which the lighthouse may have seen before this report.

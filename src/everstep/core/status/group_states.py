@@ -27,9 +27,13 @@ def known_states(
     `present` has the rows of the connected groups, by name.
     """
     missed = dict.fromkeys(row["group"] for row in job["missed"])
-    # Four loops fill `states`, and a later loop overwrites what an earlier one has set. A group
+    # Five loops fill `states`, and a later loop overwrites what an earlier one has set. A group
     # that ends up with None is left out of the result, and keeps its state from the events.
     states: dict[str, GroupState | None] = {}
+    for name, record in chronicle.groups.items():
+        # No event tells of the end of a stuck group that has no agent.
+        if record.is_left_behind and record.state is GroupState.WAITING and name not in present:
+            states[name] = GroupState.FAILED
     for name in missed:
         # A missed group is SILENT, unless the events show it as dead, which tells people more.
         is_dead = name in chronicle.groups and chronicle.groups[name].state in DEAD_STATES

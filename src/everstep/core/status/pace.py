@@ -40,7 +40,8 @@ _NO_STEP = -1
 
 # A member's computing time is averaged over a window of at least this length and this many steps.
 WINDOW_S = 60.0
-WINDOW_STEPS_MIN = 10
+# A new quorum resets the windows, and a large job has one every hour. So a few steps must do.
+WINDOW_STEPS_MIN = 3
 # A group is slow if the others wait for it for at least this fraction of a step's time.
 SLOW_SHARE = 0.1
 # The sections of a slow group are compared with those of at most this many others.
@@ -259,6 +260,10 @@ class _Window(msgspec.Struct):
     # The sum over all sections, or None if the window had too few steps.
     per_step_ms: float | None = None
     why_slow: str = ""
+    # The member's steps in its latest heartbeat.
+    latest_steps: int = 0
+    # The window began at the end of a step. Otherwise it would count a part of a step as a whole.
+    is_aligned: bool = False
 
 
 class Stragglers:
@@ -286,9 +291,19 @@ class Stragglers:
             self._sorted_ms = []
             self._quorum = quorum
         window = self._windows.get(member)
-        if window is None:
-            self._windows[member] = _Window(now, beat.steps, beat.computed_ms, beat.slowest_rank)
+        if window is not None and beat.steps == window.latest_steps:
             return []
+        if window is None or not window.is_aligned:
+            self._windows[member] = _Window(
+                now,
+                beat.steps,
+                beat.computed_ms,
+                beat.slowest_rank,
+                latest_steps=beat.steps,
+                is_aligned=window is not None,
+            )
+            return []
+        window.latest_steps = beat.steps
         steps = beat.steps - window.steps
         if now < window.began_at + WINDOW_S or steps < WINDOW_STEPS_MIN:
             return []

@@ -7,6 +7,7 @@ agents report it (node_book.py).
 from collections.abc import Mapping
 from typing import Any
 
+from everstep.core.hangs.learning import WARM_UP
 from everstep.core.status.advice import Advice, advice, as_entries
 from everstep.core.status.chronicle import GroupRecord, GroupState
 from everstep.core.status.overall_state import OverallState
@@ -16,6 +17,8 @@ from everstep.core.types import STEPS_ENOUGH
 FIRST_STEPS_S = 5.0
 # If ranks make no step but are busy, the job is stalled only after this time.
 BUSY_S = 300.0
+# Until the length of a job's steps is known, one may take this long.
+FIRST_STEP_MAX_S = 600.0
 
 # This is one of the `jobs` in /api/v1/status.
 Job = Mapping[str, Any]
@@ -46,6 +49,9 @@ def of_group(
     is_joining = record.state in (GroupState.WAITING, GroupState.STARTING, GroupState.RECOVERING)
     if member is None or not is_joining or member["activity"] != "computing":
         return {}
+    if record.is_left_behind:
+        then = "it catches up if it moves on, and is killed at --stuck-kill-timeout otherwise"
+        return {"why": record.failure, **as_entries((then,))}
     steps = "its first steps" if member["steps"] < STEPS_ENOUGH else "a step"
     if member["activity_s"] < FIRST_STEPS_S:
         return {"why": f"it is in {steps}", "next": "it joins the others when that is done"}
@@ -56,6 +62,16 @@ def of_group(
             advice("if it is only compiling there, it joins when that is done. Otherwise ", remedy)
         ),
     }
+
+
+def may_be_in_long_first_step(job: Job) -> bool:
+    """Return whether the members make their first steps, and none waits longer than it computed."""
+    silence_s = job["pace"]["step_s_ago"]
+    members = _members(job)
+    are_new = bool(members) and all(row.get("steps", WARM_UP) < WARM_UP for row in members)
+    if not are_new or silence_s >= FIRST_STEP_MAX_S:
+        return False
+    return all(row["activity"] != "waiting" or row["activity_s"] < silence_s / 2 for row in members)
 
 
 def who_holds_up(job: Job) -> str:

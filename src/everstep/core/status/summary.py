@@ -181,4 +181,6 @@ def stall_of_members(job: Job) -> str:
     learned_limit_s = STALLED_FACTOR / usual_steps_per_s if usual_steps_per_s else 0.0
     if silence_s is None or silence_s <= max(STALLED_S, learned_limit_s):
         return ""
+    if not usual_steps_per_s and standstill.may_be_in_long_first_step(job):
+        return ""
     return f"no step for {silence_s:.0f} s{standstill.who_holds_up(job)}"

@@ -19,6 +19,8 @@ import secrets
 import threading
 import time
 
+import msgspec
+
 from everstep.collectives.store import HostedStore
 from everstep.core.batches.evidence import Death
 from everstep.core.member.attempts import Beginning, Outcome
@@ -40,6 +42,7 @@ from everstep.core.types import DETAIL_CHARS_MAX, QuorumId
 from everstep.engine.member.group_channel import GroupClient, GroupServer
 from everstep.engine.member.leader_address import STARTUP_MARGIN_S, LeaderAddress
 from everstep.engine.member.runtime import WAIT_SLICE_S, MemberRuntime
+from everstep.engine.member.script_status import lingering_place
 from everstep.engine.member.siblings import Siblings
 from everstep.errors import GroupDrained, GroupFailed
 from everstep.link.discovery.local_lighthouses import token_for
@@ -353,7 +356,9 @@ class FollowerRuntime(RankRuntime):
         """Return this rank's heartbeat for the leader, and the seconds until the next one."""
         # Without a message, this only passes on a waiting request to leave.
         self._feed_from_channel()
-        return self.follower.beat(time.monotonic()), self.follower.beat_after_s
+        beat = self.follower.beat(time.monotonic())
+        place = lingering_place(beat.activity, beat.activity_s)
+        return msgspec.structs.replace(beat, place=place), self.follower.beat_after_s
 
     def on_leader(self, message: ToFollower) -> None:
         self._feed_from_channel(message)

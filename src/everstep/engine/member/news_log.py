@@ -14,6 +14,7 @@ from everstep.core.member.learners import Setback
 from everstep.core.member.news import (
     JoinedWithinIteration,
     Left,
+    LeftBehind,
     NothingLeftToDo,
     OperatorNeeded,
     RoundDecided,
@@ -24,7 +25,11 @@ from everstep.core.member.replica import Replica
 from everstep.core.types import Cause, Log, Quorum
 from everstep.logs import JobLog
 
-_VERB_FOR_CAUSE = {Cause.LEFT: "left", Cause.WARMING_UP: "stepped aside"}
+_VERB_FOR_CAUSE = {
+    Cause.LEFT: "left",
+    Cause.WARMING_UP: "stepped aside",
+    Cause.STUCK: "is left behind",
+}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -71,6 +76,13 @@ class NewsLog:
                 # A warning explains the script's end even if nobody has set up logging.
                 self._log.warning(
                     "this group leaves the job at step %d, as asked; %s", record.step, consequence
+                )
+            case LeftBehind():
+                self._log.warning(
+                    "%s. The others go on without this group. It catches up if it moves on within "
+                    "%.0f s, and is killed otherwise",
+                    record.detail,
+                    record.reprieve_s,
                 )
             case SteppedAside(setback=Setback.LATE):
                 self._log.info("this group steps aside: %s", record.detail)

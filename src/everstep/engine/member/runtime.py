@@ -542,6 +542,8 @@ class MemberRuntime:
         if member == self._contributed_as or member not in contributors:
             return
         self._contributed_as = member
+        # The script has survived any exception that `on_message` has recorded at an eviction.
+        forget_error()
         if self.group_rank == 0 and self.replica.has_returned:
             # The user has seen the failure, and should see the return too. A warning shows even if
             # nobody has set up logging.

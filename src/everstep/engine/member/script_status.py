@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from everstep.core.batches.troubles import Troubles
-from everstep.core.messages import SCRIPT_ACTIVITIES, Heartbeat
+from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Heartbeat
 from everstep.monitor.script_line import script_line
 
 # The line is only looked up once the script has been in one activity for this long, so that
@@ -56,7 +56,6 @@ class ScriptStatus:
 
     def added_to(self, beat: Heartbeat, now: float) -> Heartbeat:
         """Return the machine's heartbeat with all this, and with the script's current line."""
-        is_lingering = beat.activity in SCRIPT_ACTIVITIES and beat.activity_s >= PLACE_AFTER_S
         failed_save = None
         if (failure := self._failed_save) is not None:
             failed_at, reason = failure
@@ -64,7 +63,8 @@ class ScriptStatus:
         return msgspec.structs.replace(
             beat,
             last_step=self._final_step,
-            place=script_line(threading.main_thread()) if is_lingering else "",
+            # A heartbeat that describes a follower has that rank's line already.
+            place=beat.place or lingering_place(beat.activity, beat.activity_s),
             loss=self._loss,
             saves_to=self._saves_to,
             troubles=self._troubles,
@@ -72,6 +72,12 @@ class ScriptStatus:
             save_expected_s_ago=_age(self._expects_save_since, now),
             failed_save=failed_save,
         )
+
+
+def lingering_place(activity: Activity, activity_s: float) -> str:
+    """Return the script's current line if it has been in its activity for a while, or else ""."""
+    is_lingering = activity in SCRIPT_ACTIVITIES and activity_s >= PLACE_AFTER_S
+    return script_line(threading.main_thread()) if is_lingering else ""
 
 
 def _age(moment: float | None, now: float) -> float:

@@ -1,4 +1,4 @@
-"""Ends this process when the lighthouse has found its training thread stuck.
+"""Ends this process when its training thread has been stuck for too long.
 
 The MemberRuntime calls this when the member's state machine returns the effect Exit (runtime.py).
 The training thread cannot be asked to end, so the process exits from another thread.
@@ -12,6 +12,7 @@ import threading
 from everstep.exit_codes import ExitCode
 from everstep.inprocess.interrupt import fail_function
 from everstep.monitor.error_file import handled_error, write_hang
+from everstep.monitor.script_line import script_line
 
 # When the lighthouse ends a stuck process, a script that is handling an exception gets this long
 # to clean up.
@@ -35,7 +36,8 @@ def end_stuck_script(reason: str) -> None:
         return
     # The timer ends the process even if one of the writes below blocks.
     _schedule_exit(STUCK_EXIT_TIMEOUT_S)
-    sys.stderr.write(f"everstep: this process ends, because {reason}; its threads are here:\n")
+    place = script_line(threading.main_thread()) or "the script"
+    sys.stderr.write(f"everstep: {place}: {reason}. This process ends; its threads are here:\n")
     sys.stderr.flush()
     faulthandler.dump_traceback(sys.__stderr__ or 2, all_threads=True)
     # This comes last, because it reads the script's source, perhaps from a file system that hangs.

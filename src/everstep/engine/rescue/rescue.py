@@ -45,6 +45,7 @@ BEGINNING_S = 20.0
 COPYING_S = 120.0
 # If the training thread of a group that must leave does not come to rest within this time, it is
 # treated as if it hung. A scheduler often allows only 30 s, however long the steps are.
+# With a short `drain_grace_s`, half of that is the limit.
 LEAVING_PATIENCE_S = 10.0
 
 log = logging.getLogger("everstep")
@@ -186,7 +187,8 @@ class Rescue:
     @property
     def _is_patience_over(self) -> bool:
         since = self._leaving_since
-        return since is not None and time.monotonic() >= since + LEAVING_PATIENCE_S
+        patience_s = min(LEAVING_PATIENCE_S, self._runtime.view().config.drain_grace_s / 2)
+        return since is not None and time.monotonic() >= since + patience_s
 
     def _find_cause(self, *, is_failing: bool) -> _Cause:
         if self._saved_step is not None and self._saved_step == self._state.step:

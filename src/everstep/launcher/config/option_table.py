@@ -37,6 +37,14 @@ SCRIPT = "training_script"
 SCRIPT_ARGS = "training_script_args"
 
 RESTART_POLICY = choice("any-failed", "min-healthy", "group")
+# These options are for a lighthouse in the agent. With `_s` they are fields of LighthouseSettings.
+LIGHTHOUSE_LIMITS = (
+    "heartbeat_timeout",
+    "node_timeout",
+    "stuck_timeout",
+    "stuck_kill_timeout",
+    "join_timeout",
+)
 
 
 class EverstepOptions:
@@ -128,6 +136,42 @@ class EverstepOptions:
         FLAG,
         "Keep the lighthouse on the first node, as EVERSTEP_FAILOVER=0 does.",
         default="0",
+        is_rare=True,
+    )
+    # The next five are the LIGHTHOUSE_LIMITS.
+    heartbeat_timeout: float | None = option(
+        SECONDS,
+        "How long a group may be silent.",
+        metavar="SECONDS",
+        default_in_words="2",
+        is_rare=True,
+    )
+    node_timeout: float | None = option(
+        SECONDS,
+        "How long a node's agent may be silent.",
+        metavar="SECONDS",
+        default_in_words="6, or --heartbeat-timeout if that is longer",
+        is_rare=True,
+    )
+    stuck_timeout: float | None = option(
+        SECONDS,
+        "How long one group may keep all others waiting.",
+        metavar="SECONDS",
+        default_in_words="learned",
+        is_rare=True,
+    )
+    stuck_kill_timeout: float | None = option(
+        SECONDS,
+        "When a group that has kept the others waiting is killed.",
+        metavar="SECONDS",
+        default_in_words="six times --stuck-timeout, and at least 60",
+        is_rare=True,
+    )
+    join_timeout: float | None = option(
+        SECONDS,
+        "How long a job's first step waits for missing groups.",
+        metavar="SECONDS",
+        default_in_words="10",
         is_rare=True,
     )
     token_file: str | None = option(

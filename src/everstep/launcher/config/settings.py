@@ -32,11 +32,11 @@ from everstep.launcher.config.named_groups import (
     split_devices,
 )
 from everstep.launcher.config.option_kinds import AUTO
-from everstep.launcher.config.option_table import SCRIPT
+from everstep.launcher.config.option_table import LIGHTHOUSE_LIMITS, SCRIPT
 from everstep.launcher.config.options import ParsedOptions, read
 from everstep.monitor.reader import MonitorSettings
 from everstep.settings import receiver, spelling
-from everstep.settings.checks import check_job_id
+from everstep.settings.checks import check_duration, check_job_id
 from everstep.settings.config import job_token, name_in
 from everstep.settings.hosts import is_loopback
 from everstep.settings.rendezvous_conf import (
@@ -165,6 +165,8 @@ def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
     for name in ("lighthouse", "token_file", "tls_ca"):
         if options.is_given(name) and not getattr(options, name):
             raise ConfigError(f"{options.named(name)} is empty: give it a value, or leave it out")
+    for name in filter(options.is_given, LIGHTHOUSE_LIMITS):
+        check_duration(options.named(name), getattr(options, name))
     conf = _rendezvous_conf(options)
     # This node's number comes from a scheduler such as Slurm, unless --node-rank gives it.
     placement = scheduled(machine.environ)

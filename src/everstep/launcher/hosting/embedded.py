@@ -17,6 +17,7 @@ from urllib.parse import quote, urlsplit
 from everstep.core.types import joined
 from everstep.errors import ConfigError, LighthouseUnreachable
 from everstep.launcher.config.endpoints import Failover
+from everstep.launcher.config.option_table import LIGHTHOUSE_LIMITS
 from everstep.launcher.config.settings import JobSettings
 from everstep.lighthouse.app import Lighthouse
 from everstep.lighthouse.failover import FailoverNode
@@ -71,6 +72,8 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
     endpoints = settings.endpoints
     if not endpoints.hosts_lighthouse:
         assert endpoints.lighthouse is not None
+        if not endpoints.is_lighthouse_in_an_agent:
+            warn_of_unused_limits(settings, endpoints.lighthouse)
         yield endpoints.lighthouse, None
         return
     with contextlib.ExitStack() as stack:
@@ -86,6 +89,7 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
             log.info(
                 "another process already listens on the lighthouse's port: %s", endpoints.lighthouse
             )
+            warn_of_unused_limits(settings, endpoints.lighthouse)
             yield endpoints.lighthouse, None
             return
         stack.enter_context(announced(settings, lighthouse.url))
@@ -94,7 +98,13 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
 
 
 def lighthouse_settings(settings: JobSettings) -> LighthouseSettings:
-    """Return the settings of a lighthouse in this agent."""
+    """Return the settings of a lighthouse in this agent, also of one that takes over later."""
+    options = settings.options
+    given = filter(options.is_given, LIGHTHOUSE_LIMITS)
+    limits = {f"{name}_s": getattr(options, name) for name in given}
+    # A network that silences a group silences its agent too, which must not count as dead first.
+    node_timeout_s = max(LighthouseSettings.node_timeout_s, options.heartbeat_timeout or 0.0)
+    limits.setdefault("node_timeout_s", node_timeout_s)
     return LighthouseSettings(
         bind=settings.endpoints.lighthouse_bind,
         port=settings.endpoints.lighthouse_port,
@@ -103,7 +113,20 @@ def lighthouse_settings(settings: JobSettings) -> LighthouseSettings:
         # If the token is this user's default one, the user's processes on this machine may read
         # over HTTP without it.
         own_user_reads=settings.token is not None and local_lighthouses.is_own(settings.token),
+        **limits,
     )
+
+
+def warn_of_unused_limits(settings: JobSettings, url: str) -> None:
+    """Say that the lighthouse at `url`, which is not this job's own, keeps its own limits."""
+    options = settings.options
+    if given := [options.named(name) for name in LIGHTHOUSE_LIMITS if options.is_given(name)]:
+        log.warning(
+            "without effect here: %s. The lighthouse at %s has its own limits: give them to the "
+            "command that starts it, such as `everstep lighthouse`",
+            ", ".join(given),
+            url,
+        )
 
 
 def target_of(settings: JobSettings, url: str) -> LinkTarget:

@@ -230,6 +230,7 @@ class Access:
         if self._settings.endpoints.failover is Failover.ON:
             log.info("no failover: at %s, %s", address, view.reasons[address])
         self.url = f"http://{address}"
+        embedded.warn_of_unused_limits(self._settings, self.url)
 
     def _connect_to_leader(self, leader: Peer, view: ClusterView) -> None:
         """Connect straight to the cluster's leader, if possible at the address that the user gave.

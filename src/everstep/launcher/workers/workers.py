@@ -191,6 +191,12 @@ class GroupWorkers:
             worker.process.why_ended = "it did not answer, and the others went on without it"
             worker.process.signal_group(signal.SIGKILL)
 
+    def spare(self, name: str, seconds: float) -> None:
+        """Keep learned limits from killing the named worker for now. Any thread may call this."""
+        worker = self._workers.get(name)
+        if worker is not None:
+            self._node.monitor.spare(worker.monitor_id, seconds)
+
     def vouch(self, name: str) -> str:
         """Answer the lighthouse's question whether the named worker's process still lives.
 

@@ -108,3 +108,11 @@ def test_what_is_remembered_is_bounded() -> None:
             paths.judge((A, other), 5, now, lambda m, other=other: m == other)  # type: ignore[misc]
     assert paths.pause_of("m0") is None
     assert paths.pause_of(f"m{KEPT_MAX + 9}") is not None
+
+
+def test_the_pause_grows_although_a_group_returns_only_after_steps_of_minutes():
+    paths = BrokenPaths(PAUSE_S)
+    judged(paths, (A, C))
+    judged(paths, (A, C))
+    assert judged(paths, (A, C), now=600.0, step=7)
+    assert paths.pause_of("c").pause_s == 2 * PAUSE_S

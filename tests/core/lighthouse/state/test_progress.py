@@ -52,7 +52,7 @@ def test_one_that_all_others_wait_for_is_asked_at_its_limit_and_judged_by_its_an
     progress.beat(A, computing(10.51), 13.51)
     stuck = progress.verdict(A, 13.51)
     assert stuck is not None
-    assert stuck.detail == "no progress for 10.5 s (limit 10.0 s) while others wait"
+    assert stuck.detail.startswith("no progress for 10.5 s (limit 10.0 s) while others wait")
 
 
 def test_what_all_do_for_long_convicts_nobody_when_the_first_is_done() -> None:
@@ -224,4 +224,19 @@ def test_one_that_only_groups_with_a_count_of_their_own_wait_for_may_save_the_mo
     progress.beat(A, computing(2.0), 5.0)
     assert progress.next_deadline() == 303.0
     progress.beat(C, waiting(), 6.0)
-    assert progress.next_deadline() == 16.0
+    assert progress.next_deadline() == 13.0
+
+
+def test_the_limit_of_a_jobs_first_step_grows_with_what_the_others_took():
+    progress = judge()
+    progress.beat(B, waiting(steps=0), 300.0)
+    progress.beat(A, computing(300.0, steps=0), 300.0)
+    assert progress.next_deadline() == 300.0 + 900.0
+
+
+def test_a_wait_that_begins_anew_after_a_timeout_does_not_put_the_limit_off():
+    progress = judge()
+    for now in (0.0, 300.0, 600.0):
+        progress.beat(B, waiting(longest_s=300.0), now)
+        progress.beat(A, computing(now), now)
+    assert progress.next_deadline() == 3000.0

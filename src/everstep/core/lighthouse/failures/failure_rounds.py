@@ -22,7 +22,7 @@ from everstep.core.lighthouse.state.failed_builds import FailedBuild, FailedBuil
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.suspects import clear_suspicion, may_return, note_suspect
 from everstep.core.lighthouse.state.suspicions import KNOWN_DEAD
-from everstep.core.messages import Effect, Notice, Send, Waiting
+from everstep.core.messages import SCRIPT_ACTIVITIES, Effect, Notice, Send, Waiting
 from everstep.core.types import NAMES_MAX, Cause, Log, MemberId, OrderedSet, Report
 
 # A suspect with one of these causes may be alive, so any later evidence replaces the cause.
@@ -45,6 +45,7 @@ class FailureRounds:
         self._joiners = state.joiners
         self._proposer = proposer
         self._builds = FailedBuilds(state.config.path_pause_s)
+        self._granted_at = 0.0
 
     # ---- evidence of a failure (G1)
 
@@ -384,12 +385,25 @@ class FailureRounds:
         if any(m not in answers or m in suspects or m in state.departed for m in members):
             # A member that has died or left explains the failure.
             return []
+        if all(answers[m].has_state for m in members) and self._is_build_held_up(now):
+            return []
         out: list[Effect] = []
         reports = [answers[member] for member in members]
         for verdict in self._builds.judge(failed_build, reports, state.leaving, now):
             state.paths.begin_pause(verdict.member.replica_id, verdict.pause_s, verdict.why, now)
             out += note_suspect(state, verdict.member, Cause.BROKEN_PATH, verdict.why)
         return out
+
+    def _is_build_held_up(self, now: float) -> bool:
+        """Return whether a member has been busy in its script, and so has not come to the build.
+
+        It may export its model for an hour, while the others' builds time out again and again.
+        """
+        # Just after the Grant, the heartbeats may be older than the build.
+        if now < self._granted_at + self._state.config.heartbeat_timeout_s:
+            return False
+        peers = filter(None, map(self._roster.of, self._state.quorums.member_ids))
+        return any(peer.heartbeat.activity in SCRIPT_ACTIVITIES for peer in peers)
 
     def _tell_why_undecided(self, why: str, *, is_advice_withheld: bool = False) -> list[Effect]:
         """Tell the members and joiners, once, why the round cannot be decided."""
@@ -404,4 +418,5 @@ class FailureRounds:
 
     def _grant(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
         """Close the round with a Grant, and make the proposal that the round has held up."""
+        self._granted_at = now
         return close_round(self._state, survivors, now) + self._proposer.propose(now)

@@ -1,7 +1,8 @@
 """Has agents kill the processes of a member that the others have gone on without.
 
 That is called *fencing* (rule G7a of docs/protocol.md). It ends a silent or stuck member, which may
-not end by itself.
+not end by itself. A stuck member first gets its reprieve. If it says Hello meanwhile, it keeps that
+time itself. One that cannot, because a call holds the GIL, is killed from here.
 
 A Grant notes the suspects that it evicts (suspicions.py), and lighthouse.py calls
 `fence_left_out` at each tick. A disconnected agent gets its order when it reconnects.
@@ -13,16 +14,21 @@ from everstep.core.lighthouse.failures.incidents import Incidents
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.worker_book import WorkerBook
 from everstep.core.messages import Effect, SendToNodes
-from everstep.core.rendezvous.node_messages import Fence
+from everstep.core.rendezvous.node_messages import Fence, VouchFor
 from everstep.core.types import Cause, Log, MemberId
 
 # Members that are left out for these causes are not killed. They end by themselves, or come back.
 NOT_FENCED = (Cause.LEFT, Cause.BROKEN_PATH, Cause.WARMING_UP)
+# Agents spare a stuck worker for this much longer than it needs to end by itself.
+SPARING_MARGIN_S = 10.0
 
 
-def fence_left_out(state: JobState, book: WorkerBook, incidents: Incidents) -> list[Effect]:
-    """Have agents kill the members that the last Grant left out."""
-    out: list[Effect] = []
+def fence_left_out(
+    state: JobState, book: WorkerBook, incidents: Incidents, now: float
+) -> list[Effect]:
+    """Have agents kill the members that the last Grant left out, now or after a reprieve."""
+    overdue = book.end_reprieves(now)
+    out = _fence(book, book.condemn(overdue, state.quorums.history)) if overdue else []
     for member, cause in state.suspicions.take_left_out().items():
         # The job might finish before this group has restarted. Its name is kept, so that such a
         # late restart can be refused (late_restarts.py).
@@ -35,6 +41,10 @@ def fence_left_out(state: JobState, book: WorkerBook, incidents: Incidents) -> l
             # Tell people how the job has gone on while the group is away. If the agent of its node
             # is missing too, this reports the node as lost.
             incidents.note_how_others_went_on(member)
+        stuck = state.suspicions.stuck.get(member)
+        if cause is Cause.STUCK and stuck is not None and stuck.reprieve_s:
+            book.reprieve(workers, until=now + stuck.reprieve_s)
+            continue
         # The book keeps the order to kill, in case an agent is not connected now.
         living_workers = book.condemn(workers, state.quorums.history)
         out += _fence(book, living_workers)
@@ -71,6 +81,15 @@ def fence_on_reconnect(state: JobState, book: WorkerBook, workers: Iterable[str]
         return []
     job_needs_their_state = not state.quorums.ended and not state.has_holder()
     return [] if job_needs_their_state else _fence(book, condemned)
+
+
+def spare(book: WorkerBook, workers: Iterable[str], seconds: float) -> list[Effect]:
+    """Ask the agents not to kill these workers by learned limits, since the lighthouse will."""
+    return [
+        SendToNodes(VouchFor(worker, seconds + SPARING_MARGIN_S), (book.agent_of[worker],))
+        for worker in workers
+        if worker in book.agent_of
+    ]
 
 
 def _fence(book: WorkerBook, workers: Iterable[str]) -> list[Effect]:

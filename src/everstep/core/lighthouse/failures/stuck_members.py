@@ -8,14 +8,18 @@ lighthouse.py passes every heartbeat on. For a member that is silent but alive, 
 a heartbeat that it has extrapolated.
 """
 
+import msgspec
+
 from everstep.core.lighthouse.failures.deaths import announce_death
 from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
+from everstep.core.lighthouse.failures.fencing import spare
 from everstep.core.lighthouse.membership import leaving
 from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.progress import ProgressJudge
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.suspects import clear_suspicion
+from everstep.core.lighthouse.state.worker_book import WorkerBook
 from everstep.core.messages import Activity, Effect, Heartbeat, Probe, Send
 from everstep.core.types import Cause, MemberId
 
@@ -23,15 +27,19 @@ from everstep.core.types import Cause, MemberId
 class StuckMembers:
     """Follows the members' progress, and notes in the JobState which of them are stuck."""
 
-    def __init__(self, state: JobState, rounds: FailureRounds, proposer: Proposer) -> None:
+    def __init__(
+        self, state: JobState, rounds: FailureRounds, proposer: Proposer, book: WorkerBook
+    ) -> None:
         self._state = state
         self._roster = state.roster
         self._rounds = rounds
+        self._book = book
         self._proposer = proposer
         self._progress = ProgressJudge(
             timeout_s=state.config.stuck_timeout_s,
             floor_s=state.config.stuck_floor_s,
             initial_s=state.config.stuck_initial_s,
+            kill_timeout_s=state.config.stuck_kill_timeout_s,
         )
 
     def probe(self, now: float) -> list[Send]:
@@ -68,9 +76,14 @@ class StuckMembers:
                 # The leavers must not wait for this group again when it comes back as a joiner.
                 self._proposer.handover.stop_awaiting_joiners()
         if stuck is None:
-            return []
-        state.suspicions.note_stuck(member, stuck.cause)
+            kill_s = self._progress.take_charge(member)
+            return spare(self._book, peer.hello.workers, kill_s) if kill_s is not None else []
+        if not peer.hello.takes_reprieve:
+            stuck = msgspec.structs.replace(stuck, reprieve_s=0.0, why_killed=stuck.detail)
+        state.suspicions.note_stuck(stuck)
         news = announce_death(state, member, "it hung") if stuck.cause is Cause.STUCK else []
+        if stuck.reprieve_s:
+            news += spare(self._book, peer.hello.workers, stuck.reprieve_s)
         return news + self._rounds.suspect(member, stuck.cause, stuck.detail, now)
 
     def _can_go_on_without(self, newcomer: Peer) -> bool:

@@ -8,7 +8,7 @@ The new group may compile for minutes, or hang. It can delay leavers in two ways
   the new group has finished its step.
 
 Neither wait lasts longer than the leavers' `drain_grace_s` (rule G5 of docs/protocol.md). The
-exception is a member that is still fetching the state: see `judge_delay_of_leavers`.
+exceptions are longer steps, and a member that is still fetching: see `judge_delay_of_leavers`.
 """
 
 import itertools
@@ -58,7 +58,9 @@ def judge_delay_of_leavers(state: JobState, newcomer: Peer, *, is_stopped: bool)
         # A lead of one step proves nothing, since heartbeats are sent at different moments.
         is_older = leaver_beat.steps > newcomer_beat.steps + 1
         is_waiting = leaver_beat.activity is Activity.WAITING
-        if is_older and is_waiting and leaver_beat.activity_s >= limit_s:
+        # With steps of minutes, healthy members wait for each other for longer than `limit_s`.
+        has_waited_long = leaver_beat.activity_s >= max(limit_s, leaver_beat.longest_s)
+        if is_older and is_waiting and has_waited_long:
             detail = f"groups that must leave have waited {limit_s:.0f} s for its first steps"
             return Stuck(newcomer.member, detail, Cause.WARMING_UP)
     return None

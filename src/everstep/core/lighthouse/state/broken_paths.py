@@ -19,6 +19,9 @@ from everstep.core.types import BoundedDict, MemberId, OrderedSet
 
 # The probation after a pause lasts twice as long as the pause, and at least this long.
 PROBATION_S = 60.0
+# It also lasts until the job has made this many steps since the pause began. A group returns only
+# at the end of a step, which may be minutes after its pause.
+PROBATION_STEPS = 5
 PAUSE_MAX_S = 600.0
 # The maximum number of pauses that are remembered.
 KEPT_MAX = 1000
@@ -33,6 +36,7 @@ class Pause(msgspec.Struct):
     why: str
     until: float
     pause_s: float
+    began_at_step: int
     is_over: bool = False
 
 
@@ -50,6 +54,8 @@ class BrokenPaths:
         self._reported_at_step: dict[Pair, int] = {}
         # Each group's last pause, by replica_id.
         self._pauses: dict[str, Pause] = BoundedDict(KEPT_MAX)
+        # The job's step in the latest failure round.
+        self._step = 0
 
     def complain(self, reporter: MemberId, peer: MemberId) -> None:
         """Note that `reporter` got no answer from `peer` in a collective of the current quorum."""
@@ -75,6 +81,7 @@ class BrokenPaths:
             if reporter in answered and peer in answered
         ]
         self._complaints.clear()
+        self._step = step
         # An earlier complaint is forgotten once two steps have been committed since. One step does
         # not show that the path works: its reductions may have finished before the path broke.
         still_broken = {
@@ -104,7 +111,7 @@ class BrokenPaths:
         """Keep this group out for that long. failed_builds.py finds other reasons for that."""
         # A full BoundedDict drops its oldest key. Removing the key first makes it the newest.
         self._pauses.pop(replica_id, None)
-        self._pauses[replica_id] = Pause(why, now + pause_s, pause_s)
+        self._pauses[replica_id] = Pause(why, now + pause_s, pause_s, self._step)
 
     def pause_of(self, replica_id: str) -> Pause | None:
         """Return the pause that keeps this group out now, if there is one."""
@@ -150,7 +157,10 @@ class BrokenPaths:
     def _is_on_probation(self, member: MemberId, now: float) -> bool:
         """Return whether the group had a pause so recently that its path is not trusted yet."""
         pause = self._pauses.get(member.replica_id)
-        return pause is not None and now < pause.until + max(PROBATION_S, 2 * pause.pause_s)
+        if pause is None:
+            return False
+        is_few_steps_ago = 0 <= self._step - pause.began_at_step <= PROBATION_STEPS
+        return is_few_steps_ago or now < pause.until + max(PROBATION_S, 2 * pause.pause_s)
 
     def _leave_out(self, member: MemberId, other: MemberId, now: float) -> str:
         """Begin the member's pause, forget the complaints about it, and return the reason."""

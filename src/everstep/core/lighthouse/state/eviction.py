@@ -22,15 +22,19 @@ def evict(state: JobState, member: MemberId, detail: str) -> list[Effect]:
 def evict_without_event(state: JobState, member: MemberId, detail: str) -> list[Effect]:
     """Evict this incarnation for good (rule G7), and tell its process if that is connected.
 
-    A stuck process ends. Any other one goes on under a new incarnation.
+    A stuck process without a reprieve ends. Any other one goes on under a new incarnation.
     """
     state.evict(member)
     if not state.roster.is_connected(member):
         return []
     out: list[Effect] = []
-    if state.suspicions.stuck.get(member) is Cause.STUCK:
-        refusal = Refused(RefusalCode.STUCK, "it stood still while the others waited", member)
-    else:
+    stuck = state.suspicions.stuck.get(member)
+    if stuck is None or stuck.cause is not Cause.STUCK:
         # `new_incarnation` may append a Persist to `out`, which must come before the refusal.
         refusal = Refused(RefusalCode.EVICTED, detail, member, state.new_incarnation(out))
+    elif stuck.reprieve_s:
+        incarnation = state.new_incarnation(out)
+        refusal = Refused(RefusalCode.EVICTED, stuck.detail, member, incarnation, stuck.reprieve_s)
+    else:
+        refusal = Refused(RefusalCode.STUCK, stuck.why_killed, member)
     return [*out, *state.roster.send(refusal, [member])]

@@ -12,8 +12,9 @@ heartbeat (`ask`), and that heartbeat decides (`verdict`).
 Nobody is judged stuck while the laggards are a majority, or while one of them fetches the training
 state or is in a section.
 
-If a newcomer keeps the others waiting for too long, they go on without it (`judge_newcomer`). A
-stuck member is told to end, but a newcomer lives on, and joins again when it is done.
+If a newcomer keeps the others waiting for too long, they go on without it (`judge_newcomer`). It
+joins again when it is done. So does a stuck member, unless its reprieve runs out first
+(core/hangs/reprieve.py).
 
 The idea of the limit comes from adaptive accrual detectors, and from the learned section timeouts
 of NVIDIA's resiliency extension. Judging by whether others wait is our own: a job whose members all
@@ -25,8 +26,9 @@ from collections.abc import Callable
 import msgspec
 
 from everstep.core.hangs.learning import LearnedLimit
+from everstep.core.hangs.reprieve import REMEDY, kill_limit_s, why_killed
 from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Heartbeat
-from everstep.core.types import STEPS_ENOUGH, Cause, MemberId, OrderedSet, Quorum
+from everstep.core.types import DETAIL_CHARS_MAX, STEPS_ENOUGH, Cause, MemberId, OrderedSet, Quorum
 
 FACTOR = 10.0
 # While there are more laggards than this, none of them is judged.
@@ -35,6 +37,10 @@ LAGGARDS_MAX = 16
 # collectives, and for at least NEWCOMER_S.
 NEWCOMER_FACTOR = 3.0
 NEWCOMER_S = 1.0
+# The lighthouse takes charge of a laggard after this factor times the longest recent computation,
+# and at least TAKE_CHARGE_S. That is well before the limits that agents learn, at 5 times and 10 s.
+TAKE_CHARGE_FACTOR = 3.0
+TAKE_CHARGE_S = 3.0
 # Two heartbeats report the same activity if its start times differ by at most this much.
 SAME_START_S = 0.05
 
@@ -45,6 +51,10 @@ class Stuck(msgspec.Struct, frozen=True):
     member: MemberId
     detail: str
     cause: Cause = Cause.STUCK
+    # With the cause STUCK: how long the member may still take to wake up, and the reason that it is
+    # given if it has to end at once.
+    reprieve_s: float = 0.0
+    why_killed: str = ""
 
 
 class _Laggard(msgspec.Struct):
@@ -55,6 +65,8 @@ class _Laggard(msgspec.Struct):
     since: float
     # The member was asked for a fresh heartbeat, because it seemed to have passed its limit.
     is_probed: bool = False
+    # Its agents have been asked to leave it to the lighthouse.
+    is_in_charge: bool = False
 
 
 class ProgressJudge:
@@ -64,19 +76,27 @@ class ProgressJudge:
     """
 
     def __init__(
-        self, *, timeout_s: float | None = None, floor_s: float = 10.0, initial_s: float = 300.0
+        self,
+        *,
+        timeout_s: float | None = None,
+        floor_s: float = 10.0,
+        initial_s: float = 300.0,
+        kill_timeout_s: float | None = None,
     ) -> None:
         """`timeout_s` replaces the learned limit, and `floor_s` is the least that can be learned.
 
         `initial_s` is a long fixed limit for special cases, such as a member's first steps.
+        `kill_timeout_s` replaces the time after which a stuck member is killed.
         """
         self._timeout_s = timeout_s
+        self._kill_timeout_s = kill_timeout_s
         self._floor_s = floor_s
         self._initial_s = initial_s
         self._learned: LearnedLimit[MemberId] = LearnedLimit()
         self._quorum: Quorum | None = None
         self._laggards: dict[MemberId, _Laggard] = {}
-        self._waiting: OrderedSet[MemberId] = OrderedSet()
+        # The waiting members, each with the step at which it waits.
+        self._waiting: dict[MemberId, int] = {}
         # The waiting members that surely have training left to do. Usually that is all of them.
         # Exception: a restarted group may begin `for step in range(n)` at 0 again, and then run
         # past the job's end (ending.py). The heartbeats of such a group say `may_overrun`.
@@ -95,12 +115,16 @@ class ProgressJudge:
         self._waiting_in_training.discard(member)
         if beat.activity is Activity.WAITING:
             self._laggards.pop(member, None)
-            self._waiting.add(member)
+            # A collective times out after minutes, and its members then connect and wait anew. With
+            # long steps that is before the limit, which must not begin again each time.
+            is_same_wait = self._waiting.get(member) == beat.step
+            if not is_same_wait:
+                self._last_wait_began_at = max(self._last_wait_began_at, since)
+            self._waiting[member] = beat.step
             if not beat.may_overrun:
                 self._waiting_in_training.add(member)
-            self._last_wait_began_at = max(self._last_wait_began_at, since)
         else:
-            self._waiting.discard(member)
+            self._waiting.pop(member, None)
             laggard = self._laggards.get(member)
             # A member that is still in the same activity keeps its entry, and with it `is_probed`.
             has_not_moved = (
@@ -118,7 +142,7 @@ class ProgressJudge:
 
     def forget(self, member: MemberId) -> None:
         self._laggards.pop(member, None)
-        self._waiting.discard(member)
+        self._waiting.pop(member, None)
         self._waiting_in_training.discard(member)
         self._recovery_s.pop(member, None)
         self._learned.forget(member)
@@ -148,7 +172,7 @@ class ProgressJudge:
                 # For example, this laggard fetches the training state. Meanwhile nobody is stuck.
                 return None
             if not laggard.is_probed:
-                deadlines.append(self._awaited_since(laggard) + self.limit_of(laggard.beat))
+                deadlines.append(self._awaited_since(laggard) + self._wait_limit_s(laggard))
         # Nobody is stuck until all laggards are past their limit, so take the maximum.
         return max(deadlines, default=None)
 
@@ -173,7 +197,7 @@ class ProgressJudge:
         laggard = self._laggards.get(member)
         if laggard is None or not laggard.is_probed or not self._are_laggards_few():
             return None
-        limit = self.limit_of(laggard.beat)
+        limit = self._wait_limit_s(laggard)
         have_others_waited_enough = now >= self._last_wait_began_at + limit
         if not have_others_waited_enough:
             return None
@@ -181,8 +205,27 @@ class ProgressJudge:
         if not all(map(self._is_past_limit, self._laggards.values())):
             return None
         stood_s = laggard.beat.activity_s
-        detail = f"no progress for {stood_s:.1f} s (limit {limit:.1f} s) while others wait"
-        return Stuck(member, detail)
+        place = f"{laggard.beat.place[:DETAIL_CHARS_MAX]}: " if laggard.beat.place else ""
+        detail = (
+            f"{place}no progress for {stood_s:.1f} s (limit {limit:.1f} s) while others wait; "
+            f"{REMEDY}, or raise --stuck-timeout"
+        )
+        reprieve_s = kill_limit_s(limit, self._kill_timeout_s) - limit
+        return Stuck(member, detail, reprieve_s=reprieve_s, why_killed=why_killed(stood_s))
+
+    def take_charge(self, member: MemberId) -> float | None:
+        """If the member is on its way to be judged stuck, return the time until its kill, once.
+
+        Its agents would otherwise kill it first, by limits that they have learned themselves.
+        """
+        laggard = self._laggards.get(member)
+        if laggard is None or laggard.is_in_charge or not self._are_laggards_few():
+            return None
+        usual_s = self._learned.seconds(TAKE_CHARGE_FACTOR, TAKE_CHARGE_S)
+        if not is_busy_in_script(laggard.beat) or laggard.beat.activity_s < usual_s:
+            return None
+        laggard.is_in_charge = True
+        return kill_limit_s(self._wait_limit_s(laggard), self._kill_timeout_s)
 
     def judge_newcomer(
         self, member: MemberId, now: float, can_go_on: Callable[[], bool]
@@ -230,6 +273,16 @@ class ProgressJudge:
         if is_warming_up or is_evaluating or may_have_finished:
             return max(self._initial_s, usual)
         return usual
+
+    def _wait_limit_s(self, laggard: _Laggard) -> float:
+        """Return how long the others wait for this laggard."""
+        limit = self.limit_of(laggard.beat)
+        if self._timeout_s or self._learned.has_reports:
+            return limit
+        # Nothing is learned in a job's first steps, each of which may take longer than `initial_s`.
+        # The only measure is how long the others have computed in this one.
+        others_computed_s = self._last_wait_began_at - laggard.since
+        return max(limit, NEWCOMER_FACTOR * others_computed_s)
 
     def _awaited_since(self, laggard: _Laggard) -> float:
         """Return the moment from which the laggard's limit counts."""

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 import msgspec
 
 from everstep.core.lighthouse.state.failed_builds import FailedBuild
+from everstep.core.lighthouse.state.progress import Stuck
 from everstep.core.types import (
     BoundedDict,
     Cause,
@@ -84,7 +85,7 @@ class Suspicions:
         # These members were suspected for lack of progress. Their link threads still answer, so an
         # answer does not clear the suspicion. An entry stays after the member's eviction, so that
         # the lighthouse can tell the process the cause.
-        self.stuck: dict[MemberId, Cause] = BoundedDict(STUCK_KEPT_MAX)
+        self.stuck: dict[MemberId, Stuck] = BoundedDict(STUCK_KEPT_MAX)
         # The latest Grant has evicted these suspects, and their agents may have to kill them.
         self._left_out: dict[MemberId, Cause] = {}
         # A phrase for logs about the latest Grant: "others went on after 40 ms, 0 steps lost".
@@ -100,9 +101,9 @@ class Suspicions:
         """End the suspicion, and return its cause. Returns None if the member was no suspect."""
         return self.suspects.pop(member, None)
 
-    def note_stuck(self, member: MemberId, cause: Cause) -> None:
+    def note_stuck(self, verdict: Stuck) -> None:
         """Note that the member makes no progress, so that no answer of it counts."""
-        self.stuck[member] = cause
+        self.stuck[verdict.member] = verdict
 
     def note_progress(self, member: MemberId) -> None:
         """Note that a stuck member moves on, so that its answers count again."""

@@ -1,0 +1,164 @@
+"""With the users' limits, a stuck group is left behind long before it is killed, at any pace."""
+
+import dataclasses
+
+import msgspec
+import pytest
+
+from everstep.core.lighthouse.lighthouse import LighthouseMachine
+from everstep.core.member.replica import Replica
+from everstep.core.types import STEPS_ENOUGH
+from tests.simulator.budgets import MINUTES, Climate, Faults
+from tests.simulator.network import Delays
+from tests.simulator.world import World
+
+QUICK = Climate(name="quick", delays=Delays(compute=(0.3, 0.3)), has_default_limits=True)
+SLOW = dataclasses.replace(MINUTES, delays=Delays(compute=(300, 300), transfer=(1800, 1800)))
+PACES = pytest.mark.parametrize(
+    ("climate", "limit_s", "ranks"),
+    [(QUICK, 10, 1), (QUICK, 10, 2), (SLOW, 3000, 1)],
+    ids=["short steps", "two ranks", "five minutes"],
+)
+RANKS = pytest.mark.parametrize("ranks", [1, 2])
+
+
+class Job(World):
+    """Three groups that have learned their pace. The victim is the last rank of g2."""
+
+    def __init__(self, climate=QUICK, **more):
+        super().__init__(
+            2, groups=3, steps=1, faults=Faults(), climate=climate, agents=True, **more
+        )
+        self.script.units_of = lambda step: 1
+        self.proactive_recovery = True
+        self.lighthouse.start()
+        for number in range(self.groups):
+            self.start_process(f"g{number}")
+        self.seconds_until(lambda: self._highest() > STEPS_ENOUGH + 3)
+        self.leader = self.processes["g2"]
+        followers = [it for it in self.teams.followers() if it.replica_id == "g2"]
+        self.victim = (followers or [self.leader])[-1]
+
+    def seconds_until(self, is_reached):
+        began_at = self.now
+        assert self._run_until(is_reached, self.now + 100 * self.climate.patience)
+        return self.now - began_at
+
+    def passes(self, seconds):
+        self._run_until(lambda: False, self.now + seconds)
+
+    def until_left_behind(self):
+        return self.seconds_until(lambda: len(self.processes["g0"].replica.full_members) == 2)
+
+    def all_train(self):
+        goal = self._highest() + 3
+        self.seconds_until(lambda: all(it.replica.step >= goal for it in self.processes.values()))
+
+
+class NeverWakes(Replica):
+    def _check_reprieve(self, reprieve, now):
+        reprieve.has_woken = lambda beat: False
+        return super()._check_reprieve(reprieve, now)
+
+
+class KeepsNoTime(Replica):
+    def _begin_reprieve(self, message, now):
+        return []
+
+
+class OfRelease03(KeepsNoTime):
+    def hello(self):
+        return msgspec.structs.replace(super().hello(), takes_reprieve=False)
+
+
+class BlamesWhoWaits(LighthouseMachine):
+    def start(self, now):
+        self._rounds._is_build_held_up = lambda now: False
+        return super().start(now)
+
+
+@PACES
+def test_a_hung_group_is_left_behind_at_its_limit_and_killed_at_six_times_that(
+    climate, limit_s, ranks
+):
+    job = Job(climate, ranks=ranks)
+    job.victim.hang()
+    assert limit_s <= job.until_left_behind() <= 1.25 * limit_s
+    assert job.seconds_until(lambda: not job.leader.is_alive) == pytest.approx(
+        5 * limit_s, rel=0.02
+    )
+    job.all_train()
+
+
+@PACES
+def test_a_group_that_wakes_up_catches_up_and_its_hang_raises_no_limit(climate, limit_s, ranks):
+    job = Job(climate, ranks=ranks)
+    for _ in range(2):
+        job.victim.hang()
+        assert job.until_left_behind() <= 1.25 * limit_s
+        job.passes(4 * limit_s)
+        job.victim.wake_up()
+        job.all_train()
+    assert job.victim.is_alive
+
+
+@pytest.mark.parametrize(("replica", "lives"), [(Replica, True), (NeverWakes, False)])
+def test_a_group_that_has_woken_may_later_wait_for_any_time(replica, lives):
+    job = Job(replica_type=replica)
+    job.victim.hang()
+    job.until_left_behind()
+    job.passes(1)
+    job.lighthouse.crash(arrives=False)
+    job.victim.wake_up()
+    job.passes(100)
+    assert job.victim.is_alive == lives
+
+
+@pytest.mark.parametrize(("replica", "lives"), [(Replica, False), (KeepsNoTime, True)])
+def test_a_hung_group_ends_although_the_lighthouse_has_restarted(replica, lives):
+    job = Job(replica_type=replica)
+    job.victim.hang()
+    job.until_left_behind()
+    job.passes(1)
+    job.lighthouse.crash(arrives=False)
+    job.lighthouse.start()
+    job.passes(55)
+    assert job.victim.is_alive == lives
+
+
+@RANKS
+@pytest.mark.parametrize(("held_s", "lives"), [(50, True), (1000, False)])
+def test_a_call_that_holds_the_gil_has_the_same_reprieve(held_s, lives, ranks):
+    job = Job(ranks=ranks)
+    job.victim.hold(held_s)
+    job.until_left_behind()
+    job.passes(55)
+    assert job.victim.is_alive == lives
+    job.all_train()
+
+
+def test_a_group_of_an_earlier_release_is_killed_at_once():
+    job = Job(replica_type=OfRelease03)
+    job.victim.hang()
+    assert job.seconds_until(lambda: not job.victim.is_alive) < 12
+
+
+@pytest.mark.parametrize(
+    ("lighthouse", "evicts"), [(LighthouseMachine, False), (BlamesWhoWaits, True)]
+)
+def test_a_section_that_outlasts_many_timeouts_of_collectives_evicts_nobody(lighthouse, evicts):
+    job = Job(SLOW, lighthouse_type=lighthouse)
+    job.victim.replica.stopwatch.open_section("export", job.now)
+    job.victim.hang()
+    job.passes(5000)
+    assert any(it.replica.evictions for it in job.living()) == evicts
+
+
+@pytest.mark.parametrize(
+    "seeds", [range(2), pytest.param(range(2, 60), marks=pytest.mark.soak)], ids=str
+)
+def test_mixed_faults_end_well_with_steps_of_minutes_and_transfers_of_half_an_hour(seeds):
+    for seed in seeds:
+        more = {"agents": seed % 2 == 1, "runs_along": seed % 4 >= 2}
+        outcome = World(seed, groups=2 + seed % 3, steps=12, climate=MINUTES, **more).run()
+        assert outcome.is_ok, str(outcome)
