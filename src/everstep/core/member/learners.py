@@ -27,6 +27,8 @@ LATE_MARGIN = 0.1
 LATE_FLOOR_S = 0.25
 # The interval at which a learner checks whether it is late.
 LATENESS_CHECK_S = 0.01
+# With long steps, the interval is this share of the full members' computation.
+LATENESS_CHECK_SHARE = 0.002
 
 
 class CatchUpStage(enum.IntEnum):

@@ -34,7 +34,13 @@ from everstep.core.batches.evidence import Death
 from everstep.core.hangs.reprieve import Reprieve, why_killed
 from everstep.core.member import replica_log
 from everstep.core.member.catch_up_stages import expected_stages, stage_to_send, stages_after
-from everstep.core.member.learners import COLD_STEPS, LATENESS_CHECK_S, CatchUpStage, Setback
+from everstep.core.member.learners import (
+    COLD_STEPS,
+    LATENESS_CHECK_S,
+    LATENESS_CHECK_SHARE,
+    CatchUpStage,
+    Setback,
+)
 from everstep.core.member.moves import Ballot, VoteCast
 from everstep.core.member.news import JoinedWithinIteration, Left, LeftBehind
 from everstep.core.member.proposals import has_joiners
@@ -868,7 +874,9 @@ class Replica(ReplicaState):
 
     def _step_aside_if_late(self, now: float) -> list[Effect]:
         assert self.plan is not None
-        self._check_lateness_at = now + LATENESS_CHECK_S
+        self._check_lateness_at = now + max(
+            LATENESS_CHECK_S, LATENESS_CHECK_SHARE * self.plan.pace_s
+        )
         if self._computing_s(now) <= self.joining.setbacks.patience_s(self.plan.pace_s):
             return []
         why = "its first steps are slow: the others go on, and it joins them when it is done"
