@@ -98,8 +98,11 @@ class WithinGroup:
         def add_up() -> None:
             # Each term is divided first, since their sum could overflow in float16.
             share = 1 / len(rows)
-            own_row = rows[rank].mul_(share)
-            for row in received:
+            own_row = rows[rank]
+            first, *rest = received
+            # This is `mul_` and `add_`, in one pass over the memory.
+            own_row.view(1, -1).addr_(rows.new_ones(1), first.view(-1), beta=share, alpha=share)
+            for row in rest:
                 own_row.add_(row, alpha=share)
             self._scratch = scratch
 
