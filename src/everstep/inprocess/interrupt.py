@@ -315,7 +315,8 @@ class Interrupter:
         # `_leave` cancels the deadline under the same lock, so none is set after the call's end.
         with self._changed:
             if self._is_running and self._hang_timeout_s is not None:
-                _end_process_after(self._hang_timeout_s + self._end_timeout_s)
+                timeout_s = self._progress.timeout_s(self._hang_timeout_s)
+                _end_process_after(timeout_s + self._end_timeout_s)
 
     # ---- the watching thread
 
@@ -347,9 +348,11 @@ class Interrupter:
         _thread.interrupt_main(SIGNAL)  # type: ignore[arg-type]  # any number will do
         progress_at = self._progress.last_at()
         position = self._position()
-        timeout_s = allowed_stall_s(self._hang_timeout_s, position.stack)
-        if time.monotonic() - progress_at >= timeout_s:
-            self.fail(f"it hangs{position.at_line}: no progress for {self._hang_timeout_s:g} s")
+        timeout_s = self._progress.timeout_s(self._hang_timeout_s)
+        if time.monotonic() - progress_at >= allowed_stall_s(timeout_s, position.stack):
+            self.fail(
+                f"it hangs{position.at_line}: no progress for {timeout_s:g} s (hang_timeout_s)"
+            )
 
     def _position(self) -> Position:
         """Return where the main thread is now."""

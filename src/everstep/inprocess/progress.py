@@ -3,9 +3,13 @@
 A function that sends heartbeats (`es.heartbeat()`) counts as hung when they stop for the hang
 timeout. Any other function counts as hung when the main thread runs no Python code for that long.
 A wait that a Manager imposes, as for absent groups, counts as progress.
+
+The default timeout grows with the time between two heartbeats. One that the user gives does not.
 """
 
+import collections
 import time
+from collections.abc import Callable
 
 from everstep.core.hangs.stacks import waits_for_others
 from everstep.monitor.beats import here
@@ -19,32 +23,67 @@ CHECK_INTERVAL_MAX_S = 1.0
 # A rank that waits in a collective gets this multiple of the hang timeout. That way the rank that
 # holds up the collective times out first, and is reported as the one that hangs.
 WAITING_FACTOR = 1.15
+# The default timeout is at least this factor times the longest of this many recent silences. A
+# *silence* is the time before a heartbeat, without the waits that a Manager imposes.
+SILENCE_FACTOR = 5.0
+SILENCES_KEPT = 16
+
+
+class GrowingTimeout(float):
+    """A hang timeout in seconds that is only the minimum, since long steps raise it."""
+
+
+DEFAULT_HANG_TIMEOUT_S = GrowingTimeout(300.0)
 
 
 class Progress:
     """The signs of life of one call of the function. Times are on the monotonic clock."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
         self._call_began_at = 0.0
         self._last_ran_python_at = 0.0
         self._last_held_up_at = 0.0
+        # The last heartbeat that a check has seen, the longest silence since, and those before it.
+        self._heartbeat_at = 0.0
+        self._silence_s = 0.0
+        self._silences_s: collections.deque[float] = collections.deque(maxlen=SILENCES_KEPT)
 
     def note_new_call(self) -> None:
-        self._call_began_at = self._last_ran_python_at = time.monotonic()
+        self._call_began_at = self._last_ran_python_at = self._clock()
+        # The last call may have ended in a hang, which must not raise the timeout.
+        self._silence_s = 0.0
 
     def note_python_ran(self) -> None:
         """Call this in a signal's handler, which runs only when the main thread runs Python."""
-        self._last_ran_python_at = time.monotonic()
+        self._last_ran_python_at = self._clock()
 
     def last_at(self) -> float:
         """Return when the function last made progress. Call this at each check."""
         if here.is_held_up:
-            self._last_held_up_at = time.monotonic()
+            self._last_held_up_at = self._clock()
         # Each heartbeat writes its time, in nanoseconds, to this word (monitor/page.py).
         heartbeat_at = here.words[W_BEAT] / 1e9
+        self._measure_silence(heartbeat_at)
         sends_heartbeats = heartbeat_at > self._call_began_at
         own_progress_at = heartbeat_at if sends_heartbeats else self._last_ran_python_at
         return max(own_progress_at, self._last_held_up_at)
+
+    def timeout_s(self, hang_timeout_s: float) -> float:
+        """Return the timeout that applies now."""
+        if not isinstance(hang_timeout_s, GrowingTimeout):
+            return hang_timeout_s
+        # The copy is safe from the watching thread, which may append meanwhile.
+        longest_s = max(self._silences_s.copy(), default=0.0)
+        return max(hang_timeout_s, SILENCE_FACTOR * longest_s)
+
+    def _measure_silence(self, heartbeat_at: float) -> None:
+        if heartbeat_at != self._heartbeat_at:
+            self._heartbeat_at = heartbeat_at
+            self._silences_s.append(self._silence_s)
+            self._silence_s = 0.0
+        since = max(heartbeat_at, self._call_began_at, self._last_held_up_at)
+        self._silence_s = max(self._silence_s, self._clock() - since)
 
 
 def check_interval_s(hang_timeout_s: float | None) -> float:

@@ -51,6 +51,7 @@ from everstep.inprocess import leftovers
 from everstep.inprocess.call_store import CallStore
 from everstep.inprocess.interrupt import Interrupted, Interrupter
 from everstep.inprocess.meeting import Meeting, meet
+from everstep.inprocess.progress import DEFAULT_HANG_TIMEOUT_S
 from everstep.inprocess.restart_log import (
     cause_of_restart,
     describe_failure,
@@ -130,7 +131,8 @@ class restartable:  # noqa: N801  # used like a function
     - `min_ranks`: an attempt waits until at least this many ranks are there.
     - `hang_timeout_s`: how long the function may go without a heartbeat (`everstep.heartbeat()`).
       If the function never sends one, this is how long it may be blocked in one operation, such as
-      a collective or a `sleep`. None means no limit.
+      a collective or a `sleep`. None means no limit. The default grows to five times the longest
+      recent time before a heartbeat.
     - `end_timeout_s`: how long an interrupted function may take to end. The clean-up after it, with
       `finalize` and `health_check`, gets as long again. If either takes longer, the process exits.
     - `join_timeout_s`: how long ranks wait for each other.
@@ -150,7 +152,7 @@ class restartable:  # noqa: N801  # used like a function
     max_restarts: int | None = 10
     _: dataclasses.KW_ONLY
     min_ranks: int = 1
-    hang_timeout_s: float | None = 300.0
+    hang_timeout_s: float | None = DEFAULT_HANG_TIMEOUT_S
     end_timeout_s: float = 30.0
     join_timeout_s: float = 600.0
     initialize: Hook = _nothing

@@ -1,0 +1,56 @@
+"""The default hang timeout of a restartable function follows the length of its steps."""
+
+import pytest
+
+from everstep.inprocess.progress import SILENCES_KEPT, Progress
+from everstep.inprocess.restartable import restartable
+from everstep.monitor.beats import here
+from everstep.monitor.page import W_BEAT
+
+DEFAULT_S = restartable().hang_timeout_s
+
+
+class Call:
+    def __init__(self):
+        self.now = 1000.0
+        self.progress = Progress(clock=lambda: self.now)
+
+    def computes(self, seconds):
+        self.now += seconds
+        self.progress.last_at()
+
+    def step(self, seconds):
+        self.computes(seconds)
+        here.words[W_BEAT] = int(self.now * 1e9)
+        self.progress.last_at()
+
+
+@pytest.fixture
+def call():
+    call = Call()
+    before = here.words[W_BEAT]
+    here.words[W_BEAT] = 0
+    call.progress.note_new_call()
+    yield call
+    here.words[W_BEAT] = before
+
+
+def test_the_first_long_step_raises_the_default_but_no_given_timeout(call):
+    call.step(320)
+    assert call.progress.timeout_s(DEFAULT_S) == 1600
+    assert call.progress.timeout_s(300.0) == 300
+
+
+def test_a_slow_start_is_forgotten(call):
+    call.step(3000)
+    for _ in range(SILENCES_KEPT):
+        call.step(1)
+    assert call.progress.timeout_s(DEFAULT_S) == 300
+
+
+def test_a_hang_does_not_raise_the_timeout_of_the_next_call(call):
+    call.step(1)
+    call.computes(300)
+    call.progress.note_new_call()
+    call.step(1)
+    assert call.progress.timeout_s(DEFAULT_S) == 300
