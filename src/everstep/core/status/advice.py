@@ -42,9 +42,13 @@ def as_entries(pieces: Advice) -> dict[str, object]:
 
 def restart_command(job_id: str, group: str) -> Advice:
     """Return the command that restarts `group`. In a job without replica groups, `group` is ""."""
+    return command_for_group("restart", job_id, group)
+
+
+def command_for_group(verb: str, job_id: str, group: str) -> Advice:
     # The gap is usually at the end of the command. But a group's name that looks like an option has
     # to follow `--`, and the gap must then come before that.
     if group.startswith("-"):
-        return f"{everstep_command('restart', job=job_id)} ", f" {shell_command('--', group)}"
+        return f"{everstep_command(verb, job=job_id)} ", f" {shell_command('--', group)}"
     arguments = [group] if group else []
-    return f"{everstep_command('restart', *arguments, job=job_id)} ", ""
+    return f"{everstep_command(verb, *arguments, job=job_id)} ", ""

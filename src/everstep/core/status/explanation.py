@@ -7,6 +7,7 @@ summary.py builds the summary. Some entries are missing in a summary from a ligh
 from collections.abc import Mapping
 from typing import Any
 
+from everstep.core.status.advice import command_for_group
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 
 UNITS = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
@@ -161,8 +162,20 @@ def of_job(summary: Summary, lighthouse_options: str) -> str:
         paragraphs.append("\n".join(incident_lines))
     is_well = summary["state"] in STEPPING_STATES and not summary.get("is_degraded")
     if is_well and not in_trouble and not summary["why"]:
-        paragraphs.append("All is well, and there is nothing to do.")
+        paragraphs.append(_what_to_do(summary, lighthouse_options))
     return "\n\n".join(paragraphs)
+
+
+def _what_to_do(summary: Summary, lighthouse_options: str) -> str:
+    """Return the last words on a job in which all groups train."""
+    if not summary["slow"]:
+        return "All is well, and there is nothing to do."
+    name = summary["slow"][0]["group"]
+    drain = lighthouse_options.join(command_for_group("drain", summary["job"], name)).strip()
+    return one_line(
+        f"The job runs at the pace of group {name}. Check its machine and its data, "
+        f"or go on without it: `{drain}`"
+    )
 
 
 def title(summary: Summary) -> str:

@@ -51,7 +51,7 @@ def of_group(
         return {}
     if record.is_left_behind:
         then = "it catches up if it moves on, and is killed at --stuck-kill-timeout otherwise"
-        return {"why": record.failure, **as_entries((then,))}
+        return {"why": record.failure, **as_entries(advice(then, ". If it hangs, ", remedy))}
     steps = "its first steps" if member["steps"] < STEPS_ENOUGH else "a step"
     if member["activity_s"] < FIRST_STEPS_S:
         return {"why": f"it is in {steps}", "next": "it joins the others when that is done"}
