@@ -134,13 +134,7 @@ class World:
         self.trouble = trouble
         self.catch_up_type = catch_up_type
         if faults is None:
-            faults = Faults.drawn(self.rng)
-            if ranks > 1:
-                faults = faults.with_those_of_ranks(random.Random(f"ranks {seed}"))
-            if groups >= GROUPS_MANY:
-                faults = faults.with_those_of_many(random.Random(f"many {seed}"))
-            if agents:
-                faults = faults.with_those_of_agents(random.Random(f"agents' faults {seed}"))
+            faults = self._draw_faults(has_agents=agents)
         self.faults = Injector(self, faults, triggers)
         self.script = Script(seed, self.faults, is_sharded=is_sharded, optimizers=optimizers)
         self.rng.random()  # older seeds still mean what they meant
@@ -159,6 +153,16 @@ class World:
         self._quorums: dict[str, dict[Meeting, MemberId]] = {}
         self._by_member: dict[tuple[MemberId, int], Trainer] = {}
         self._goal: int | None = None  # to be reached by all, once no fault comes any more
+
+    def _draw_faults(self, *, has_agents: bool) -> Faults:
+        faults = Faults.drawn(self.rng)
+        if self.ranks > 1:
+            faults = faults.with_those_of_ranks(random.Random(f"ranks {self.seed}"))
+        if self.groups >= GROUPS_MANY:
+            faults = faults.with_those_of_many(random.Random(f"many {self.seed}"))
+        if has_agents:
+            faults = faults.with_those_of_agents(random.Random(f"agents' faults {self.seed}"))
+        return faults
 
     def _job_config(self) -> JobConfig:
         timeout = self.climate.heartbeat_timeout_s

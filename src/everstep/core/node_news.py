@@ -22,6 +22,8 @@ class Launched(msgspec.Struct, frozen=True, kw_only=True):
     command: Annotated[tuple[str, ...], msgspec.Meta(min_length=1, max_length=2)]
     # The agent began at this Unix time.
     started_at: Seconds = 0.0
+    # The limits that this node was given for a lighthouse, as pairs of an option and its seconds.
+    limits: tuple[tuple[str, float], ...] = ()
 
 
 class Stall(msgspec.Struct, frozen=True, kw_only=True):

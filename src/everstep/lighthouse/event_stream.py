@@ -95,6 +95,11 @@ class EventStreams:
         """Note that an operator restarts a group of a served job."""
         self._feeds[job_id].chronicle.note_restart(group, time.time())
 
+    def left_behind(self, job_id: str) -> set[str]:
+        """Return the stuck groups that have neither come back nor been killed yet."""
+        records = self._feeds[job_id].chronicle.groups.values()
+        return {record.name for record in records if record.is_left_behind}
+
     def summary(
         self, job_id: str, status: dict[str, object], rows_max: int | None = None
     ) -> dict[str, object]:

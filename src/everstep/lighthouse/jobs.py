@@ -349,8 +349,10 @@ class Jobs:
         append(event)
         if event.kind is EventKind.JOB_ENDED:
             # A group that is busy outside the quorum may never notice, so its agent must end it.
-            grace_s = self._jobs[job_id].machine.drain_grace_s()
-            self.orders(job_id).job_ended(lambda: self._status_of(job_id), grace_s)
+            machine = self._jobs[job_id].machine
+            grace_s = machine.drain_grace_s()
+            spared = self.streams.left_behind(job_id) if machine.has_finished else ()
+            self.orders(job_id).job_ended(lambda: self._status_of(job_id), grace_s, spared)
 
     def _drop_idle_job(self) -> bool:
         """Drop a job that nobody is connected to, and return False if there is none.

@@ -12,7 +12,7 @@ An *outsider* is a group that is not in the quorum. The argument `grace_s` is al
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from everstep.core.lighthouse.membership.leaving import PATIENT_SHARE
@@ -29,10 +29,13 @@ Send = Callable[[Order, list[int]], None]
 STOPPED = "an operator has stopped the job"
 DRAINED = "an operator has drained it"
 ROLLED_BACK = "an operator takes the job back to a checkpoint"
-OUTLIVED = "the job has ended while this group hung in its first steps"
+OUTLIVED = "the job has ended while this group hung"
 
 # An outsider is killed after this share of `grace_s`, so that it is gone before `grace_s` is over.
 OUTSIDER_GRACE_SHARE = 0.8
+# A finished job waits at most this long for a group that it has left behind. With long steps that
+# group's reprieve takes hours, for which a scheduler may keep all nodes of the job idle.
+LAST_REPRIEVE_S = 600.0
 
 
 class Orders:
@@ -206,11 +209,15 @@ class Orders:
             self._send(order, self.book.links_of(name))
         return groups
 
-    def job_ended(self, get_status: Callable[[], Status | None], grace_s: float) -> None:
+    def job_ended(
+        self, get_status: Callable[[], Status | None], grace_s: float, spared: Collection[str] = ()
+    ) -> None:
         """Start a timer that ends the groups which are still computing but hold no state.
 
         Suppose a new group hangs in its first steps while the others leave and end the job. Its
         script never notices that the job is over, and its agent would wait for it forever.
+
+        The `spared` groups are left behind, perhaps in an upload, and get LAST_REPRIEVE_S.
         """
         self._cancel_timers()
         # After a request to stop or drain, all processes should be gone within `grace_s`. The
@@ -218,15 +225,23 @@ class Orders:
         # before they left. The timer fires halfway through the remaining time.
         grace_left_s = (1 - PATIENT_SHARE) * grace_s
         self._job_ended_timer = asyncio.get_running_loop().call_later(
-            grace_left_s / 2, self._end_outsiders, get_status
+            grace_left_s / 2, self._end_outsiders, get_status, spared
         )
 
-    def _end_outsiders(self, get_status: Callable[[], Status | None]) -> None:
+    def _end_outsiders(
+        self, get_status: Callable[[], Status | None], spared: Collection[str]
+    ) -> None:
         status = get_status()
         if status is None or not status["ended"]:
             return
+        if spared:
+            self._job_ended_timer = asyncio.get_running_loop().call_later(
+                LAST_REPRIEVE_S, self._end_outsiders, get_status, ()
+            )
         for row in status["members"]:
             name = row["replica_id"]
+            if name in spared:
+                continue
             # The activity "waiting" means that the group waits for others, rather than computing.
             if row["connected"] and not row["holds_state"] and row["activity"] != "waiting":
                 order = Order(OrderKind.END, name, OUTLIVED, within_s=0.0)

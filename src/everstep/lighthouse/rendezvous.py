@@ -33,6 +33,7 @@ from everstep.core.rendezvous.node_messages import (
 from everstep.core.rendezvous.rendezvous import RendezvousConfig, RendezvousMachine
 from everstep.core.rendezvous.rendezvous_events import AdmitNode, NodeMessage, StopAssigning
 from everstep.core.rendezvous.vacancies import Vacancies
+from everstep.core.status.explanation import one_line
 from everstep.core.types import REPLICA_ID_CHARS_MAX
 from everstep.lighthouse.event_stream import EventStreams
 from everstep.lighthouse.job import Job
@@ -259,7 +260,15 @@ class RendezvousServer:
         # We make up an empty report, so that an agent without workers gets that news too.
         self._pass_to_job(link, WorkersRunning(()))
         # `book` records the job's agents: which group each runs, and what it has launched.
-        self._jobs.orders(self._job_of[link]).book.came(link, hello.group, hello.node)
+        book = self._jobs.orders(self._job_of[link]).book
+        book.came(link, hello.group, hello.node)
+        if options := book.take_differing_limits(hello.node):
+            log.warning(
+                "the job's nodes differ in %s, as seen when %s came. Only the node that runs the "
+                "lighthouse counts, and a failover changes that: give all nodes the same limits",
+                one_line(", ".join(options)),
+                one_line(hello.node.machine_name),
+            )
         return rendezvous
 
     def _pass_to_job(self, link: int, message: FromAgent) -> None:

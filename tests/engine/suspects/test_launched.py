@@ -88,10 +88,11 @@ def wait_for_why(spawn, tmp_path, text):
 def test_of_two_groups_the_second_tries_a_fatal_batch_only_when_the_first_is_back(
     how, run, spawn, tmp_path
 ):
-    agent = run(how, "--max-restarts", "auto")
+    agent = run(how, "--max-restarts", "auto", "--stuck-kill-timeout", "15")
     wait_for_log(agent, SKIPPED)
     log = stderr_of(agent)
-    assert log.index("set aside until") < log.index("group 0 has died")
+    ending = "is left behind" if how == "hangs" else "has died"
+    assert log.index("set aside until") < log.index(f"group 0 {ending}")
     assert "no other group is left" not in log
     assert "set aside" not in wait_for_why(spawn, tmp_path, SKIPPED)
 

@@ -7,6 +7,7 @@ import pytest
 
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.member.replica import Replica
+from everstep.core.messages import Activity
 from everstep.core.types import STEPS_ENOUGH
 from tests.simulator.budgets import MINUTES, Climate, Faults
 from tests.simulator.network import Delays
@@ -58,6 +59,7 @@ class Job(World):
 class NeverWakes(Replica):
     def _check_reprieve(self, reprieve, now):
         reprieve.has_woken = lambda beat: False
+        reprieve.is_over = lambda beat: beat.activity_s > 60
         return super()._check_reprieve(reprieve, now)
 
 
@@ -134,6 +136,35 @@ def test_a_call_that_holds_the_gil_has_the_same_reprieve(held_s, lives, ranks):
     job.until_left_behind()
     job.passes(55)
     assert job.victim.is_alive == lives
+    job.all_train()
+
+
+@RANKS
+def test_a_hung_group_is_killed_although_its_leader_has_passed_through_a_section(ranks):
+    job = Job(ranks=ranks)
+    job.victim.hang()
+    job.until_left_behind()
+    stopwatch = job.leader.replica.stopwatch
+    job.passes(1)
+    stopwatch.mark(Activity.COMPUTING, job.now)
+    stopwatch.open_section("log", job.now)
+    job.passes(70)
+    assert job.leader.is_alive
+    stopwatch.close_section(job.now)
+    assert job.seconds_until(lambda: not job.leader.is_alive) < 62
+
+
+def test_a_job_that_has_lost_its_state_begins_again_without_the_hung_group():
+    job = Job(SLOW)
+    job.victim.hang()
+    job.until_left_behind()
+    for name in ("g0", "g1"):
+        job.processes[name].kill()
+        job.restart(name)
+    restarted = job.processes["g0"].replica
+    job.seconds_until(lambda: restarted.quorum is not None)
+    assert job.victim.replica.member not in restarted.quorum.member_ids
+    job.victim.wake_up()
     job.all_train()
 
 

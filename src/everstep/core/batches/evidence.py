@@ -57,6 +57,8 @@ class Death(msgspec.Struct, frozen=True, tag="death"):
     why: str
     # What it held, or None if it could not tell. The survivors then work out what it was dealt.
     batch: Batch | None = None
+    # It is only stuck so far, and may wake up.
+    is_left_behind: bool = False
 
 
 class Objection(enum.IntEnum):
@@ -161,6 +163,7 @@ class Fault(NamedTuple):
     is_fatal: bool = False
     # Everstep has seen wrong numbers. Otherwise there is only the script's word for the fault.
     is_measured: bool = False
+    is_left_behind: bool = False
 
 
 def faults_in(testimonies: Sequence[Testimony]) -> list[Fault]:
@@ -175,7 +178,13 @@ def faults_in(testimonies: Sequence[Testimony]) -> list[Fault]:
         faults.setdefault(each.member, first).samples.update(each.blamed_samples)
     deaths = {death.member: death for each in testimonies for death in each.deaths}
     fatal = [
-        Fault(it.member, it.why, samples_of(it.batch or ()), is_fatal=True)
+        Fault(
+            it.member,
+            it.why,
+            samples_of(it.batch or ()),
+            is_fatal=True,
+            is_left_behind=it.is_left_behind,
+        )
         for it in deaths.values()
     ]
     return [*faults.values(), *fatal]

@@ -7,12 +7,14 @@ The lighthouse grants the *reprieve* with the eviction, and the group itself kee
 hung process also ends if the lighthouse dies meanwhile, or the others finish the job.
 """
 
-from everstep.core.messages import SCRIPT_ACTIVITIES, Heartbeat
+from everstep.core.messages import Activity, Heartbeat
 
 # By default a group is killed after this factor times the limit at which it is left behind, and
 # after KILL_FLOOR_S at the earliest.
 KILL_FACTOR = 6.0
 KILL_FLOOR_S = 60.0
+# Users write a huge number for "never", and a message cannot carry every number.
+KILL_MAX_S = 1e9
 # The news of a follower is a little old, so the end of a reprieve may need a second look.
 CHECK_AGAIN_S = 0.25
 REMEDY = "put slow work into `with manager.section(NAME):`"
@@ -20,7 +22,8 @@ REMEDY = "put slow work into `with manager.section(NAME):`"
 
 def kill_limit_s(stuck_limit_s: float, given_s: float | None) -> float:
     """Return the time after which a stuck group is killed. It includes `stuck_limit_s`."""
-    return max(stuck_limit_s, given_s or max(KILL_FLOOR_S, KILL_FACTOR * stuck_limit_s))
+    wanted_s = given_s or max(KILL_FLOOR_S, KILL_FACTOR * stuck_limit_s)
+    return min(max(stuck_limit_s, wanted_s), KILL_MAX_S)
 
 
 def why_killed(stood_s: float) -> str:
@@ -28,23 +31,32 @@ def why_killed(stood_s: float) -> str:
 
 
 class Reprieve:
-    """Tells from a group's own heartbeats whether it has woken up, or must end."""
+    """Tells from a group's own heartbeats whether it has woken up, or must end.
+
+    The lighthouse judges no group outside of the quorum. So a little progress does not end the
+    reprieve: the script may hang again at its next line, or only one of its ranks may have moved.
+    """
 
     def __init__(self, seconds: float, beat: Heartbeat, now: float) -> None:
-        self._seconds = seconds
-        # How long the script had stood still when the reprieve began.
-        self._stood_s = beat.activity_s
-        self.check_at = now + seconds
+        self._at_eviction = beat
+        self._limit_s = beat.activity_s + seconds
+        self.check_at = now
 
     def has_woken(self, beat: Heartbeat) -> bool:
-        has_begun_other_activity = beat.activity_s < self._stood_s
-        is_in_script = beat.activity in SCRIPT_ACTIVITIES
-        return has_begun_other_activity or not is_in_script or bool(beat.section)
+        """Return whether all ranks have come to wait for the job, or train in it again."""
+        return beat.activity is Activity.WAITING or beat.steps > self._at_eviction.steps
+
+    def has_moved(self, beat: Heartbeat) -> bool:
+        return beat.activity_s < self._at_eviction.activity_s
 
     def is_over(self, beat: Heartbeat) -> bool:
-        return beat.activity_s >= self._stood_s + self._seconds
+        # A section, or a validation that the script has begun since, may take longer.
+        is_timed = beat.activity in (Activity.COMPUTING, self._at_eviction.activity)
+        return is_timed and not beat.section and beat.activity_s >= self._limit_s
 
     def check_later(self, beat: Heartbeat, now: float) -> None:
         # A pause of the whole process does not count in `activity_s`, and so puts the end off.
-        remaining_s = self._stood_s + self._seconds - beat.activity_s
-        self.check_at = now + max(remaining_s, CHECK_AGAIN_S)
+        remaining_s = self._limit_s - beat.activity_s
+        # `has_moved` must see a new activity before that has lasted as long as the old one.
+        interval_s = self._at_eviction.activity_s / 2
+        self.check_at = now + max(min(remaining_s, interval_s), CHECK_AGAIN_S)

@@ -558,6 +558,11 @@ class LighthouseMachine:
         awaited_groups = operator_advice.awaited_groups(state, now)
         return group in awaited_groups
 
+    @property
+    def has_finished(self) -> bool:
+        """Whether the job has come to the end of its training, and was not only stopped."""
+        return bool(self._state.quorums.ended) and self._workers.late_restarts.has_finishers
+
     def drain_grace_s(self) -> float:
         """Return how long a group has for leaving: the longest `drain_grace_s` of any group."""
         return max(map(leaving.grace_of, self._roster.peers()), default=leaving.GRACE_S)

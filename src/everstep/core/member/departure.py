@@ -3,6 +3,7 @@
 import dataclasses
 import math
 
+from everstep.core.hangs.reprieve import Reprieve
 from everstep.core.messages import Refused
 
 
@@ -21,6 +22,8 @@ class Departure:
     counts_by_itself: bool = False
     # In a group of several ranks: the script has ended on one of them.
     has_some_script_ended: bool = False
+    # This is set from an eviction as stuck until the script wakes up.
+    reprieve: Reprieve | None = None
     # The refusal that has ended this member's part in the job. The training thread raises it.
     refusal: Refused | None = None
 

@@ -160,8 +160,8 @@ class Replica(ReplicaState):
         A group that was asked to leave does so here if its grace period ends before its step does.
         """
         out: list[Effect] = []
-        if self._reprieve is not None:
-            out += self._check_reprieve(self._reprieve, now)
+        if self.departure.reprieve is not None:
+            out += self._check_reprieve(self.departure.reprieve, now)
         if self._link.is_beat_due(now):
             out += self._link.send(self.heartbeat(now))
             self._link.schedule_beat(now)
@@ -182,7 +182,9 @@ class Replica(ReplicaState):
         """Return when `tick` has something to do next, or None."""
         lateness_at = self._check_lateness_at if self._may_be_late else None
         deadlines = (self._link.next_beat_at, self._resend_failure_at, self._leave_at, lateness_at)
-        reprieve_at = self._reprieve.check_at if self._reprieve is not None else None
+        reprieve_at = (
+            self.departure.reprieve.check_at if self.departure.reprieve is not None else None
+        )
         return min([at for at in (*deadlines, reprieve_at) if at is not None], default=None)
 
     @property
@@ -485,18 +487,23 @@ class Replica(ReplicaState):
 
     def _begin_reprieve(self, message: Refused, now: float) -> list[Effect]:
         """If this member is evicted as stuck, begin the time in which it may wake up (L5a)."""
-        if not message.reprieve_s or message.member != self.member or self._reprieve is not None:
+        if (
+            not message.reprieve_s
+            or message.member != self.member
+            or self.departure.reprieve is not None
+        ):
             return []
-        self._reprieve = Reprieve(message.reprieve_s, self.heartbeat(now), now)
+        self.departure.reprieve = Reprieve(message.reprieve_s, self.heartbeat(now), now)
         return [LeftBehind("left behind", {}, detail=message.detail, reprieve_s=message.reprieve_s)]
 
     def _check_reprieve(self, reprieve: Reprieve, now: float) -> list[Effect]:
         beat = self.heartbeat(now)
         reprieve.check_later(beat, now)
-        if reprieve.has_woken(beat):
-            self._reprieve = None
+        # A group that has left will never wait for the job. Its script may go on after its loop.
+        if reprieve.has_woken(beat) or (self.departure.has_left and reprieve.has_moved(beat)):
+            self.departure.reprieve = None
         elif reprieve.is_over(beat):
-            self._reprieve = None
+            self.departure.reprieve = None
             why = why_killed(beat.activity_s)
             return self._refused(Refused(RefusalCode.STUCK, why, self.member))
         return []

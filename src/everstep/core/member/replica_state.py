@@ -10,7 +10,6 @@ member tells others, how its time is counted, and the state changes that the rul
 from typing import NamedTuple
 
 from everstep.core.batches.death_reports import DeathReports
-from everstep.core.hangs.reprieve import Reprieve
 from everstep.core.ledger import Account
 from everstep.core.member.attempts import AttemptId, Beginning
 from everstep.core.member.departure import Departure
@@ -143,8 +142,6 @@ class ReplicaState:
         self._suspects: OrderedSet[MemberId] = OrderedSet()
         # How often this member has lost its training state, by an eviction or otherwise.
         self.evictions = 0
-        # This is set from an eviction as stuck until the script wakes up.
-        self._reprieve: Reprieve | None = None
         self._dropped_attempt: DroppedAttempt | None = None
         # When a member reports that it has no state, the lighthouse normally assumes that it has
         # never voted in its quorum. Since a commit needs all votes, the quorum then cannot have
@@ -392,7 +389,7 @@ class ReplicaState:
 
     @property
     def _must_not_be_proposed(self) -> bool:
-        return self.joining.is_away or self._reprieve is not None
+        return self.joining.is_away or self.departure.reprieve is not None
 
     def report(self) -> Report:
         """Return what this member tells the lighthouse about itself in Hello and Ready."""

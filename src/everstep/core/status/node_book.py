@@ -80,6 +80,15 @@ class NodeBook:
         self._round = ""
         self._steps = 0
         self._earlier_steps = 0
+        self._do_limits_differ = False
+
+    def take_differing_limits(self, spec: NodeSpec) -> list[str]:
+        """Return the options in which this node's limits differ from the first node's, once."""
+        if spec.launched is None or self._first_launch is None or self._do_limits_differ:
+            return []
+        differing = set(spec.launched.limits) ^ set(self._first_launch.limits)
+        self._do_limits_differ = bool(differing)
+        return sorted({option for option, _ in differing})
 
     def came(self, link: int, group: str, spec: NodeSpec) -> None:
         """Note an agent that has connected.

@@ -198,6 +198,8 @@ class MemberRuntime:
         # This group's name and incarnation at the last step that it has contributed to. With it,
         # `log_if_back` logs only once for each incarnation.
         self._contributed_as: MemberId | None = None
+        # Log lines name this step after an eviction.
+        self._suspected_at_step = 0
         # This error has ended the process's part in the job. `check` raises it.
         self._error: Exception | None = None
         # True if the process was asked to leave while it trains alone, without a lighthouse.
@@ -416,7 +418,7 @@ class MemberRuntime:
                 case Log():
                     self._news_log.write(effect, self.replica)
                 case Exit(reason):
-                    end_stuck_script(reason)
+                    end_stuck_script(reason, self.replica.heartbeat(time.monotonic()).place)
                 case Tell(message):
                     self._send_to_ranks(message)
                 case _:
@@ -425,13 +427,13 @@ class MemberRuntime:
 
     def _log_context(self) -> tuple[str, str, int, int]:
         """Return the job, group, rank and step that every log line names."""
-        # The machine's step is -1 until the member knows the job's step. That is shown as 0.
+        # The machine's step is -1 while the member has no state.
         step = self.replica.step if self._driver is not None else 0
         return (
             self._settings.job_id,
             self._config.replica_id,
             self._settings.group.rank,
-            max(step, 0),
+            step if step >= 0 else self._suspected_at_step,
         )
 
     # ---- what the ranks of a group agree on; group_runtime.py overrides these four
@@ -579,6 +581,7 @@ class MemberRuntime:
     def on_message(self, message: ToMember) -> None:
         assert self._driver is not None
         if isinstance(message, Notice) and self.replica.member in message.victims:
+            self._suspected_at_step = max(self.replica.step, 0)
             # The lighthouse may evict this member, perhaps because it looks stuck. A script also
             # looks stuck while it handles an exception in a slow `except` or `finally`. Record such
             # an exception, so that the agent gives the script time to clean up.

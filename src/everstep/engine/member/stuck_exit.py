@@ -22,10 +22,10 @@ CLEANUP_GRACE_S = 30.0
 STUCK_EXIT_TIMEOUT_S = 3.0
 
 
-def end_stuck_script(reason: str) -> None:
+def end_stuck_script(reason: str, followers_place: str = "") -> None:
     """End a process whose training thread is stuck: print all stacks, tell the agent, and exit.
 
-    This runs on the link's thread.
+    This runs on the link's thread. If it is a follower that is stuck, the caller gives its line.
     """
     if fail_function(reason):
         # The script runs in a restartable function, which is ended and called again instead.
@@ -36,12 +36,12 @@ def end_stuck_script(reason: str) -> None:
         return
     # The timer ends the process even if one of the writes below blocks.
     _schedule_exit(STUCK_EXIT_TIMEOUT_S)
-    place = script_line(threading.main_thread()) or "the script"
+    place = followers_place or script_line(threading.main_thread()) or "the script"
     sys.stderr.write(f"everstep: {place}: {reason}. This process ends; its threads are here:\n")
     sys.stderr.flush()
     faulthandler.dump_traceback(sys.__stderr__ or 2, all_threads=True)
     # This comes last, because it reads the script's source, perhaps from a file system that hangs.
-    write_hang(reason)
+    write_hang(f"another rank at {place}: {reason}" if followers_place else reason)
     os._exit(ExitCode.STUCK)
 
 

@@ -201,7 +201,7 @@ class Inquest:
                 held = self._dealt_to_absent.get(str(death.member), set())
             else:
                 held = samples_of(death.batch)
-            deaths.append(Death(death.member, death.why, batch_of(dealers.pending(held))))
+            deaths.append(msgspec.structs.replace(death, batch=batch_of(dealers.pending(held))))
         return msgspec.structs.replace(
             self._testimony or Testimony(member=me, max_skips=self._max_skips),
             deaths=tuple(deaths),

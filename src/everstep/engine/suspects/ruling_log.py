@@ -28,7 +28,8 @@ class RulingLog:
         for fault in ruling.faults[:FAULTS_LOGGED_MAX]:
             who = f"step {step}: group {fault.member.replica_id}"
             held = f" with {self._describe(fault.samples)}" if fault.samples else ""
-            lines.append(f"{who} has {'died' if fault.is_fatal else 'failed'}{held}: {fault.why}")
+            ending = "is left behind" if fault.is_left_behind else "has died"
+            lines.append(f"{who} {ending if fault.is_fatal else 'has failed'}{held}: {fault.why}")
         if not ruling.stop:
             skipped = [
                 f"skipped at step {step}: {self._describe(it.samples)}, which {it.why}"

@@ -10,7 +10,7 @@ from everstep.core.node_news import Launched
 from everstep.core.status.advice import Advice, advice
 from everstep.launcher.config.option_declaration import Option
 from everstep.launcher.config.option_kinds import FILTERS, SETTINGS
-from everstep.launcher.config.option_table import OPTIONS
+from everstep.launcher.config.option_table import LIGHTHOUSE_LIMITS, OPTIONS
 from everstep.launcher.config.options import ParsedOptions
 from everstep.launcher.config.settings import JobSettings
 
@@ -54,7 +54,19 @@ def launched(settings: JobSettings, group: str) -> Launched:
     else:
         run = advice(shell_command("everstep", "run", *_given_options(settings, without=())))
     command = advice(shell_command("cd", os.getcwd()), " && ", run, " ", script_line(settings))
-    return Launched(script=script_line(settings), command=command, started_at=_STARTED_AT)
+    return Launched(
+        script=script_line(settings),
+        command=command,
+        started_at=_STARTED_AT,
+        limits=_limits(settings),
+    )
+
+
+def _limits(settings: JobSettings) -> tuple[tuple[str, float], ...]:
+    if not settings.endpoints.is_lighthouse_in_an_agent:
+        return ()
+    given = filter(settings.options.is_given, LIGHTHOUSE_LIMITS)
+    return tuple((f"--{name.replace('_', '-')}", getattr(settings.options, name)) for name in given)
 
 
 def script_line(settings: JobSettings) -> str:

@@ -5,10 +5,11 @@ from typing import Any
 import msgspec
 import pytest
 
+from everstep.core.hangs.reprieve import kill_limit_s
 from everstep.core.lighthouse.state.progress import FACTOR, LAGGARDS_MAX, ProgressJudge
-from everstep.core.messages import Activity, Heartbeat
+from everstep.core.messages import Activity, Heartbeat, Refused
 from everstep.core.recovery import RecoveryReport
-from everstep.core.types import STEPS_ENOUGH, Cause, Member, MemberId, Quorum, QuorumId
+from everstep.core.types import STEPS_ENOUGH, Cause, Member, MemberId, Quorum, QuorumId, RefusalCode
 
 A, B, C, D = (MemberId(name, 1) for name in "abcd")
 ALL = Quorum(QuorumId(1, 1), (Member(A), Member(B), Member(C)))
@@ -240,3 +241,8 @@ def test_a_wait_that_begins_anew_after_a_timeout_does_not_put_the_limit_off():
         progress.beat(B, waiting(longest_s=300.0), now)
         progress.beat(A, computing(now), now)
     assert progress.next_deadline() == 3000.0
+
+
+def test_a_kill_timeout_that_means_never_fits_into_a_message():
+    refusal = Refused(RefusalCode.EVICTED, "", reprieve_s=kill_limit_s(10.0, 1e18))
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(refusal), type=Refused) == refusal

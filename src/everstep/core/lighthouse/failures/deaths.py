@@ -11,8 +11,14 @@ from everstep.core.types import DETAIL_CHARS_MAX, MemberId
 
 
 def announce_death(
-    state: JobState, member: MemberId, why: str, batch: Batch | None = None
+    state: JobState,
+    member: MemberId,
+    why: str,
+    batch: Batch | None = None,
+    *,
+    is_left_behind: bool = False,
 ) -> list[Effect]:
     peers = (state.roster.of(each) for each in state.quorums.member_ids if each != member)
     listeners = [peer.member for peer in peers if peer is not None and peer.hello.hears_deaths]
-    return [*state.roster.send(Death(member, why[:DETAIL_CHARS_MAX], batch), listeners)]
+    death = Death(member, why[:DETAIL_CHARS_MAX], batch, is_left_behind)
+    return [*state.roster.send(death, listeners)]

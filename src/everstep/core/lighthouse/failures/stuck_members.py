@@ -81,7 +81,9 @@ class StuckMembers:
         if not peer.hello.takes_reprieve:
             stuck = msgspec.structs.replace(stuck, reprieve_s=0.0, why_killed=stuck.detail)
         state.suspicions.note_stuck(stuck)
-        news = announce_death(state, member, "it hung") if stuck.cause is Cause.STUCK else []
+        news: list[Effect] = []
+        if stuck.cause is Cause.STUCK:
+            news += announce_death(state, member, "it hung", is_left_behind=stuck.reprieve_s > 0)
         if stuck.reprieve_s:
             news += spare(self._book, peer.hello.workers, stuck.reprieve_s)
         return news + self._rounds.suspect(member, stuck.cause, stuck.detail, now)

@@ -17,7 +17,7 @@ from everstep.core.lighthouse.state import operator_advice, releases
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.suspicions import KNOWN_DEAD
-from everstep.core.messages import Close, Effect, Refused, Send, Switch, Waiting
+from everstep.core.messages import Activity, Close, Effect, Refused, Send, Switch, Waiting
 from everstep.core.types import Cause, Log, MemberId, OrderedSet, RefusalCode, genesis
 
 BROADCAST_INTERVAL_S = 1.0
@@ -287,11 +287,11 @@ class Founding:
         - A joiner's checkpoint may be outdated. The joiner loaded it, and was then kept out of the
           previous history for running another release. That history trained on, and may have saved
           newer checkpoints. So the joiner is told to start again.
-        - Every joiner has a mix of releases among its own ranks, so no joiner can be chosen.
+        - Every joiner has a mix of releases among its own ranks or may hang, so none can be chosen.
         """
         peers = [peer for member in self._joiners if (peer := self._roster.of(member)) is not None]
         outdated = [peer.member for peer in peers if peer.may_be_outdated]
-        founders = self._founders(peers)
+        founders = self._founders([peer for peer in peers if not _may_hang(peer)])
         if founders and not outdated:
             return self._found(founders) + releases.warn_kept_out(self._state, self._joiners)
         for member in outdated:
@@ -356,3 +356,8 @@ class Founding:
             *self._roster.send(Waiting(why), self._joiners),
             Log("waiting for members", {"why": why}),
         ]
+
+
+def _may_hang(joiner: Peer) -> bool:
+    """Return whether the job has left this group behind, and its script has not come back yet."""
+    return joiner.is_away and joiner.heartbeat.activity is not Activity.WAITING

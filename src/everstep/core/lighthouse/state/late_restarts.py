@@ -35,6 +35,10 @@ class LateRestarts:
         self._absent_at_finish: dict[str, str] = {}
         self._late_restart_deadline = 0.0
 
+    @property
+    def has_finishers(self) -> bool:
+        return bool(self._finishers)
+
     def note_agent(self, link: int, connected: Set[int]) -> None:
         """Note the agent on `link`. `connected` has the links of the agents already known."""
         if self._finishers and self._is_run_still_going(connected):
