@@ -93,7 +93,11 @@ class FollowerParty(RankParty):
             self._wants_to_leave = False
             self.feed(AskToLeave())
         self._tell(self.replica.beat(self._world.now))
-        self._world.after(self.replica.beat_after_s, self._beat)
+        after_s = self.replica.beat_after_s
+        if self._world.climate.fault_scale > 1:
+            # Several beats a second would be nearly all that happens in hours of steps.
+            after_s = max(after_s, self.replica.beat_interval_s / 2)
+        self._world.after(after_s, self._beat)
 
     def _begin_batch(self) -> Beginning:
         return self.replica.begin_attempt()
