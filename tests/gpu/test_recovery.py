@@ -147,3 +147,12 @@ def test_a_relay_passes_on_what_has_landed_on_its_gpu(store: str) -> None:
     with serving() as (relay, url), Running(fetching(url)) as reader:
         fetch("http", store, theirs, RelayedArrival(own, relay.lend, in_place=True))
         assert_equal(reader.wait().state, theirs)
+
+
+def test_a_second_fetch_keeps_what_has_landed_on_the_gpu(store: str) -> None:
+    theirs, own = make_state(1, has_stepped=True), make_state(2, has_stepped=False)
+    allocations = {}
+    fetch("http", store, theirs, Arrival(own, allocations=allocations))
+    second = Arrival(own, allocations=allocations)
+    assert_equal(fetch("http", store, theirs, second), theirs)
+    assert not second.report.bytes_from

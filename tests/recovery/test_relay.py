@@ -2,8 +2,12 @@
 
 import threading
 
+import pytest
+import torch
+
 from everstep.errors import RecoveryFailed
-from everstep.recovery.relay import RelayedArrival, snapshot_for_relays
+from everstep.recovery import Arrival
+from everstep.recovery.relay import RELAYED_CHUNK_BYTES_MIN, RelayedArrival, snapshot_for_relays
 from tests.recovery.trees import assert_same
 from tests.recovery.wires import DEADLINE_S, Proxy, Running, fetching, serving, state_of
 from tests.support.waiting import wait_until
@@ -47,3 +51,32 @@ def test_a_relay_that_loses_its_primary_takes_no_other_groups_state():
         other.lend(snapshot_for_relays(state_of(1) | {"lr": 1.0}))
         goes_on.set()
         assert isinstance(relay.wait().error, RecoveryFailed)
+
+
+@pytest.mark.parametrize("has_own_tensors", [False, True])
+@pytest.mark.parametrize("has_changed", [False, True])
+def test_a_fetch_keeps_what_an_interrupted_one_got_unless_it_has_changed(
+    has_changed, has_own_tensors
+):
+    state = {"weight": torch.rand(1 << 18)}
+    own = {"weight": torch.zeros(1 << 18)} if has_own_tensors else None
+    allocations = {}
+    goes_on = threading.Event()
+    with (
+        serving(snapshot_for_relays(state)) as (_, url),
+        Proxy(url, stopping_halfway(goes_on)) as slow,
+        Running(fetching(slow.url, arrival=Arrival(own, allocations=allocations))) as first,
+    ):
+        wait_until(lambda: first.fetch.report.done_bytes, DEADLINE_S)
+        first.fetch.abort()
+        first.wait()
+        goes_on.set()
+    if has_changed:
+        # Only the last number of each chunk changes, which the chunk's sample does not show.
+        state["weight"].view(-1, RELAYED_CHUNK_BYTES_MIN // 4)[:, -1] += 1
+    with serving(snapshot_for_relays(state)) as (_, url):
+        second = fetching(url, arrival=Arrival(own, allocations=allocations))
+        assert_same(second.run(), state)
+    kept = second.report.total_bytes - sum(second.report.bytes_from.values())
+    assert kept == 0 if has_changed else kept >= first.fetch.report.done_bytes
+    assert own is None or not own["weight"].any()

@@ -253,14 +253,6 @@ CLIMATES = (
     Climate(name="heavy", delays=Delays(compute=(1.0, 20.0), transfer=(0.5, 30.0)), patience=20.0),
 )
 SLOW_TRANSFERS = Climate(name="slow-transfers", delays=Delays(transfer=(0.1, 6.0)))
-# Heartbeats are nearly all that happens during these transfers, so they are rare here.
-LONG_TRANSFERS = Climate(
-    name="long-transfers",
-    delays=Delays(compute=(30.0, 60.0), transfer=(1200.0, 1800.0)),
-    heartbeat_timeout_s=60.0,
-    patience=200.0,
-    triggers_limit_s=7200.0,
-)
 # Heartbeats are nearly all that happens here, so they are rarer, and faults as much longer.
 MINUTES = Climate(
     name="minutes",

@@ -141,6 +141,7 @@ class Process(Trainer):
                 self._hangs_next, self._is_hung = False, True
                 return
             self._change()
+            self._computed_for = replica.attempt_id
             seconds = self._world.compute_s(replica.step) / script.units_of(replica.step)
             self.wait_for(("compute",), seconds, computed)
             return

@@ -15,6 +15,7 @@ from everstep.core.member.replica_events import (
     ReplicaEvent,
     StateRecovered,
     StepAside,
+    TransfersEnded,
     UnitReduced,
     VoteEnded,
 )
@@ -53,6 +54,7 @@ class Trainer(Party):
         self.arrived: Arrived | None = None  # of its newest fetch
         self.is_torn = False  # what it trains is neither its old state nor a new one
         self._changes = 0  # of what it trains
+        self._computed_for: object = None  # the attempt of its newest forward pass
         self._fetch: object = None  # the newest that is complete
         self.fetched_in: set[QuorumId] = set()  # all of its part of the state
         self._differs = False  # its weights from the others', as its last vote showed
@@ -105,6 +107,8 @@ class Trainer(Party):
 
         def done(values: Outcome) -> None:
             if self._busy is token:
+                if kind == "meet" and isinstance(values, Sequence):
+                    self.say(TransfersEnded(quorum.id))
                 self._busy = None
                 if values is None or isinstance(values, NoAnswer):
                     self._report_failure(quorum, kind, values)
@@ -422,6 +426,8 @@ class Trainer(Party):
         if not plan.source_of or replica.rank in plan.source_of:
             return False
         if not replica.is_learner:
+            if self._computed_for == replica.attempt_id:
+                raise Violation(f"R7 {self.name} serves its state in the middle of a step")
             self.offer = Offer(quorum.id, self.memory)
             self._world.checkers.served(self.name, plan.lineage, self.weights)
             self._world.faults.reached("Served", self)

@@ -161,8 +161,8 @@ def _needs_tree(claims: Sequence[Claim], joiner_count: int, holder_count: int) -
 
 def _tree_of(holders: list[int], joiners: list[int], step: int, attempt: int) -> dict[int, int]:
     """Return each joiner's source. That comes before it in `sources`, so no wait is circular."""
-    # The holders make a step or an attempt between two tries. So each try has other relays, and a
-    # joiner that can fetch but cannot serve does not fail them all.
+    # If a tree keeps failing, the holders make a step or an attempt. That brings other relays, so a
+    # joiner that can fetch but cannot serve does not fail every try.
     draw = hashlib.blake2b(f"{step} {attempt}".encode()).digest()
     first = int.from_bytes(draw, "little") % len(joiners)
     joiners = joiners[first:] + joiners[:first]

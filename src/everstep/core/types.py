@@ -301,6 +301,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True):
     # The group has left the quorum after a failed try to join (member/learners.py). It must not be
     # let in again until a heartbeat clears this flag.
     is_away: bool = False
+    # The member has begun no step since it planned a tree of transfers (member/tree_wait.py).
+    waits_for_tree: bool = False
 
     @property
     def has_state(self) -> bool:

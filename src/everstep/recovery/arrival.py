@@ -29,6 +29,8 @@ from everstep.recovery.snapshot import SAMPLE_BYTES, digest_of, memory_of, sampl
 from everstep.recovery.staging import Staging
 
 TensorsOfRegion = tuple[TensorNode, ...]
+# The memory that a fetch has allocated, by each region's layout and size in bytes.
+Allocations = dict[tuple[TensorsOfRegion, int], torch.Tensor]
 # Identifies a chunk across steps and ranks. It has (path, begin byte, end byte) for each piece.
 ChunkName = tuple[tuple[str, int, int], ...]
 
@@ -69,15 +71,25 @@ class Arrival:
     that have the same layout as the peer's. `load_state_dict` then finds nothing to copy. Until all
     has arrived, those tensors hold neither the old state nor the new one, so nobody may train with
     them or serve them. `_allocate_regions` says where all other tensors go.
+
+    The memory that the arrival allocates is entered in `allocations`. If the fetch is interrupted,
+    pass them to the next arrival. It `may_have` the chunks that had landed, and checks them again.
     """
 
     def __init__(
-        self, expected: Mapping[str, object] | None = None, *, in_place: bool = False
+        self,
+        expected: Mapping[str, object] | None = None,
+        *,
+        in_place: bool = False,
+        allocations: Allocations | None = None,
     ) -> None:
         """Find out how `expected` is laid out in memory, before any manifest has come."""
         self.expected = expected
         self.report = FetchReport()
         self._in_place = in_place
+        self._allocations = {} if allocations is None else allocations
+        # Some of the regions have been written to by an earlier fetch.
+        self._is_continued = False
         # The joiner's own ("local") regions, as flat bytes. The key is a region's *layout*: the
         # paths, dtypes, shapes, strides and offsets of its tensors.
         self._local_by_layout: dict[TensorsOfRegion, torch.Tensor] = {}
@@ -127,6 +139,7 @@ class Arrival:
         try:
             self._allocate_regions(manifest)
         except (RuntimeError, MemoryError) as error:  # torch's allocator raises RuntimeError
+            self._allocations.clear()
             raise RecoveryFailed(
                 f"no memory for a state of {manifest.total_bytes} bytes: {error}"
             ) from error
@@ -191,11 +204,17 @@ class Arrival:
 
     def may_have(self, index: int) -> bool:
         """Return whether the joiner seems to have the chunk, judging by its first bytes."""
+        return self._seems_fetched(index) or self._seems_to_be_in(self._local_regions, index)
+
+    def _seems_fetched(self, index: int) -> bool:
+        return self._is_continued and self._seems_to_be_in(self._regions, index)
+
+    def _seems_to_be_in(self, regions: Sequence[torch.Tensor | None], index: int) -> bool:
         assert self._manifest is not None
         # The sample is empty if the manifest has none.
         sample = self._manifest.samples[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
-        local_parts = self._local_parts(index, SAMPLE_BYTES) if sample else None
-        return local_parts is not None and sample_of(self._in_host_memory(local_parts)) == sample
+        head = self._parts_in(regions, index, SAMPLE_BYTES) if sample else None
+        return head is not None and sample_of(self._in_host_memory(head)) == sample
 
     def own_digest(self, index: int) -> bytes:
         """Copy the joiner's own bytes into a chunk that it `may_have`, and return their digest.
@@ -203,9 +222,10 @@ class Arrival:
         If the donor has the same digest, the chunk need not be fetched.
         """
         parts = self._parts(index)
-        local_parts = self._local_parts(index, self.chunks.size(index))
+        source = self._regions if self._seems_fetched(index) else self._local_regions
+        local_parts = self._parts_in(source, index, self.chunks.size(index))
         self._staging_buffers.pop(index, None)
-        # `or parts` is only for the type checker: after `may_have`, `local_parts` is never None.
+        # `local_parts` is None if the chunk seemed fetched only by an earlier primary's manifest.
         for part, local in zip(parts, local_parts or parts, strict=True):
             # A part that is our own memory already needs no copy.
             if part.data_ptr() != local.data_ptr():
@@ -251,6 +271,7 @@ class Arrival:
         self._memory = []
         self._local_regions = []
         self._local_by_layout = {}
+        self._allocations = {}
         self._staging_buffers = {}
 
     def _check(self, peer_state: Mapping[str, object]) -> None:
@@ -263,13 +284,18 @@ class Arrival:
         It is the first of these that applies:
 
         1. Our own tensors, if they have the same layout and may be overwritten (`in_place`).
-        2. New memory on our GPU, if the peer has the tensors on its GPU, and we do not have them
+        2. The memory of an interrupted fetch.
+        3. New memory on our GPU, if the peer has the tensors on its GPU, and we do not have them
            yet. An example is the state of an optimizer that has not stepped here.
-        3. New host memory, because the GPU may have no room for a second copy of anything.
+        4. New host memory, because the GPU may have no room for a second copy of anything.
         """
         on_gpu = frozenset(manifest.on_gpu)
-        for number, tensors in enumerate(tensors_by_region(manifest)):
-            size = manifest.region_bytes[number]
+        layouts = list(zip(tensors_by_region(manifest), manifest.region_bytes, strict=True))
+        # What does not fit is freed first, since there may be no room for two states.
+        earlier = {key: self._allocations[key] for key in layouts if key in self._allocations}
+        self._allocations.clear()
+        self._is_continued = bool(earlier)
+        for number, (tensors, size) in enumerate(layouts):
             candidate = self._local_by_layout.get(tensors)
             has_same_region = candidate is not None and size > 0 and candidate.numel() == size
             local = candidate if has_same_region else None
@@ -277,10 +303,14 @@ class Arrival:
             region = None
             if local is not None and self._may_overwrite(local, tensors):
                 region = local
+            elif (tensors, size) in earlier:
+                region = earlier.pop((tensors, size))
             elif self._staging is not None and number in on_gpu and self._are_new(tensors):
                 region = self._staging.allocate(size)  # None if the GPU is out of memory
             if region is None:
                 region = torch.empty(size, dtype=torch.uint8, device="cpu")
+            if region is not local:
+                self._allocations[tensors, size] = region
             self._regions.append(region)
         is_staged = any(region.is_cuda for region in self._regions)
         self._memory = None if is_staged else [memory_of(region) for region in self._regions]
@@ -300,14 +330,16 @@ class Arrival:
         """Return the slices of `_regions` that make up a chunk. They may be on the GPU."""
         return [self._regions[region][low:high] for region, low, high in self.chunks.pieces(index)]
 
-    def _local_parts(self, index: int, max_bytes: int) -> list[torch.Tensor] | None:
-        """Return the first `max_bytes` bytes of the joiner's own version of a chunk.
+    def _parts_in(
+        self, regions: Sequence[torch.Tensor | None], index: int, max_bytes: int
+    ) -> list[torch.Tensor] | None:
+        """Return the first `max_bytes` bytes of the version of a chunk that these regions hold.
 
         Return None if the chunk covers a region that the joiner lacks, or lays out differently.
         """
         parts = []
         for region, low, high in self.chunks.pieces(index):
-            local = self._local_regions[region]
+            local = regions[region]
             if local is None:
                 return None
             if max_bytes > 0:

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Container, Iterable, Mapping
 from functools import cached_property
 
-from everstep.recovery.arrival import Arrival
+from everstep.recovery.arrival import Allocations, Arrival
 from everstep.recovery.layout import CHUNK_BYTES
 from everstep.recovery.manifest import Manifest, encode
 from everstep.recovery.pieces import has_memory
@@ -90,8 +90,9 @@ class RelayedArrival(Arrival):
         offer: Callable[[Snapshot], None],
         *,
         in_place: bool = False,
+        allocations: Allocations | None = None,
     ) -> None:
-        super().__init__(expected, in_place=in_place)
+        super().__init__(expected, in_place=in_place, allocations=allocations)
         self._offer = offer
         self._snapshot: ArrivingSnapshot | None = None
 

@@ -329,7 +329,8 @@ def transport_for(choice: object) -> RecoveryTransport:
 
 def can_relay(transport: RecoveryTransport) -> bool:
     """Return whether the transport can serve a state that is still arriving (relay.py)."""
-    return isinstance(transport, HttpTransport | GroupTransport)
+    # A subclass with an `offer` of its own may read chunks that have yet to arrive.
+    return getattr(type(transport), "offer", None) in (HttpTransport.offer, GroupTransport.offer)
 
 
 def open_transport(transport: RecoveryTransport, place: Place) -> str:

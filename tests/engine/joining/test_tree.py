@@ -6,6 +6,7 @@ import os
 import re
 import signal
 import threading
+import types
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import everstep as es
+from everstep.errors import StepInterrupted
 from everstep.recovery import HttpTransport
 from everstep.recovery.relay import ArrivingSnapshot
 from everstep.recovery.sharded import local_of
@@ -82,12 +84,34 @@ def test_a_resume_is_a_tree_however_long_the_checkpoint_takes(caplog, tmp_path, 
     assert states_sent(caplog.messages) == [2, 2]
 
 
-def logged_start(manager, group, is_sharded=False, device="cpu"):
+class Auditing(HttpTransport):
+    def __reduce__(self):
+        return type(self), ()
+
+    def offer(self, snapshot, transfers):
+        self.digests = list(map(snapshot.digest, range(snapshot.chunk_count)))
+        super().offer(snapshot, transfers)
+
+
+@pytest.mark.soak
+def test_a_transport_that_reads_the_whole_state_at_its_offer_forms_no_tree():
+    options = {"recovery_transport": Auditing(), "on": Processes()}
+    weights, logs = zip(*run_groups(GROUPS, logged_start, **options), strict=True)
+    assert_same_weights(weights)
+    assert states_sent(line for lines in logs for line in lines) == [GROUPS - 1]
+
+
+def collect_log():
     lines = []
     handler = logging.Handler()
     handler.emit = lambda record: lines.append(record.getMessage())
     logging.getLogger("everstep").addHandler(handler)
     logging.getLogger("everstep").setLevel(logging.INFO)
+    return lines
+
+
+def logged_start(manager, group, is_sharded=False, device="cpu"):
+    lines = collect_log()
     net = make_net(group).to(device)
     return train_until_all_are_in(manager, fully_shard(net) if is_sharded else net, device), lines
 
@@ -102,7 +126,7 @@ def test_groups_of_several_ranks_send_no_more(is_sharded):
     assert states_sent(line for lines in logs for line in lines) == [2, 2]
 
 
-class KillsTheFirstRelay(HttpTransport):
+class WithMark(HttpTransport):
     def __init__(self, mark):
         super().__init__()
         self._mark = mark
@@ -110,6 +134,8 @@ class KillsTheFirstRelay(HttpTransport):
     def __reduce__(self):
         return type(self), (self._mark,)
 
+
+class KillsTheFirstRelay(WithMark):
     def offered(self, key, wait_s=0.0):
         snapshot = super().offered(key, wait_s)
         is_asked_for_chunks = wait_s == 0
@@ -132,6 +158,51 @@ def test_all_get_the_state_although_a_relay_dies(tmp_path, ranks, join):
     assert mark.exists()
     assert len(results) == GROUPS * ranks
     assert_same_weights([weights for weights, _ in results])
+
+
+def start_together(manager, group, device="cpu"):
+    lines = collect_log()
+    net = make_net(group).to(device)
+    model, optimizer = wrap(manager, net)
+    results = []
+    while not results or results[-1].participants < GROUPS:
+        results.append(make_step(model, optimizer, torch.randn(2, WIDTH, device=device)))
+    assert all(results)
+    assert results[0].participants >= GROUPS - 1
+    return [weight.cpu() for weight in net.parameters()], lines
+
+
+class KillsTheLastToFinish(WithMark):
+    """The joiners' first fetches get all bytes, but none ends before a joiner has died."""
+
+    def fetch(self, transfer, arrival):
+        fetch = super().fetch(transfer, arrival)
+        is_aborted = threading.Event()
+        fetches = (GROUPS - 1) * int(os.environ["WORLD_SIZE"])
+
+        def run():
+            fetch.run()
+            with self._mark.open("ab", buffering=0) as finished:
+                finished.write(b".")
+                if finished.tell() == fetches:
+                    os.kill(os.getpid(), signal.SIGKILL)
+            is_aborted.wait()
+            raise StepInterrupted("aborted")
+
+        if self._mark.exists() and self._mark.stat().st_size == fetches:
+            return fetch
+        return types.SimpleNamespace(run=run, abort=is_aborted.set, report=fetch.report)
+
+
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
+def test_a_death_in_a_tree_repeats_no_transfer_and_aborts_no_step(tmp_path, ranks):
+    transport = KillsTheLastToFinish(tmp_path / "finished")
+    results = run_groups(
+        GROUPS, start_together, on=Processes(ranks=ranks), recovery_transport=transport
+    )
+    weights, logs = zip(*results, strict=True)
+    assert_same_weights(weights)
+    assert [states_sent(lines) for lines in logs].count([0]) == (GROUPS - 2) * ranks
 
 
 @pytest.mark.soak

@@ -8,7 +8,7 @@ from everstep.core.member.moves import Recover, Reduce
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_events import StateRecovered
 from everstep.core.recovery import Claim, RecoveryPlan
-from everstep.core.types import MemberId, Quorum, QuorumId
+from everstep.core.types import MemberId, Quorum, QuorumId, Report
 from tests.simulator.checkers import Arrived, Memory, Weights
 from tests.simulator.group_ends import FollowerParty, LeaderParty
 from tests.simulator.offers import Seen, Transfer
@@ -78,6 +78,20 @@ class RelaysOnlyWhileItFetches(Process):
     def _has_fetched(self, quorum: Quorum) -> None:
         self._stop_relaying()
         super()._has_fetched(quorum)
+
+
+class GivesATreeUp(Replica):
+    """It commits a step between an interrupted tree and the next."""
+
+    def report(self) -> Report:
+        return msgspec.structs.replace(super().report(), waits_for_tree=False)
+
+
+class WaitsForATreeThatHasEnded(Replica):
+    """It has joiners kept although its script has begun a step."""
+
+    def _transfers_ended(self, quorum_id: QuorumId) -> None:
+        pass
 
 
 class PlansNoTree(Replica):

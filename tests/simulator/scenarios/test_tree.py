@@ -1,4 +1,4 @@
-"""Many groups get the state from few, also if a transfer takes half an hour (rules T1a and P7)."""
+"""Many groups get the state from few, also if a transfer takes half an hour (rules T1a, T1b and P7)."""
 
 import collections
 import dataclasses
@@ -6,12 +6,21 @@ import dataclasses
 import pytest
 
 from everstep.core.lighthouse.membership.donors import READER_SILENT_S, Donors
+from everstep.core.member.replica import Replica
+from everstep.core.member.tree_wait import RETRIES_MAX
 from everstep.core.messages import AskDonor
 from everstep.core.recovery import FAN_OUT
-from tests.simulator.budgets import LONG_TRANSFERS, SLOW_TRANSFERS, Faults
+from tests.simulator.budgets import MINUTES, SLOW_TRANSFERS, Faults
+from tests.simulator.network import Delays
+from tests.simulator.offers import Transfer
+from tests.simulator.process import Process
 from tests.simulator.sabotage import sabotaged_offers
 from tests.simulator.schedules import HEAVY, MOVING_STATE, OFFERS, at
 from tests.simulator.world import World
+
+LONG_TRANSFERS = dataclasses.replace(
+    MINUTES, delays=Delays(compute=(30.0, 60.0), transfer=(1200.0, 1800.0)), triggers_limit_s=7200.0
+)
 
 
 def world_of(seed=0, *triggers, **options):
@@ -38,6 +47,63 @@ def test_all_get_the_state_although_a_relay_fails(fault, ranks, runs_along):
     outcome = world.run()
     assert outcome.verdict == "ok", str(outcome)
     assert world.faults.is_spent
+
+
+def steps_fetched(*triggers, **options):
+    """Return the step of each fetch that the job's first processes have begun."""
+    steps = []
+
+    class Watched(Transfer):
+        def start(self):
+            if self._joiner.replica.member.incarnation <= self._world.groups:
+                steps.append(self._move.lineage.step)
+            super().start()
+
+    world = world_of(1, *triggers, transfer_type=Watched, **options)
+    assert world.lighthouse.config.min_replicas == 1
+    outcome = world.run()
+    assert outcome.verdict == "ok", str(outcome)
+    assert world.faults.is_spent
+    return steps
+
+
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("fault", ["kill", "kill_unnoticed", "error", "lighthouse"])
+def test_an_interrupted_tree_goes_on_with_the_same_weights(fault, ranks):
+    options = {"groups": 5, "ranks": ranks, "climate": LONG_TRANSFERS, "runs_along": True}
+    steps = steps_fetched(at("Relayed", fault, nth=3), **options)
+    assert len(steps) > 4 * ranks
+    assert set(steps) == {0}
+
+
+def test_a_member_that_gives_a_tree_up_outdates_what_was_fetched():
+    replica = sabotaged_offers.GivesATreeUp
+    assert max(steps_fetched(at("Relayed", "kill", nth=3), replica_type=replica)) > 0
+
+
+@pytest.mark.parametrize("failures", [RETRIES_MAX, RETRIES_MAX + 1])
+def test_a_tree_that_keeps_failing_does_not_keep_the_members_from_committing(failures):
+    errors = [at("Recover", "error", by="g4", nth=nth + 1, after_s=9.0) for nth in range(failures)]
+    steps = steps_fetched(*errors, groups=5, climate=LONG_TRANSFERS)
+    assert (max(steps) > 0) == (failures > RETRIES_MAX)
+
+
+@pytest.mark.parametrize(
+    ("replica", "verdict"), [(Replica, "ok"), (sabotaged_offers.WaitsForATreeThatHasEnded, "R7")]
+)
+def test_a_joiner_that_misses_the_end_of_a_tree_waits_for_the_end_of_the_step(replica, verdict):
+    class FailsInTheBarrier(Process):
+        has_failed = False
+
+        def _fetched_all(self, move, fetched):
+            if FailsInTheBarrier.has_failed:
+                return super()._fetched_all(move, fetched)
+            FailsInTheBarrier.has_failed = True
+            self._has_fetched(move.quorum)
+            return self._issue(move.quorum, "meet", None, lambda _: self.fail_fetch(move, "late"))
+
+    world = world_of(1, replica_type=replica, process_type=FailsInTheBarrier)
+    assert verdict in world.run().verdict
 
 
 @pytest.mark.soak

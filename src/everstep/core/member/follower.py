@@ -49,6 +49,7 @@ from everstep.core.member.replica_events import (
     ReplicaEvent,
     StateRecovered,
     StepAside,
+    TransfersEnded,
     UnitReduced,
 )
 from everstep.core.member.replica_state import DroppedAttempt, ReplicaState
@@ -104,6 +105,9 @@ class Follower(ReplicaState):
                 return []
             case AllLeft():
                 self.have_all_scripts_ended = True
+                return []
+            case TransfersEnded():
+                # Only the leader's counts, since no rank begins a step before the leader.
                 return []
             case GroupEnds():
                 # FollowerRuntime acts on this message.

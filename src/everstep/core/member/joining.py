@@ -3,6 +3,7 @@
 import dataclasses
 
 from everstep.core.member.learners import Setback, Setbacks
+from everstep.core.member.tree_wait import TreeWait
 from everstep.core.messages import Donor
 
 
@@ -16,6 +17,7 @@ class Joining:
     has_allowed_late: bool = False
     # At the latest vote, a group that has not joined yet wanted to read this group's state.
     is_state_requested: bool = False
+    tree_wait: TreeWait = dataclasses.field(default_factory=TreeWait)
 
     # This member has dropped its training state, but the tensors still hold the old values.
     has_older_state: bool = False

@@ -60,6 +60,7 @@ from everstep.core.member.replica_events import (
     StateRecovered,
     StepAside,
     TrainAlone,
+    TransfersEnded,
     UnitReduced,
     VoteEnded,
 )
@@ -136,6 +137,9 @@ class Replica(ReplicaState):
                 return self._barrier_ended(event, now)
             case StateRecovered(quorum_id):
                 return self._state_recovered(quorum_id)
+            case TransfersEnded(quorum_id):
+                self._transfers_ended(quorum_id)
+                return []
             case UnitReduced(quorum_id, unit):
                 self._unit_reduced(quorum_id, unit)
                 return []
@@ -370,6 +374,7 @@ class Replica(ReplicaState):
         # the job. The Grant then names the group as relieved (`_ends_with_job`).
         self.departure.is_relieved = self.departure.is_relieved or self.member in grant.relieved
         self._proposals.clear()
+        self.joining.tree_wait.note_grant(self.quorum, next_quorum)
         self.is_frozen = False
         self._enter(next_quorum)
         decided = replica_log.round_decided(
@@ -568,6 +573,7 @@ class Replica(ReplicaState):
         if self.is_frozen or self.is_settled:
             return []
         self.plan = self._plan(event.claims)
+        self.joining.tree_wait.note_plan(self.plan)
         self.units = self.plan.units
         self.learners = dict.fromkeys(self.plan.learners, CatchUpStage.ENTERED)
         if self.is_learner and self._is_below_minimum(self.quorum):
@@ -601,6 +607,11 @@ class Replica(ReplicaState):
             self._become_full_member()
         self._change_phase(Transition.STATE_TAKEN)
         return [Log("recovered", {"quorum": str(quorum_id), "step": self.step})]
+
+    def _transfers_ended(self, quorum_id: QuorumId) -> None:
+        """End the wait for a tree, unless a failure has come first (T1b)."""
+        if self.quorum is not None and quorum_id == self.quorum.id and not self.is_frozen:
+            self.joining.tree_wait.end()
 
     def _unit_reduced(self, quorum_id: QuorumId, unit: int) -> None:
         """Count the unit, unless the member has frozen or has moved on."""

@@ -82,6 +82,12 @@ class StateRecovered(msgspec.Struct, frozen=True, array_like=True, tag="recovere
     quorum_id: QuorumId
 
 
+class TransfersEnded(msgspec.Struct, frozen=True):
+    """This rank has passed the barrier after the transfers, so its script may begin a step."""
+
+    quorum_id: QuorumId
+
+
 class UnitReduced(msgspec.Struct, frozen=True, array_like=True, tag="reduced"):
     """This rank has all results of the step's next unit. `unit` is its number, counted from 0.
 
@@ -191,4 +197,13 @@ EventOfAnyRank = (
     | StepAside
 )
 # A ReplicaEvent is what a machine gets from its own process.
-ReplicaEvent = LinkUp | LinkDown | EventOfAnyRank | Applied | VoteEnded | TrainAlone | Returned
+ReplicaEvent = (
+    LinkUp
+    | LinkDown
+    | EventOfAnyRank
+    | Applied
+    | VoteEnded
+    | TrainAlone
+    | Returned
+    | TransfersEnded
+)

@@ -374,13 +374,15 @@ class ReplicaState:
 
     def _claim(self) -> Claim:
         """Return what this member tells the other members about itself in the barrier."""
+        # A member that wants to leave needs the joiners to get the state soon. So it lets no joiner
+        # run along, and all members pause for the transfer, which is faster. The joiners of an
+        # interrupted tree need that pause too, or what they have fetched would be outdated.
+        must_pause = self.departure.wants_to_leave or self.joining.tree_wait.is_on
         return Claim(
             self.lineage if self.holds_state else None,
             self.attempt,
             self.units,
-            # A member that wants to leave needs the joiners to get the state soon. So it lets no
-            # joiner run along, and all members pause for the transfer, which is faster.
-            runs_along=self.joining.runs_along and not self.departure.wants_to_leave,
+            runs_along=self.joining.runs_along and not must_pause,
             is_learner=self.is_learner,
             has_older_state=self.joining.has_older_state,
             min_replicas=self.min_replicas,
@@ -406,6 +408,7 @@ class ReplicaState:
             has_dropped=self.may_have_voted_without_state,
             newest=max(self._known_quorums, default=None),
             is_away=self._must_not_be_proposed,
+            waits_for_tree=self.joining.tree_wait.may_go_on and not self.departure.has_left,
         )
 
     def hello(self) -> Hello:
@@ -522,6 +525,7 @@ class ReplicaState:
         if self.quorum is not None:
             self._left_quorum = self.quorum.id
             out.append(Sever(self.quorum.id))
+        self.joining.tree_wait.end()
         self.quorum = None
         self.plan = None
         self.learners = {}

@@ -22,6 +22,7 @@ from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import LiveState
 from everstep.errors import RecoveryFailed, RemoteProtocolError, StepInterrupted, first_line
 from everstep.recovery import Arrival
+from everstep.recovery.arrival import Allocations
 from everstep.recovery.pieces import NotLent
 from everstep.recovery.relay import RelayedArrival
 
@@ -48,6 +49,8 @@ class Fetcher:
         self._transfers = transfers
         # The fetched state that waits to be applied, and the text to log about it then.
         self._fetched: tuple[dict[str, object], str] | None = None
+        # What has been fetched outlives a failure, so that the next try need not fetch it again.
+        self._allocations: Allocations = {}
         # Whether the latest fetch was for entering as a learner (running_along.py).
         self._runs_along = False
         self._retry_pause_s = RETRY_PAUSE_MIN_S
@@ -61,7 +64,7 @@ class Fetcher:
         move = self._catch_up.fetches.choose_primary(move)
         quorum_id = move.quorum.id
         self._runs_along = move.runs_along
-        # A failure may have kept an earlier state from being loaded. There may be no room for two.
+        # A failure may have kept an earlier state from being loaded. `_allocations` has its bytes.
         self._fetched = None
         try:
             if move.runs_along:
@@ -96,8 +99,15 @@ class Fetcher:
             self._load_fetched()
             runtime.feed(StateRecovered(quorum_id))
 
+    def release(self) -> None:
+        """Stop serving what was fetched, and let go of its memory."""
+        self._stop_serving()
+        self._fetched = None
+        self._allocations = {}
+
     def _fetch_as_learner(self, move: Recover) -> None:
         """Fetch what this group needs to enter as a learner. Keep it for `_load_fetched`."""
+        self._allocations = {}
         transfer = self._transfers.describe(move.lineage, self._transfers.rank, move.donors)
         try:
             self._fetched = self._catch_up.enter(move, transfer.donors[0], transfer.key)
@@ -121,9 +131,14 @@ class Fetcher:
         runtime.log.info("recovering step=%d from=%s", step, ",".join(donor_names.values()))
         is_in_place = self._may_overwrite(move)
         arrival = (
-            RelayedArrival(own_state, self._transfers.offer, in_place=is_in_place)
+            RelayedArrival(
+                own_state,
+                self._transfers.offer,
+                in_place=is_in_place,
+                allocations=self._allocations,
+            )
             if self._transfers.outgoing
-            else Arrival(own_state, in_place=is_in_place)
+            else Arrival(own_state, in_place=is_in_place, allocations=self._allocations)
         )
         fetch = self._catch_up.fetches.fetch(transfer, arrival)
         report = fetch.report
@@ -179,9 +194,8 @@ class Fetcher:
     def _load_fetched(self) -> None:
         assert self._fetched is not None
         state, summary = self._fetched
-        self._fetched = None
         # All joiners' ranks have their states by now, unless the quorum has failed.
-        self._stop_serving()
+        self.release()
         started_at = time.monotonic()
         self._state.load(state)
         if self._runs_along:

@@ -7,6 +7,7 @@ transport, and afterwards wait in the same barrier. A `rank` here is a quorum ra
 import time
 from collections.abc import Sequence
 
+from everstep.core.member.replica_events import TransfersEnded
 from everstep.core.recovery import RecoveryPlan
 from everstep.core.types import Lineage, Quorum
 from everstep.engine.joining.rank_claim import RankClaim
@@ -98,6 +99,8 @@ class QuorumTransfers:
         - If False, a Notice does not abort the barrier, so the barrier has a timeout.
         """
         self._runtime.process_group.meet(is_patient=self._runtime.view().config.proactive_recovery)
+        assert self.quorum is not None
+        self._runtime.feed(TransfersEnded(self.quorum.id))
 
 
 def ms_since(started_at: float) -> float:

@@ -118,6 +118,8 @@ class Recovery:
         self.transfers.withdraw()
         # A claim has a lineage only if this group has the state, or is to begin the job's history.
         if claim.lineage is not None:
+            # This group may have been a joiner until its donor died, and now needs the memory.
+            self.fetcher.release()
             # If the job resumes from a checkpoint, `ensure` reads that checkpoint now.
             self.held.ensure(claim.lineage)
             if not self.held.confirm_start_step(claim.lineage):

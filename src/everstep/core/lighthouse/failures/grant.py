@@ -3,7 +3,7 @@
 failure_rounds.py calls these functions once decision.py has counted the members' answers. Usually
 there are *survivors*, the members that go on. They become the next quorum, and get a Grant that
 says what becomes of the interrupted step. Every other member of the old quorum or of a proposal
-is *left out*.
+is *left out*. Only the joiners of an interrupted tree stay too (rule T1b).
 
 If nobody holds the training state and the history has provably committed no step, there is no
 Grant. `abandon_founding` then closes the round.
@@ -19,7 +19,9 @@ from everstep.core.messages import Effect, Grant, Send
 from everstep.core.types import Cause, Log, MemberId, OrderedSet, Quorum
 
 
-def close_round(state: JobState, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
+def close_round(
+    state: JobState, survivors: tuple[MemberId, ...], now: float, *, is_stopped: bool
+) -> list[Effect]:
     """Make the survivors the next quorum, and send them the decision."""
     assert state.suspicions.round is not None
     assert state.quorums.current is not None
@@ -34,7 +36,8 @@ def close_round(state: JobState, survivors: tuple[MemberId, ...], now: float) ->
     survivors = tuple(m for m in survivors if m not in state.suspicions.suspects)
     # The resolution says what becomes of the interrupted step.
     resolution = resolve([round_.reports[m] for m in survivors])
-    kept = OrderedSet(survivors)
+    joiners = [] if is_stopped else _joiners_that_stay(state, round_, survivors)
+    kept = OrderedSet([*survivors, *joiners])
     left_out = [m for m in old_and_proposed if m not in kept]
     new = state.quorums.go_on_with({m.id: m for m in old.members if m.id in kept})
     # For each suspect, the cause for which it was suspected.
@@ -75,6 +78,24 @@ def close_round(state: JobState, survivors: tuple[MemberId, ...], now: float) ->
     )
     out.append(changed)
     return out
+
+
+def _joiners_that_stay(
+    state: JobState, round_: OpenRound, survivors: tuple[MemberId, ...]
+) -> list[MemberId]:
+    """Return the members without state that go on with their transfers in the next quorum."""
+    if not all(round_.reports[member].waits_for_tree for member in survivors):
+        return []
+
+    def can_go_on(member: MemberId) -> bool:
+        report = round_.reports.get(member)
+        if report is None or not report.never_had_state or report.is_away:
+            return False
+        is_going = member in state.leaving or member in state.departed
+        is_well = state.roster.is_connected(member) and member not in state.suspicions.suspects
+        return is_well and not is_going
+
+    return list(filter(can_go_on, state.quorums.member_ids))
 
 
 def _leave_out(

@@ -1,0 +1,42 @@
+"""Tells whether a member still waits for a tree of transfers (rule T1b of docs/protocol.md).
+
+A failure round normally leaves the joiners out, since the members may be in the middle of a step.
+That step then outdates all that the joiners have fetched. With a thousand nodes and transfers of
+half an hour, this could happen again and again. But members that wait for a tree have begun no
+step. They say so in the round, and the lighthouse keeps the joiners in the next quorum.
+"""
+
+import dataclasses
+
+from everstep.core.recovery import RecoveryPlan
+from everstep.core.types import Quorum
+
+# After this many rounds that have removed nobody, the members make a step without the joiners. So a
+# joiner whose fetch always fails cannot stop the job.
+RETRIES_MAX = 5
+
+
+@dataclasses.dataclass
+class TreeWait:
+    """Lasts from the plan of a tree until the barrier after its transfers, through any failures."""
+
+    is_on: bool = False
+    _retries: int = 0
+
+    @property
+    def may_go_on(self) -> bool:
+        return self.is_on and self._retries < RETRIES_MAX
+
+    def note_plan(self, plan: RecoveryPlan) -> None:
+        if plan.is_tree:
+            self.is_on = True
+        elif not plan.source_of:
+            self.end()
+
+    def note_grant(self, old: Quorum, new: Quorum) -> None:
+        if self.is_on and len(new.members) == len(old.members):
+            self._retries += 1
+
+    def end(self) -> None:
+        self.is_on = False
+        self._retries = 0
