@@ -8,10 +8,11 @@ The server knows no protocol. Its handler gets each message, and decides what to
 """
 
 import contextlib
-import selectors
+import select
 import socket
 import threading
 from collections import deque
+from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
@@ -23,8 +24,6 @@ from everstep.net.gate import Gate
 # The limit for the partly received frames of all peers together, and for each peer's send queue.
 BUFFERED_BYTES_MAX = 256 * 1024 * 1024
 _READ_BYTES = 64 * 1024
-# This marks the socket of `serve_until_readable` in the selector.
-_STOP = object()
 
 _MessageT = TypeVar("_MessageT")
 _MessageT_contra = TypeVar("_MessageT_contra", contravariant=True)
@@ -42,6 +41,8 @@ class Connection:
     unsent: deque[memoryview] = field(default_factory=deque)
     # This is the error that has ended the connection, for people to read.
     why_closed: str = ""
+    # The server waits for these events of the socket.
+    events: int = select.EPOLLIN
 
 
 class Handler(Protocol[_MessageT_contra]):
@@ -79,35 +80,44 @@ class FrameServer(Generic[_MessageT]):
         self._buffered_bytes_max = buffered_bytes_max
         # The total length of `received` over all connections.
         self._incomplete_bytes = 0
-        self._is_stopped = False
+        self._by_fd: dict[int, Connection] = {}
         # The lock guards the connections' queues, and keeps a socket open while it is written to.
         # It is never held while the handler runs.
         self._send_lock = threading.Lock()
-        self._selector = selectors.DefaultSelector()
-        self._selector.register(gate, selectors.EVENT_READ)
+        # A store serves a connection from every group at each change of the quorum. The module
+        # `selectors` would add noticeably to the cost of each.
+        self._epoll = select.epoll()
+        self._epoll.register(gate, select.EPOLLIN)
 
     def serve_until_readable(self, stop: socket.socket) -> None:
         """Serve until another thread writes to the other end of `stop`, or closes it."""
-        self._selector.register(stop, selectors.EVENT_READ, _STOP)
-        while not self._is_stopped:
-            self.poll(None)
+        self._epoll.register(stop, select.EPOLLIN)
+        while stop.fileno() not in self._serve_ready(None):
+            pass
 
     def poll(self, timeout_s: float | None) -> None:
         """Wait up to `timeout_s` for something to do, and do it. None means no limit."""
+        self._serve_ready(None if timeout_s is None else max(0.0, timeout_s))
+
+    def _serve_ready(self, timeout_s: float | None) -> Container[int]:
+        """Do as `poll`, and return the descriptors that were ready."""
         # Wake up in time for the gate's next deadline, such as the timeout of a handshake.
         gate_timeout_s = self._gate.next_s() if self._gate is not None else None
-        limits = [limit for limit in (timeout_s, gate_timeout_s) if limit is not None]
-        for key, events in self._selector.select(min(limits, default=None)):
-            if key.data is _STOP:
-                self._is_stopped = True
-            elif key.data in self.connections:
-                self._handle_events(key.data, events)
-        if self._gate is None:
-            return
-        # The loop above skips the gate's events. The gate is served here, after every wake-up.
-        for sock, about in self._gate.admit():
-            connection = Connection(sock, about)
-            self._selector.register(sock, selectors.EVENT_READ, connection)
+        if gate_timeout_s is not None and (timeout_s is None or gate_timeout_s < timeout_s):
+            timeout_s = gate_timeout_s
+        ready = dict(self._epoll.poll(timeout_s))
+        for fd, events in ready.items():
+            if connection := self._by_fd.get(fd):
+                self._handle_events(connection, events)
+        gate = self._gate
+        if gate is not None and (gate.fileno() in ready or gate_timeout_s is not None):
+            self._admit(gate)
+        return ready
+
+    def _admit(self, gate: Gate) -> None:
+        for sock, about in gate.admit():
+            connection = self._by_fd[sock.fileno()] = Connection(sock, about)
+            self._epoll.register(sock, select.EPOLLIN)
             self.connections.add(connection)
             self._handler.on_connect(connection)
 
@@ -145,7 +155,8 @@ class FrameServer(Generic[_MessageT]):
             if connection not in self.connections:
                 return
             self.connections.remove(connection)
-            self._selector.unregister(connection.sock)
+            del self._by_fd[connection.sock.fileno()]
+            self._unregister(connection.sock)
             connection.sock.close()
         self._incomplete_bytes -= len(connection.received)
         self._handler.on_disconnect(connection)
@@ -162,21 +173,27 @@ class FrameServer(Generic[_MessageT]):
         gate = self._gate
         if gate is not None:
             self._gate = None
-            self._selector.unregister(gate)
+            self._unregister(gate)
             gate.close()
 
     def close(self) -> None:
         for connection in tuple(self.connections):
             self.disconnect(connection)
         self.close_gate()
-        self._selector.close()
+        self._epoll.close()
+
+    def _unregister(self, endpoint: socket.socket | Gate) -> None:
+        # In a forked child, fork_guard.py has put another file in the socket's place.
+        with contextlib.suppress(OSError):
+            self._epoll.unregister(endpoint)
 
     def _handle_events(self, connection: Connection, events: int) -> None:
         try:
-            if events & selectors.EVENT_WRITE:
+            if events & select.EPOLLOUT:
                 with self._send_lock:
                     self._flush(connection)
-            if events & selectors.EVENT_READ:
+            # A read also finds out about an error or a hang-up.
+            if events & ~select.EPOLLOUT:
                 self._read(connection)
         except BlockingIOError:
             return
@@ -193,7 +210,7 @@ class FrameServer(Generic[_MessageT]):
             raise IllegalFrame("too many frames are incomplete")
         connection.received += data
         self._incomplete_bytes += len(data)
-        while connection in self.connections:
+        while connection.received and connection in self.connections:
             length_before = len(connection.received)
             message = take_message(connection.received, self._decoder, self._frame_bytes_max)
             if message is None:
@@ -209,9 +226,10 @@ class FrameServer(Generic[_MessageT]):
                 rest = connection.unsent.popleft()[sent:]
                 if rest:
                     connection.unsent.appendleft(rest)
-        wanted_events = selectors.EVENT_READ | (selectors.EVENT_WRITE if connection.unsent else 0)
-        if self._selector.get_key(connection.sock).events != wanted_events:
-            self._selector.modify(connection.sock, wanted_events, connection)
+        wanted_events = select.EPOLLIN | (select.EPOLLOUT if connection.unsent else 0)
+        if connection.events != wanted_events:
+            self._epoll.modify(connection.sock, wanted_events)
+            connection.events = wanted_events
 
 
 def _shut_down(connection: Connection) -> None:

@@ -76,6 +76,8 @@ class Gate:
         self._paused_until: float | None = None
         self._epoll = select.epoll()
         listener.setblocking(False)
+        # Connections inherit this option.
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._epoll.register(listener, select.EPOLLIN)
 
     def fileno(self) -> int:
@@ -101,16 +103,17 @@ class Gate:
         """
         now = time.monotonic()
         # Drop the connections whose handshake has timed out. They are the oldest, and come first.
-        for connection in tuple(self._pending.values()):
-            if now < connection.accepted_at + HANDSHAKE_S:
-                break
-            self._drop(connection)
-        self._accept(now)
-        for fd, _ in self._epoll.poll(0):
+        while (oldest := self._oldest_pending()) and now >= oldest.accepted_at + HANDSHAKE_S:
+            self._drop(oldest)
+        ready = dict(self._epoll.poll(0, PENDING_MAX + 1))
+        for fd in ready:
             readable = self._pending.get(fd)
             if readable is not None and (about := self._read_hello(readable)) is not None:
                 self._grace_s = GRACE_S
                 yield readable.sock, about
+        # New connections come last, so that none replaces a caller whose hello has arrived.
+        if self._listener.fileno() in ready or self._paused_until is not None:
+            self._accept(time.monotonic())
 
     def close(self) -> None:
         for connection in tuple(self._pending.values()):
@@ -154,7 +157,6 @@ class Gate:
         sock.setblocking(False)
         connection = _PendingConnection(sock, now, secrets.token_bytes(NONCE_BYTES))
         try:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.send(connection.nonce)
         except OSError:
             sock.close()

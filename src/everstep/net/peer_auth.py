@@ -71,7 +71,7 @@ def sign(secret: bytes, *parts: bytes) -> bytes:
 
     Each part is prefixed with its length, so ("ab", "c") is not the same as ("a", "bc").
     """
-    message = b"".join(len(part).to_bytes(8, "little") + part for part in parts)
+    message = b"".join([len(part).to_bytes(8, "little") + part for part in parts])
     return hmac.digest(secret, message, hashlib.sha256)
 
 
