@@ -5,9 +5,11 @@ time (the link's part: it aborts). They are forked from a server that has import
 """
 
 import faulthandler
+import gc
 import os
 import queue
 import signal
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -33,6 +35,7 @@ from everstep.errors import PeerLost
 from tests.kit.forks import Forked
 
 DEADLINE_S = 20.0
+_SO_MAX_PACING_RATE = 47
 
 
 @dataclass(frozen=True)
@@ -166,6 +169,8 @@ def _serve(pipe: Connection) -> None:
     faulthandler.register(signal.SIGUSR1)  # shows where a member is that does not answer
     # OpenMP's threads spin for milliseconds after each loop: more than half of all CPU time of a storm.
     torch.set_num_threads(1)
+    # Many scripts do this. A group must be freed without the collector.
+    gc.disable()
     state = _State()
     orders: queue.SimpleQueue[tuple[int, str, tuple[Any, ...]]] = queue.SimpleQueue()
     sending = threading.Lock()
@@ -220,6 +225,21 @@ def _all_to_all(state: _State) -> list[int]:
     received = torch.empty_like(sent)
     state.pg.all_to_all(received, sent, None).wait()
     return received.tolist()
+
+
+def _configure_and_connect(state: _State, *arguments: Any) -> None:
+    _configure(state, *arguments)
+    assert _all_to_all(state) == list(range(state.pg.size))
+
+
+def _broadcast_slowly(state: _State, length: int) -> int:
+    """Send ones from rank 0 over a link that needs a second for them, and return their sum."""
+    for opened in find_sockets(lambda ends: ends.remote is not None):
+        with suppress(OSError), socket.socket(fileno=os.dup(opened.fd)) as connection:
+            connection.setsockopt(socket.SOL_SOCKET, _SO_MAX_PACING_RATE, length)
+    tensor = torch.full((length,), state.pg.rank == 0)
+    state.pg.broadcast(tensor, 0).wait()
+    return int(tensor.sum())
 
 
 def _connections(state: _State) -> int:
@@ -323,7 +343,7 @@ def _load_data(state: _State) -> list[float]:
 
 
 def _stop_before_connecting(
-    state: _State, seq: int, rank: int, size: int, store: str, host: str
+    state: _State, seq: int, rank: int, size: int, store: str, host: str, is_introduced: bool
 ) -> None:
     """Takes part in building a group up to the point where its peers wait for its connection, and stops there."""
     client = connect_store(host_and_port(store), lambda: False)
@@ -334,6 +354,10 @@ def _stop_before_connecting(
     wires.connect({r: msgspec.msgpack.decode(it, type=VotePort) for r, it in enumerate(ports)})
     if size > 3:
         wires.exchange("lazy Gloo", [1])
+    if not is_introduced:
+        # The member before this one has made its Gloo group when it sends its introduction.
+        wait(wires.incoming[:1])
+        os.kill(os.getpid(), signal.SIGSTOP)
 
     def meet_and_stop(mine: bytes) -> list[bytes]:
         said = msgspec.msgpack.encode((f"{host}:1", mine, b""))
@@ -348,6 +372,9 @@ ORDERS: dict[str, Callable[..., Any]] = {
     "configure": _configure,
     "allreduce": _allreduce,
     "all_to_all": _all_to_all,
+    "broadcast_slowly": _broadcast_slowly,
+    "vote": lambda state: state.pg.wires.exchange("a vote", ()),
+    "configure_and_connect": _configure_and_connect,
     "connections": _connections,
     "reduce_many": _reduce_many,
     "reduce_in_threads": _reduce_in_threads,

@@ -8,6 +8,7 @@ import signal
 import sys
 import time
 from contextlib import ExitStack, suppress
+from multiprocessing.connection import wait
 
 from everstep.collectives.store import HostedStore
 from tests.collectives.members import Member, Outcome, outcomes_in_any_order
@@ -56,6 +57,48 @@ def storm(seconds: float, seed: int) -> list[float]:
             group += [_join(stack) for _ in victims]
             rng.shuffle(group)
     return took
+
+
+def storm_of_builds(rounds: int, seed: int, size: int = 6) -> list[tuple[int, int]]:
+    """Kill a member at any instant of a build, or while all connect for their first all-to-all.
+
+    Return how many descriptors and threads each survivor has gained.
+    """
+    rng = random.Random(seed)
+    with ExitStack() as stack:
+        store = stack.enter_context(HostedStore()).address
+        survivors = [_join(stack) for _ in range(size - 1)]
+        # The first build opens a descriptor that the process keeps.
+        for member in survivors:
+            member.do("configure", 0, 0, 1, store)
+        before = [m.do("census") for m in survivors]
+        took_s = 0.0
+        for seq in range(1, rounds + 1):
+            victim = _join(stack)
+            group = rng.sample([*survivors, victim], size)
+            began_at = time.monotonic()
+            orders = {
+                m: m.begin("configure_and_connect", seq, rank, size, store, TIMEOUT_S)
+                for rank, m in enumerate(group)
+            }
+            # Some builds are left alone, to learn how long one takes on this machine.
+            if seq % 5 == 1:
+                _all_went_on(group, list(orders.values()), f"seed {seed} quorum {seq}", [])
+                took_s = time.monotonic() - began_at
+                victim.close()
+                continue
+            wait([victim.pipe], rng.uniform(0, took_s))
+            victim.signal(rng.choice((signal.SIGKILL, signal.SIGKILL, signal.SIGSTOP)))
+            for member in survivors:
+                wait([member.pipe], rng.choice((0.0, 0.002, 0.05)))
+                member.do("abort", seq)
+            for outcome in _outcomes(survivors, [orders[m] for m in survivors]):
+                assert outcome.error in ("", *INTERRUPTED), (seed, seq, outcome)
+            victim.close()
+        for member in survivors:
+            member.do("close")
+        after = [m.do("census") for m in survivors]
+    return [(now[0] - then[0], now[1] - then[1]) for then, now in zip(before, after, strict=True)]
 
 
 def _outcomes(group: list[Member], orders: list[int]) -> list[Outcome]:

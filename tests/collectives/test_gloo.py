@@ -165,6 +165,25 @@ def test_every_survivor_names_a_killed_peer_by_its_rank_without_any_abort(
         assert again.took_s < ABORT_BOUND_S
 
 
+def test_a_death_that_a_vote_finds_ends_the_allreduce_of_a_distant_member(store: str) -> None:
+    with members(8) as group:
+        configure(group, 1, store)
+        # Rank 5 has a connection to rank 1, but none to rank 0.
+        reducing = group[5].begin("allreduce", [1.0])
+        group[0].kill()
+        assert group[1].outcome(group[1].begin("vote")).peer == 0
+        assert "closed its connection" in group[5].outcome(reducing).message
+
+
+def test_what_a_member_has_sent_before_it_closed_arrives_over_a_slow_link(store: str) -> None:
+    length = 2_000_000
+    with members(2) as group:
+        configure(group, 1, store)
+        group[0].begin("broadcast_slowly", length)
+        group[0].begin("close")
+        assert group[1].do("broadcast_slowly", length) == length
+
+
 def test_a_build_waiting_for_a_member_that_never_comes_is_aborted(store: str) -> None:
     with members(2) as group:
         waiting = [m.begin("configure", 1, rank, 3, store) for rank, m in enumerate(group)]
@@ -184,7 +203,7 @@ def test_a_build_waiting_for_the_connection_of_a_stopped_member_is_aborted_and_l
             configure([member], 1, store)
         before = [m.do("census") for m in group[:-1]]
         # The higher address opens the connection, so that the others wait for it.
-        group[-1].begin("stop_before_connecting", 2, count - 1, count, store, "127.0.0.2")
+        group[-1].begin("stop_before_connecting", 2, count - 1, count, store, "127.0.0.2", True)
         waiting = [
             m.begin("configure", 2, rank, count, store, 600.0) for rank, m in enumerate(group[:-1])
         ]
@@ -195,6 +214,21 @@ def test_a_build_waiting_for_the_connection_of_a_stopped_member_is_aborted_and_l
         )
         wait_until(
             lambda: is_within(before, [m.do("census") for m in group[:-1]]),
+            what="all of the build is gone",
+        )
+
+
+def test_a_death_during_the_introductions_ends_every_build_and_leaves_nothing(store: str) -> None:
+    with members(5) as (*survivors, victim):
+        configure(survivors, 0, store)
+        before = [m.do("census") for m in survivors]
+        victim.begin("stop_before_connecting", 1, 4, 5, store, "127.0.0.2", False)
+        built = [m.begin("configure", 1, rank, 5, store, 600.0) for rank, m in enumerate(survivors)]
+        wait_until(lambda: _state_of(victim.pid) == "T", what="the last member stops")
+        victim.kill()
+        assert {m.outcome(n).error for m, n in zip(survivors, built, strict=True)} == {"PeerLost"}
+        wait_until(
+            lambda: is_within(before, [m.do("census") for m in survivors]),
             what="all of the build is gone",
         )
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.collectives.storm import GOES_ON_WITHIN_S, storm
+from tests.collectives.storm import GOES_ON_WITHIN_S, storm, storm_of_builds
 
 
 @pytest.mark.soak
@@ -11,3 +11,10 @@ def test_survivors_of_random_kills_and_aborts_are_in_a_group_again_soon(seed: in
     took = storm(120.0, seed)
     assert len(took) > 100
     assert max(took) < GOES_ON_WITHIN_S
+
+
+@pytest.mark.soak
+def test_deaths_while_members_connect_end_no_survivor_and_leak_nothing() -> None:
+    for descriptors, threads in storm_of_builds(rounds=80, seed=1):
+        assert descriptors <= 0
+        assert threads <= 0

@@ -244,9 +244,10 @@ class GlooGroup(QuorumGroup[GlooWork]):
         # A group without wires has one member, and so no connections.
         if self.is_condemned or self.wires is None:
             return
-        is_lost = self._sockets.has_lost_connection(
-            has_lost_wire=self.wires.has_closed_connection()
-        )
+        # In a full mesh, Gloo's own connections show every death. They are the better witness,
+        # since they end only after the last bytes of a member that has finished and left.
+        has_lost_wire = not self._is_full_mesh and self.wires.has_closed_connection()
+        is_lost = self._sockets.has_lost_connection(has_lost_wire=has_lost_wire)
         if is_lost or self.wires.reported_losses():
             rank = self.wires.who_left()
             self.wires.pass_on_loss(rank)

@@ -86,13 +86,9 @@ class QuorumGroup(ABC, Generic[WorkT]):
         raised twice keeps the frames of its first traceback alive.
         """
         failure = self._failure
-        if isinstance(failure, PeerLost):
-            return PeerLost(str(failure), failure.peer)
-        if failure is None or isinstance(failure, StepInterrupted):
-            return StepInterrupted(
-                str(failure or f"quorum {self.membership.quorum_id} is not built")
-            )
-        return failure
+        if failure is None:
+            return StepInterrupted(f"quorum {self.membership.quorum_id} is not built")
+        return _without_frames(failure) if isinstance(failure, StepInterrupted) else failure
 
     def condemn(self, failure: Exception | None = None) -> None:
         """Refuse new operations, and make a build stop at its next check of `is_condemned`.
@@ -154,7 +150,9 @@ class QuorumGroup(ABC, Generic[WorkT]):
         try:
             self._build()
         except StepInterrupted as error:
-            self._failure = self._failure or error
+            # The traceback would keep torch's objects, with their threads and sockets, until the
+            # garbage collector frees them, perhaps in a forked child.
+            self._failure = self._failure or _without_frames(error)
         except RuntimeError as error:
             # torch raises this type, whatever went wrong.
             self._failure = self._failure or self._to_peer_lost(str(error))
@@ -203,3 +201,10 @@ class QuorumGroup(ABC, Generic[WorkT]):
     def _raise_if_condemned(self) -> None:
         if self.is_condemned:
             raise StepInterrupted(f"quorum {self.membership.quorum_id} was aborted")
+
+
+def _without_frames(error: StepInterrupted) -> StepInterrupted:
+    """Return a copy of the error that has no traceback and no context."""
+    if isinstance(error, PeerLost):
+        return PeerLost(str(error), error.peer)
+    return StepInterrupted(str(error))

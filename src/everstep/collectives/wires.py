@@ -420,6 +420,8 @@ class Wires:
     def _connection_error(self, peer: int, error: OSError) -> StepInterrupted:
         """Return PeerLost for a failed connection. After our own `sever`, raise StepInterrupted."""
         self.check()
+        # Other members may have got through this exchange, and wait in the next reduction.
+        self.pass_on_loss(peer)
         return PeerLost(
             f"quorum {self.membership.quorum_id}: the vote's connection failed: {error}", peer
         )
