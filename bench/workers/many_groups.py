@@ -84,8 +84,10 @@ class Servers:
             return self._closed_bytes[thread] + sum(sum(sent_and_received(it)) for it in still_open)
 
 
-def train(job: Job, group: int, lighthouse: str, results: Connection) -> None:
+def train(job: Job, group: int, lighthouse: str, results: Connection, begin: Connection) -> None:
     """Train, and send the Counts by step before the process ends or is killed."""
+    # Groups that began at once would take the processor from the parent that forks the others.
+    begin.poll(PATIENCE_S)
     torch.set_num_threads(1)
     logging.getLogger("everstep").setLevel(logging.ERROR)
     servers = Servers()
@@ -125,14 +127,16 @@ def run(job: Job) -> dict[int, list[Counts]]:
     context = multiprocessing.get_context("fork")
     by_step = collections.defaultdict(list)
     started = []
-    with patient_lighthouse() as (address, _):
+    begin, starter = context.Pipe(duplex=False)
+    with begin, starter, patient_lighthouse() as (address, _):
         try:
             for group in range(job.groups):
                 reader, writer = context.Pipe(duplex=False)
-                process = context.Process(target=train, args=(job, group, address, writer))
+                process = context.Process(target=train, args=(job, group, address, writer, begin))
                 process.start()
                 writer.close()
                 started.append((process, reader))
+            starter.send(None)
             for _, reader in started:
                 if not reader.poll(PATIENCE_S):
                     raise TimeoutError(f"the job of {job.groups} groups has not ended")

@@ -88,6 +88,18 @@ def test_a_member_that_wants_impossible_ranks_is_dropped_and_the_store_serves_on
         assert client.gather("key", 0, 1, b"value", DEADLINE_S) == [b"value"]
 
 
+def test_a_crowd_of_slow_callers_do_not_replace_each_other() -> None:
+    with HostedStore() as store, contextlib.ExitStack() as stack:
+        first = stack.enter_context(contextlib.closing(client_of(store)))
+        first.bring("key", 0, 129, b"value", DEADLINE_S)
+        assert len(first.missing("key", DEADLINE_S)) == 128
+        crowd = [socket.create_connection(host_and_port(store.address)) for _ in range(128)]
+        for caller in crowd:
+            assert stack.enter_context(caller).recv(1024)
+        with pytest.raises(BlockingIOError):
+            crowd[0].recv(1, socket.MSG_DONTWAIT)
+
+
 def listeners(port: int) -> list[Ends]:
     found = [
         ends_of(sock)

@@ -156,6 +156,7 @@ class _Gatherings:
     """The store's side of the protocol. `server` calls the `on_` methods, on the store's thread."""
 
     def __init__(self, gate: Gate) -> None:
+        self._gate = gate
         self.server = FrameServer(gate, self, _request_decoder, REQUEST_BYTES_MAX)
         self._gatherings: dict[str, _Gathering] = {}
         # Maps every open connection to the keys of the gatherings in which it waits.
@@ -228,6 +229,8 @@ class _Gatherings:
             if len(self._gatherings) >= GATHERINGS_MAX:
                 raise IllegalFrame("too many gatherings are open")
             gathering = self._gatherings[request.key] = _Gathering(request.size)
+            # The other members are all calling now, and must not replace each other at the gate.
+            self._gate.pending_max = max(self._gate.pending_max, request.size)
         if gathering.size != request.size or request.rank in gathering.values:
             raise IllegalFrame("the rank or the size contradicts another member's")
         self._held_bytes += len(request.value)
@@ -446,7 +449,7 @@ def connect_store(
     badge = Badge(secret=token, purpose=PURPOSE, about=key_prefix.encode())
     try:
         call = Call(address, badge)
-        # `complete` waits for the handshake, and calls `check` every few milliseconds meanwhile.
+        # `complete` waits for the handshake, and calls `check` meanwhile.
         sock = complete(call, time.monotonic() + CONNECT_TIMEOUT_S, check)
         return StoreClient(sock, token)
     except socket.gaierror as error:

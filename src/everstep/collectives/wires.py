@@ -34,15 +34,13 @@ import msgspec
 from everstep.collectives.membership import Membership
 from everstep.core.types import LocalProtocolError
 from everstep.errors import OperationsDiffer, PeerLost, StepInterrupted
-from everstep.net.call import Call, wait_for
+from everstep.net.call import Call, check_interval_s, wait_for
 from everstep.net.gate import Gate
 from everstep.net.peer_auth import Badge, NotProven, seal, unseal
 
 CONNECT_TIMEOUT_S = 10.0
 # `who_left` has to wait, since the kernel closes a dead process's connections one by one.
 _WHO_LEFT_TIMEOUT_MS = 10
-# The interval at which `connect` checks whether the wires have been severed.
-_POLL_INTERVAL_S = 0.005
 # What `fileno()` returns for a socket that this process has closed.
 _CLOSED_FD = -1
 _BACKLOG = 1024
@@ -217,7 +215,7 @@ class Wires:
         badge = Badge(secret=me.token + self._own_port.secret, purpose=_PURPOSE)
         gate = Gate(listener, badge, hop_by_name.__contains__)
         calls: dict[int, Call] = {}
-        deadline = time.monotonic() + CONNECT_TIMEOUT_S
+        began_at = time.monotonic()
         self._connecting = [gate]
         try:
             for hop in range(self.hops):
@@ -225,7 +223,7 @@ class Wires:
             waiting = dict(calls)
             self._connecting += calls.values()
             while waiting or None in self.incoming:
-                wait_for([gate, *waiting.values()], _POLL_INTERVAL_S)
+                wait_for([gate, *waiting.values()], check_interval_s(began_at))
                 self.check()
                 for sock, name in gate.admit():
                     _set_blocking_with_timeout(sock, me.timeout_s)
@@ -233,7 +231,7 @@ class Wires:
                 waiting = {
                     k: call for k, call in waiting.items() if not self._is_connected(k, call)
                 }
-                if time.monotonic() >= deadline:
+                if time.monotonic() >= began_at + CONNECT_TIMEOUT_S:
                     raise self._timeout_error(waiting)
         finally:
             gate.close()

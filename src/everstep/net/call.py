@@ -32,8 +32,9 @@ from everstep.net.peer_auth import (
 # Each pause between two tries is longer than the last by BACKOFF_STEP_S.
 TRIES_MAX = 16
 BACKOFF_STEP_S = 0.02
-# The interval at which `complete` calls its `check`.
+# The bounds of `check_interval_s`.
 CHECK_INTERVAL_S = 0.005
+CHECK_INTERVAL_MAX_S = 0.1
 
 
 class Call:
@@ -153,19 +154,29 @@ def complete(
 ) -> socket.socket:
     """Wait until the call is authenticated, and return its socket, which does not block.
 
-    Raise OSError if the call fails, and TimeoutError at `deadline`. `check` is called every few
-    milliseconds, and may raise an exception to end the wait.
+    Raise OSError if the call fails, and TimeoutError at `deadline`. `check` is called repeatedly,
+    and may raise an exception to end the wait.
     """
+    began_at = time.monotonic()
     try:
         while not call.advance():
             check()
             if time.monotonic() >= deadline:
                 raise TimeoutError("no answer in time")
-            wait_for([call], CHECK_INTERVAL_S)
+            wait_for([call], check_interval_s(began_at))
     except BaseException:
         call.close()
         raise
     return call.sock
+
+
+def check_interval_s(began_at: float) -> float:
+    """Return how long a wait for a handshake may sleep before it looks for an abort.
+
+    The interval grows, so that many callers do not take the processor from a listener that is busy.
+    """
+    waited_s = time.monotonic() - began_at
+    return min(max(CHECK_INTERVAL_S, waited_s / 4), CHECK_INTERVAL_MAX_S)
 
 
 def wait_for(endpoints: Sequence[Call | Gate], timeout_s: float) -> bool:

@@ -57,7 +57,8 @@ class Gate:
 
     Call `admit` when `fileno()` is readable, or after `next_s()` seconds. `accepts` is called with
     each authenticated caller's `about`, and returns False to refuse it. `badge` holds the secret
-    from which the proofs are computed. The gate owns `listener`.
+    from which the proofs are computed. The gate owns `listener`. A server at which more than
+    PENDING_MAX real callers arrive at once must raise `pending_max`, or they replace each other.
     """
 
     def __init__(
@@ -66,6 +67,7 @@ class Gate:
         badge: Badge,
         accepts: Callable[[bytes], bool] = lambda _: True,
     ):
+        self.pending_max = PENDING_MAX
         self._listener = listener
         self._badge = badge
         self._accepts = accepts
@@ -105,7 +107,7 @@ class Gate:
         # Drop the connections whose handshake has timed out. They are the oldest, and come first.
         while (oldest := self._oldest_pending()) and now >= oldest.accepted_at + HANDSHAKE_S:
             self._drop(oldest)
-        ready = dict(self._epoll.poll(0, PENDING_MAX + 1))
+        ready = dict(self._epoll.poll(0, len(self._pending) + 1))
         for fd in ready:
             readable = self._pending.get(fd)
             if readable is not None and (about := self._read_hello(readable)) is not None:
@@ -128,8 +130,8 @@ class Gate:
         """Accept the connections that wait, as far as there is room for them."""
         pause_until = None
         for _ in range(PENDING_MAX):
-            # If PENDING_MAX connections are pending, the new one replaces the oldest.
-            oldest = self._oldest_pending() if len(self._pending) >= PENDING_MAX else None
+            # If all places are taken, the new one replaces the oldest.
+            oldest = self._oldest_pending() if len(self._pending) >= self.pending_max else None
             if oldest is not None and now < oldest.accepted_at + self._grace_s:
                 pause_until = oldest.accepted_at + self._grace_s
                 break
