@@ -51,6 +51,8 @@ def misfits(source):
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
 def test_each_call_of_torch_fits_its_signature(file):
+    if file.name == "numa.py":
+        pytest.importorskip("torch.numa", reason="this torch cannot bind, as numa.py expects")
     assert misfits(file.read_text()) == []
 
 
