@@ -17,6 +17,7 @@ time. Either option may be given without numbers, which leaves that part out.
 import argparse
 import json
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -27,11 +28,12 @@ sys.path.insert(0, str(Path(__file__).parent))
 from workers import made_up_nodes, many_groups
 
 
-def print_table(rows: list[dict[str, Any]]) -> None:
-    if rows:
-        for cells in (rows[0].keys(), *(row.values() for row in rows)):
-            print("".join(f"{cell:>16}" for cell in cells))
-        print()
+def print_table(rows: Iterable[dict[str, Any]]) -> None:
+    """Print each row as soon as it is measured, since a large job takes minutes."""
+    for number, row in enumerate(rows):
+        if number == 0:
+            print("\n" + "".join(f"{name:>16}" for name in row))
+        print("".join(f"{cell:>16}" for cell in row.values()), flush=True)
 
 
 def main() -> None:
@@ -51,12 +53,12 @@ def main() -> None:
     if options.transfer_s <= 0 or options.ranks < 1:
         parser.error("--transfer-s and --ranks must be positive")
     raise_descriptor_limit()
-    real = [many_groups.measure(groups, options.transfer_s) for groups in options.groups]
-    made_up = [
+    real = (many_groups.measure(groups, options.transfer_s) for groups in options.groups)
+    made_up = (
         row for nodes in options.nodes for row in made_up_nodes.measure(nodes, options.ranks)
-    ]
+    )
     if options.json:
-        print(json.dumps({"benchmark": "scale", "groups": real, "nodes": made_up}))
+        print(json.dumps({"benchmark": "scale", "groups": list(real), "nodes": list(made_up)}))
     else:
         print_table(real)
         print_table(made_up)
