@@ -126,3 +126,34 @@ def test_where_not_all_groups_have_room_those_in_trouble_are_shown() -> None:
     shown = seen(job(*(member(str(number)) for number in range(12))), died("12"), rows_max=2)
     assert [group["name"] for group in shown["groups"]] == ["0", "12"]
     assert shown["known"] == 13
+
+
+def joined(name: str, at: float) -> JobEvent:
+    return JobEvent(kind=EventKind.QUORUM_CHANGED, at=at, joined=(f"{name}#1",))
+
+
+def test_a_job_whose_group_was_replaced_under_another_name_is_at_full_strength() -> None:
+    shown = seen(job(member("a"), member("c")), died("b"), joined("c", 98.0))
+    assert (shown["headline"], shown["training"], shown["wanted"]) == ("TRAINING", 2, 2)
+    assert [incident["group"] for incident in shown["incidents"]] == ["b"]
+
+
+def test_many_replacements_leave_as_many_rows_as_the_job_has_groups() -> None:
+    events = []
+    for number in range(90):
+        kind = EventKind.MEMBER_LEFT if number % 2 else EventKind.MEMBER_FAILED
+        events.append(JobEvent(kind=kind, at=number + 0.1, replica_id=str(number)))
+        events.append(joined(str(number + 1), number + 0.2))
+    shown = seen(job(member("a"), member("90")), *events)
+    assert {row["name"] for row in shown["groups"]} == {"a", "90"}
+
+
+def test_a_group_that_was_added_before_a_failure_or_that_returns_replaces_nobody() -> None:
+    status = job(member("a"), member("c"))
+    assert seen(status, joined("c", 96.0), died("b"))["wanted"] == 3
+    assert seen(status, died("b"), died("c"), joined("c", 98.0))["wanted"] == 3
+
+
+def test_an_announced_group_that_comes_late_replaces_nobody() -> None:
+    shown = seen(job(member("a"), member("c"), expected_groups=3), died("b"), joined("c", 98.0))
+    assert [row["name"] for row in shown["groups"]] == ["a", "b", "c"]

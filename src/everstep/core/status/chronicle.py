@@ -9,6 +9,7 @@ In a job without replica groups, all workers count as one group whose name is ""
 
 import collections
 import enum
+from collections.abc import Collection
 
 import msgspec
 
@@ -62,6 +63,10 @@ _STATE_AFTER = {
 }
 # A group in one of these states has dropped out of the training.
 _GONE_STATES = (GroupState.FAILED, GroupState.RESTARTING, GroupState.LEFT, GroupState.SILENT)
+# Nobody is known to start a group in one of these states again, so another may take its place.
+_REPLACEABLE_STATES = (GroupState.FAILED, GroupState.LEFT)
+# A group that has only ever been in these states is new to the job.
+_ARRIVING_STATES = (GroupState.STARTING, GroupState.WAITING, GroupState.RECOVERING)
 
 
 class GroupRecord(msgspec.Struct):
@@ -151,6 +156,8 @@ class Chronicle:
         self.incidents: collections.deque[Incident] = collections.deque(maxlen=INCIDENTS_MAX)
         # These are the incidents of the groups that are not back yet.
         self._open_incidents: dict[str, Incident] = {}
+        # The times at which new groups have begun to train, since the last `forget_replaced`.
+        self._arrivals: collections.deque[float] = collections.deque(maxlen=GROUPS_MAX)
         # The time of the first event. This lighthouse knows nothing of earlier incidents.
         self.began_at = 0.0
         self.resumed: Resumed | None = None
@@ -205,6 +212,28 @@ class Chronicle:
                 if state in (GroupState.TRAINING, GroupState.RUNNING):
                     self._note_return(name, at)
 
+    def forget_replaced(self, announced: int, needed: Collection[str]) -> None:
+        """Forget one group that is gone for each new group that has begun to train after it.
+
+        Up to the `announced` number of groups, a new one fills a place of its own. The groups in
+        `needed` are never forgotten, and neither are the incidents.
+        """
+        groups = [record for record in self.groups.values() if record.name]
+        surplus = len(groups) - announced
+        gone = [r for r in groups if r.state in _REPLACEABLE_STATES and r.name not in needed]
+        # Failed groups are replaced first, since the job does not miss those that have left.
+        gone.sort(key=lambda record: (record.state is GroupState.LEFT, record.since))
+        for arrived_at in self._arrivals:
+            if surplus <= 0:
+                break
+            replaced = next((record for record in gone if record.since <= arrived_at), None)
+            if replaced is not None:
+                gone.remove(replaced)
+                del self.groups[replaced.name]
+                self._open_incidents.pop(replaced.name, None)
+                surplus -= 1
+        self._arrivals.clear()
+
     def _record_of(self, name: str) -> GroupRecord:
         record = self.groups.get(name)
         if record is None:
@@ -234,7 +263,10 @@ class Chronicle:
                 self._open_incidents[name].went_on = event.evidence
 
     def _note_training(self, name: str, at: float) -> None:
-        self._record_of(name).enter(GroupState.TRAINING, at)
+        record = self._record_of(name)
+        if all(state in _ARRIVING_STATES for _, state in record.timeline):
+            self._arrivals.append(at)
+        record.enter(GroupState.TRAINING, at)
         self._note_return(name, at)
 
     def _note_return(self, name: str, at: float) -> None:
