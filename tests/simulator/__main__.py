@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 
 from everstep.core.member.replica import Replica
 from tests.simulator.budgets import MINUTES
+from tests.simulator.failovers import FailoverWorld
 from tests.simulator.outages import OutageWorld
 from tests.simulator.rendezvous.rendezvous import RendezvousWorld
 from tests.simulator.rendezvous.rendezvous_scale import scale_rounds
@@ -38,27 +39,26 @@ class Size:
     runs_along: bool = False
     has_gpus: bool = False
     has_long_steps: bool = False
+    failover: bool = False
 
     def world(self, seed: int, replica_type: type[Replica]) -> World:
         (fewest, most), (few, many) = self.groups, self.ranks
         span = most - fewest + 1
         ranks = few + seed // span % (many - few + 1)
         groups = fewest + seed % span
+        shared = {
+            "groups": groups,
+            "ranks": ranks,
+            "replica_type": replica_type,
+            "runs_along": self.runs_along,
+            "has_gpus": self.has_gpus,
+        }
+        if self.failover:
+            return FailoverWorld(seed, **shared)
         if self.outages:
-            return OutageWorld(
-                seed, groups=groups, ranks=ranks, replica_type=replica_type, agents=self.agents
-            )
-        return World(
-            seed,
-            groups=groups,
-            steps=self.steps,
-            replica_type=replica_type,
-            ranks=ranks,
-            agents=self.agents,
-            runs_along=self.runs_along,
-            has_gpus=self.has_gpus,
-            climate=MINUTES if self.has_long_steps else None,
-        )
+            return OutageWorld(seed, agents=self.agents, **shared)
+        climate = MINUTES if self.has_long_steps else None
+        return World(seed, steps=self.steps, agents=self.agents, climate=climate, **shared)
 
 
 def _span(text: str) -> tuple[int, int]:
@@ -85,6 +85,9 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
         "--agents", action="store_true", help="an agent watches over each process, and fails, too"
     )
     parser.add_argument(
+        "--failover", action="store_true", help="nodes elect the lighthouse, and lose power"
+    )
+    parser.add_argument(
         "--outages", action="store_true", help="the lighthouse's machine fails, with its journal"
     )
     parser.add_argument(
@@ -101,6 +104,7 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
         "--nodes", type=int, default=0, help="for --rendezvous; 0 draws 2 to 7 from the seed"
     )
     args = parser.parse_args(argv)
+    _refuse_unused_options(parser, args)
     if args.rendezvous:
         return _run_rendezvous(args)
     groups, ranks = _span(args.groups), _span(args.ranks)
@@ -115,6 +119,7 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
         args.runs_along,
         args.gpus,
         args.minutes,
+        args.failover,
     )
     if args.seed is not None:
         return 0 if _run(args.seed, size, args.trace, replica_type).is_ok else 1
@@ -122,6 +127,27 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
         _run_chunk, size=size, replica_type=replica_type, collects=args.jobs == 1
     )
     return 1 if _run_chunks(run_chunk, args) else 0
+
+
+def _refuse_unused_options(parser: argparse.ArgumentParser, args: argparse.Namespace) -> None:
+    """Exit with an error if an option is given that this kind of schedule would ignore."""
+    of_seeds = {"seed", "seeds", "jobs", "trace"}
+    of_members = of_seeds | {"groups", "agents", "runs_along", "gpus"}
+    if args.rendezvous and args.nodes >= SCALE_GROUPS_MIN:
+        kind, used = f"--nodes {args.nodes}", {"rendezvous", "nodes"}
+    elif args.rendezvous:
+        kind, used = "--rendezvous", of_seeds | {"rendezvous", "nodes"}
+    elif _span(args.groups)[0] >= SCALE_GROUPS_MIN:
+        kind, used = f"--groups {args.groups}", {"groups"}
+    elif args.failover:
+        kind, used = "--failover", of_members | {"failover"}
+    elif args.outages:
+        kind, used = "--outages", of_members | {"outages", "ranks"}
+    else:
+        kind, used = "replica groups", of_members | {"ranks", "steps", "minutes"}
+    for name, value in vars(args).items():
+        if name not in used and value != parser.get_default(name):
+            parser.error(f"--{name.replace('_', '-')} does not combine with {kind}: leave it out")
 
 
 def _run_chunks(run_chunk: RunChunk, args: argparse.Namespace) -> int:
@@ -157,8 +183,13 @@ def _run(seed: int, size: Size, is_traced: bool, replica_type: type[Replica]) ->
 def _how_to_reproduce(world: World) -> str:
     ranks = f" --ranks {world.ranks}" if world.ranks > 1 else ""
     agents = " --agents" if world.agents.are_there else ""
-    outages = " --outages" if isinstance(world, OutageWorld) else ""
-    size = f"--groups {world.groups}{ranks} --steps {world.steps}{agents}{outages}"
+    if isinstance(world, FailoverWorld):
+        kind = "--failover"
+    elif isinstance(world, OutageWorld):
+        kind = "--outages"
+    else:
+        kind = f"--steps {world.steps}"
+    size = f"--groups {world.groups}{ranks} {kind}{agents}"
     if world.runs_along:
         size += " --runs-along"
     if world.has_gpus:

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulator.__main__ import main
+from everstep.core.member.replica import Replica
+from tests.simulator.__main__ import Size, main
 from tests.simulator.budgets import CLIMATES, SLOW_TRANSFERS, Climate, Faults, Trigger
 from tests.simulator.sabotage.sabotage import CommitsOnItsOwnVote
 from tests.simulator.schedules import (
@@ -203,6 +204,34 @@ def test_the_command_prints_one_line_for_a_seed(capsys: pytest.CaptureFixture[st
     assert main(["--seed", "7", "--groups", "3", "--steps", "8"]) == 0
     (line,) = capsys.readouterr().out.splitlines()
     assert line.startswith("seed 7: ok; ")
+
+
+@pytest.mark.parametrize("kind", ["outages", "failover"])
+def test_running_along_and_gpus_combine_with_a_lighthouse_that_fails(kind: str) -> None:
+    size = Size((3, 3), (1, 1), 8, runs_along=True, has_gpus=True, **{kind: True})
+    world = size.world(0, Replica)
+    assert (world.runs_along, world.has_gpus) == (True, True)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "--failover --minutes",
+        "--failover --outages",
+        "--failover --ranks=2",
+        "--outages --minutes",
+        "--outages --steps=5",
+        "--rendezvous --gpus",
+        "--groups=1000 --runs-along",
+    ],
+)
+def test_the_command_refuses_a_switch_that_it_would_ignore(
+    words: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        main(words.split())
+    ignored = words.split()[1].partition("=")[0]
+    assert f"{ignored} does not combine" in capsys.readouterr().err
 
 
 def test_a_failing_seed_prints_the_command_that_reproduces_it(
