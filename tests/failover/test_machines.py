@@ -125,6 +125,22 @@ def test_when_a_lost_majority_is_started_again_no_operator_is_needed(spawn, tmp_
         nodes.finish()
 
 
+def test_nodes_with_a_notice_give_up_their_votes_while_their_workers_still_run(spawn, tmp_path):
+    with Nodes(spawn, tmp_path, 3) as nodes:
+        nodes.start_all()
+        nodes.until_any_may_fail()
+        nodes.halt("node2", "forward")
+        nodes.until_halted("node2", "forward")
+        for name in ("node0", "node1"):
+            os.kill(nodes.agents[name].pid, signal.SIGTERM)
+        wait_until(lambda: nodes.voters("node2") == ["node2"], DEADLINE_S)
+        assert all(nodes.workers(name) for name in nodes.names)
+        nodes.lose_power("node0", "node1")
+        nodes.go_on("node2")
+        nodes.until_all_train()
+        nodes.finish()
+
+
 def lose_the_majority(nodes):
     """Let two of three nodes lose power. Return the step at which node2 then stands still."""
     nodes.start_all()

@@ -9,7 +9,7 @@ silent.
 import dataclasses
 import random
 
-from everstep.core.failover.cluster_inputs import ForceLead
+from everstep.core.failover.cluster_inputs import ForceLead, Resign
 from everstep.core.failover.raft import Raft
 from everstep.core.failover.raft_cluster import RaftCluster
 from everstep.core.lighthouse.successor import Successor
@@ -332,6 +332,12 @@ class FailoverWorld(World):
         process = self.processes[name]
         process.kill(is_noticed=False)
         self.agents.of(process).die()
+
+    def give_notice(self, name, seconds):
+        """The node's agent resigns, and its worker trains on until the power is cut."""
+        self.faults.done.append(f"notice {name}")
+        self.fleet.nodes[name].feed(Resign())
+        self.after(seconds, lambda: self.lose_power(name))
 
     def power_on(self, name):
         self._without_power.discard(name)

@@ -13,7 +13,7 @@ A forced lead gives C2 up, so the entries that come of each are checked by thems
 import dataclasses
 import random
 
-from everstep.core.failover.cluster_inputs import ClusterConfig, ForceLead, Leave, NoAnswer
+from everstep.core.failover.cluster_inputs import ClusterConfig, ForceLead, Leave, NoAnswer, Resign
 from everstep.core.failover.messages import JobPhase, Peer
 from everstep.core.failover.raft import Raft
 from everstep.core.failover.raft_cluster import RaftCluster
@@ -112,6 +112,14 @@ class Node:
 
         self.feed(Leave())
         clock.after(0.02, look)
+
+    def give_notice(self, seconds):
+        """The machine loses power after this time, while its agent still runs."""
+        cluster = self.cluster
+        self.feed(Resign())
+        self._fleet.clock.after(
+            seconds, lambda: self.end(has_power=False) if self.cluster is cluster else None
+        )
 
     def feed(self, event):
         cluster = self.cluster
@@ -289,7 +297,7 @@ class ClusterWorld:
     """One schedule: a cluster whose leaders write records, faults from the seed, and then peace."""
 
     FAULTS = (
-        *("power", "kill", "leave", "stop", "forget"),
+        *("power", "kill", "leave", "stop", "forget", "notice"),
         *("cut_off", "cut_off_leader", "cut_off_leader", "halves", "one_way", "heal", "heal"),
     )
 
@@ -386,6 +394,9 @@ class ClusterWorld:
                 node.remembered = ()
             away_s = rng.choice((0.01, 1.0, 4.0, 10.0))
             self.clock.after(away_s, lambda: node.cluster or node.start())
+        elif kind == "notice":
+            node.give_notice(rng.choice((0.1, 0.3, 1.0, 4.0)))
+            self.clock.after(5.0, lambda: node.cluster or node.start())
         elif kind == "stop":
             node.stopped_until = self.clock.now + rng.choice((0.5, 2.0, 7.0))
         elif kind == "one_way":

@@ -20,6 +20,7 @@ import logging
 import queue
 import signal
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from everstep.core.node_news import NodeNews, Order, OrderKind
@@ -103,15 +104,19 @@ class Agent:
         monitor: Monitor,
         scratch: Path,
         notifier: Notifier,
+        on_drain: Callable[[], None],
         assignment_client: AssignmentClient | None = None,
     ) -> None:
         """Prepare the agent. `scratch` is a folder for temporary files.
+
+        `on_drain` is called when the node is told to leave, before its workers are.
 
         If this node is an automatic replica group, `assignment_client` is the link that reserves
         the group's number at the lighthouse.
         """
         self._assignment_client = assignment_client
         self._notifier = notifier
+        self._on_drain = on_drain
         self.settings = settings
         numa = settings.options.numa_binding
         self._node = LocalNode(
@@ -144,7 +149,7 @@ class Agent:
         )
         self._workers: dict[str, GroupWorkers] = {}
         self.stores = StoreHost(settings.environment, self._on_store_end)
-        self.signals = AgentSignals(settings, self._queue.put)
+        self.signals = AgentSignals(settings, self._drain)
         self._failure_news = FailureNews(settings)
         self._final_report = FinalReport(settings, scratch)
         self._has_warned_of_manager = False
@@ -334,6 +339,11 @@ class Agent:
 
     # ---- calls from other threads
 
+    def _drain(self, request: DrainRequested) -> None:
+        """Begin to leave. `on_drain` does not wait for the loop, which may be busy with workers."""
+        self._on_drain()
+        self._queue.put(request)
+
     def _on_gone(self, gone: WorkerGone, failure: Failure | None) -> None:
         """Take note that a worker has ended. The threads that watch workers call this."""
         if failure is not None:
@@ -350,7 +360,7 @@ class Agent:
                     rendezvous.report(ExcludeNode(why))
                 # Every rendezvous gives the same message, so one warning is enough.
                 log.warning("%s", rendezvous.exclusion_message(why))
-                self._queue.put(DrainRequested(why))
+                self._drain(DrainRequested(why))
             case WorkloadAction.ShutdownWorkload:
                 reason = closing_reason(CODE_DO_NOT_RESTART, why)
                 for rendezvous in self._rendezvous.values():

@@ -86,7 +86,7 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
                 # signal during the wait ends this agent.
                 with automatic_groups.leaving_on_signals(settings):
                     lighthouse_url = url_for_named_groups(settings, lighthouse_url, access.hosted)
-        code = _run_agent(settings, budget, lighthouse_url, notifier)
+        code = _run_agent(settings, budget, lighthouse_url, access, notifier)
         if code is not None:
             return code
         # A code of None means that the script has asked for replica groups.
@@ -120,7 +120,7 @@ def _run_automatic_groups(
             wait_for_other_nodes(access.hosted)
     else:
         worker_groups = automatic_groups.groups_of_workers(settings)
-        code = _run_agent(worker_groups, budget, lighthouse_url, notifier)
+        code = _run_agent(worker_groups, budget, lighthouse_url, access, notifier)
     assert code is not None, "only a world is regrouped"
     return code
 
@@ -152,7 +152,7 @@ def _run_node_as_group(
                 lighthouse_url, access.hosted, settings.options.local_addr
             )
         node_group = automatic_groups.group_of_node(settings, assignment)
-        code = _run_agent(node_group, budget, lighthouse_url, notifier, assignment_client)
+        code = _run_agent(node_group, budget, lighthouse_url, access, notifier, assignment_client)
         # Tell `access` whether the training is complete. Once the job has ended,
         # `assignment_client.closed` holds the lighthouse's message about it. `is_stopped` means
         # that an operator stopped it.
@@ -166,6 +166,7 @@ def _run_agent(
     settings: JobSettings,
     budget: BudgetPolicy | None,
     lighthouse_url: str,
+    access: Access,
     notifier: Notifier,
     assignment_client: AssignmentClient | None = None,
 ) -> int | None:
@@ -187,6 +188,7 @@ def _run_agent(
             monitor,
             Path(folder),
             notifier,
+            access.resign,
             assignment_client,
         )
         with agent.signals.handled():

@@ -29,7 +29,7 @@ import msgspec
 
 from everstep.core.failover.cluster_inputs import NoAnswer
 from everstep.core.failover.messages import ClusterMessage
-from everstep.core.types import OrderedSet, host_and_port
+from everstep.core.types import BoundedDict, BoundedSet, OrderedSet, host_and_port
 from everstep.link.websocket.dial import describe_error
 from everstep.net import frames
 from everstep.net.peer_auth import HANDSHAKE_S, MAC_BYTES, NONCE_BYTES, Badge, NotProven
@@ -51,6 +51,8 @@ READ_BYTES_MAX = 1 << 20
 QUEUED_MAX = 8
 # If more incoming connections than this are not authenticated yet, the oldest is aborted.
 HANDSHAKES_MAX = 1024
+# The failures of this many addresses are remembered. Each replaced machine adds an address.
+FAILURES_MAX = 4096
 
 _CALLER = b"everstep caller"
 _LISTENER = b"everstep listener"
@@ -85,9 +87,9 @@ class ClusterLinks:
         self._queued_frames: dict[str, collections.deque[bytes]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         # Why the last connection to each address has failed, for people.
-        self.reasons: dict[str, str] = {}
+        self.reasons: dict[str, str] = BoundedDict(FAILURES_MAX)
         # The addresses at which something other than a failover agent of this job answers.
-        self.foreign: set[str] = set()
+        self.foreign: BoundedSet[str] = BoundedSet(FAILURES_MAX)
         # The local IP addresses that other agents have connected to.
         self.own_hosts: OrderedSet[str] = OrderedSet()
 

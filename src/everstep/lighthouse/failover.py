@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 
 from aiohttp import web
 
-from everstep.core.failover.cluster_inputs import ClusterConfig, Event, ForceLead, Leave
+from everstep.core.failover.cluster_inputs import ClusterConfig, Event, ForceLead, Leave, Resign
 from everstep.core.failover.messages import ClusterMessage, JobPhase, Peer, Post
 from everstep.core.failover.raft_cluster import RaftCluster
 from everstep.core.messages import JournalRecord
@@ -55,6 +55,8 @@ class ClusterView:
     cluster: str
     leader: Peer | None
     voters: tuple[Peer, ...]
+    # The living nodes, oldest first. Without a vote, an agent of a large job learns of them late.
+    nodes: tuple[str, ...]
     # This agent is one of the `voters`.
     is_voter: bool
     # Whether the job is new, trains or has ended.
@@ -123,6 +125,10 @@ class FailoverNode:
 
     def cluster_view(self) -> ClusterView:
         return self._on_loop(self._cluster_view())
+
+    def resign(self) -> None:
+        """Begin to hand the vote and the lead to nodes that stay. The proxy keeps working."""
+        self._loop.call_soon_threadsafe(self._receive, Resign())
 
     @contextlib.contextmanager
     def running(self) -> Iterator["FailoverNode"]:
@@ -313,6 +319,7 @@ class FailoverNode:
             cluster=cluster.id,
             leader=cluster.raft.leader,
             voters=cluster.voters,
+            nodes=cluster.nodes.living,
             is_voter=cluster.me in cluster.voters,
             phase=cluster.phase,
             without_leader_s=0.0 if has_leader else time.monotonic() - cluster.leader_known_at,

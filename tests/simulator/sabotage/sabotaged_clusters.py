@@ -58,6 +58,32 @@ class DropsSilentVotersAtOnce(RaftCluster):
         return super()._change_voters(now, just_heard)
 
 
+class IgnoresItsNotice(RaftCluster):
+    def _stop_volunteering(self, now, *, stands_in):
+        if not stands_in:
+            super()._stop_volunteering(now, stands_in=stands_in)
+
+
+class ChecksNobody(RaftCluster):
+    """The leader changes the voters by what it has heard before."""
+
+    def _sync_with_raft(self, now):
+        super()._sync_with_raft(now)
+        self._attendance.is_checking = lambda now, wait_s=0.0: False
+        self._attendance.plan_check = lambda now: None
+
+
+class NeverStandsIn(RaftCluster):
+    def _stop_volunteering(self, now, *, stands_in):
+        super()._stop_volunteering(now, stands_in=False)
+
+
+class ListsNoNodes(RaftCluster):
+    def _revise_nodes(self, now):
+        self._attendance.remove_gone(now)
+        return []
+
+
 class NeverGivesWay(RaftCluster):
     def _gives_way_to(self, cluster, view):
         return not self.id and super()._gives_way_to(cluster, view)

@@ -48,6 +48,14 @@ def all_but_two_die_in_turn(world):
         world.run_for(6.0)
 
 
+def all_but_one_get_a_notice_of_a_second(world):
+    *noticed, last = world.others()
+    for name in noticed:
+        world.give_notice(name, 1.0)
+    world.run_for(1.1)
+    world.until_step_of([last], GOES_ON_S)
+
+
 def only_one_side_commits(world, minority):
     majority = world.others(*minority)
     world.cut_off(*minority)
@@ -130,6 +138,7 @@ STORIES = {
         for story in (
             leader_dies_twice_in_a_row,
             all_but_two_die_in_turn,
+            all_but_one_get_a_notice_of_a_second,
             leader_is_cut_off,
             leader_comes_back_and_still_believes,
             network_splits_in_halves,

@@ -42,6 +42,10 @@ class NoAnswer(msgspec.Struct, frozen=True):
     is_certain: bool
 
 
+class Resign(msgspec.Struct, frozen=True):
+    """This node has had its notice. The agent runs on, but its power may be cut at any time."""
+
+
 class Leave(msgspec.Struct, frozen=True):
     """This agent is about to exit. It should first wait until `RaftCluster.may_exit` is true."""
 
@@ -50,4 +54,4 @@ class ForceLead(msgspec.Struct, frozen=True):
     """The operator says that the other voters are gone for good. Ignored while somebody leads."""
 
 
-Event = ClusterMessage | NoAnswer | Leave | ForceLead
+Event = ClusterMessage | NoAnswer | Resign | Leave | ForceLead

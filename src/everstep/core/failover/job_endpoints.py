@@ -70,12 +70,15 @@ class JobEndpoints:
         # sender lists none of our endpoints, so the sender then runs another job.
         return not is_returning_node
 
-    def add_stable_addresses(self, known: tuple[str, ...], new: tuple[str, ...]) -> tuple[str, ...]:
-        """Return `known` plus those `new` addresses that have the port of an endpoint.
+    def is_stable(self, address: str) -> bool:
+        """Return whether the address has the port of an endpoint.
 
         Such an address is worth polling later: if the agent there restarts, it listens on the same
         port again. Any other port was just a free one, and may belong to another process by then.
         """
-        ports = {host_and_port(endpoint)[1] for endpoint in self._config.endpoints}
-        kept = [address for address in new if host_and_port(address)[1] in ports]
-        return tuple(dict.fromkeys((*known, *kept)))[-STABLE_ADDRESSES_MAX:]
+        _, port = host_and_port(address)
+        return any(host_and_port(endpoint)[1] == port for endpoint in self._config.endpoints)
+
+    def add_stable_addresses(self, known: tuple[str, ...], new: tuple[str, ...]) -> tuple[str, ...]:
+        """Return `known` plus those `new` addresses that are stable."""
+        return tuple(dict.fromkeys((*known, *filter(self.is_stable, new))))[-STABLE_ADDRESSES_MAX:]

@@ -21,6 +21,13 @@ class Peer(msgspec.Struct, frozen=True, array_like=True):
     address: str  # host:port
 
 
+class NodeList(msgspec.Struct, frozen=True):
+    """The addresses of a job's nodes, the oldest first (node_list.py)."""
+
+    living: tuple[str, ...] = ()
+    lost: tuple[str, ...] = ()
+
+
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
     """An entry of Raft's log. It holds the whole state, so only the newest one is kept."""
 
@@ -33,6 +40,8 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     # The addresses of lost nodes, oldest first. The leader keeps polling them, so that an agent
     # which starts there again finds the cluster.
     absent: tuple[str, ...] = ()
+    # The addresses of the living nodes, oldest first. A leader of release 0.3 lists none.
+    present: tuple[str, ...] = ()
 
     @property
     def position(self) -> Position:
@@ -113,10 +122,15 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag="view"):
     phase: JobPhase = JobPhase.NEW
     # The sender is willing to be a voter. One that is about to end is not.
     volunteers: bool = False
+    # The sender has had its notice, but still runs. It leads if no volunteer is left.
+    stands_in: bool = False
     # The addresses that the agents of the sender's job were given as `--rdzv-endpoint`.
     endpoints: tuple[str, ...] = ()
     # The sender itself listens at an address of its `--rdzv-endpoint`.
     is_at_endpoint: bool = False
+    # A question to the leader may ask for the list of nodes, and the answer then has it.
+    wants_nodes: bool = False
+    nodes: NodeList | None = None
 
 
 class NotHere(msgspec.Struct, frozen=True, tag="not_here"):

@@ -23,6 +23,7 @@ from everstep.core.failover.messages import (
     Appended,
     AskVote,
     Entry,
+    NodeList,
     Peer,
     RaftMessage,
     TakeLead,
@@ -298,9 +299,10 @@ class Raft:
             msgspec.structs.replace(self.entry, record=record, is_record_lost=False), now
         )
 
-    def write_absent(self, absent: tuple[str, ...], now: float) -> Outgoing:
-        """Add an entry with the addresses of lost nodes, so that later leaders know them too."""
-        return self._add_entry(msgspec.structs.replace(self.entry, absent=absent), now)
+    def write_nodes(self, nodes: NodeList, now: float) -> Outgoing:
+        """Add an entry with the addresses of the nodes, so that later leaders know them too."""
+        entry = msgspec.structs.replace(self.entry, present=nodes.living, absent=nodes.lost)
+        return self._add_entry(entry, now)
 
     @property
     def may_change_voters(self) -> bool:

@@ -1,11 +1,12 @@
 """The state machine by which a job's agents find each other, and elect who runs the lighthouse.
 
 Up to five of a cluster's agents are voters, and run Raft (raft.py). The others only ask who leads.
-The rules are V1 to V11 of docs/protocol.md. This file adds what Raft leaves to its user:
+The rules are V1 to V12 of docs/protocol.md. This file adds what Raft leaves to its user:
 
     finding       A new agent asks every address that it knows, and joins the cluster that answers.
     founding      If none answers, the agent at the endpoint creates a cluster (search.py).
     inviting      A leader polls the endpoints and lost nodes, so that a new agent there finds it.
+    the nodes     The job keeps the addresses of all its nodes (node_list.py).
     giving way    If two clusters meet, one whose job holds no state yet merges into the other.
     other jobs    Jobs with the same token and id are told apart (job_endpoints.py).
     the voters    A leader replaces voters that are gone or leaving (voters.py).
@@ -24,14 +25,23 @@ from typing import NamedTuple
 
 import msgspec
 
-from everstep.core.failover.attendance import Attendance
-from everstep.core.failover.cluster_inputs import ClusterConfig, Event, ForceLead, Leave, NoAnswer
+from everstep.core.failover import node_list
+from everstep.core.failover.attendance import ANSWERING_S, Attendance
+from everstep.core.failover.cluster_inputs import (
+    ClusterConfig,
+    Event,
+    ForceLead,
+    Leave,
+    NoAnswer,
+    Resign,
+)
 from everstep.core.failover.forcing import RollCall, forced_term
 from everstep.core.failover.job_endpoints import JobEndpoints
 from everstep.core.failover.messages import (
     ClusterMessage,
     Entry,
     JobPhase,
+    NodeList,
     NotHere,
     Peer,
     Position,
@@ -50,6 +60,8 @@ from everstep.core.types import BoundedDict, BoundedSet
 POLL_S = 0.5
 # The interval at which a leader polls the endpoints and the addresses of lost nodes.
 INVITE_S = 1.0
+# A leader that leaves looks at this interval whether its successor has the newest entry.
+HAND_OVER_RETRY_S = 0.02
 # An agent must have been without a leader for this long before it forces the lead, unless the
 # operator orders it. The voters that the agent finds dead may have been replaced long ago, and the
 # cluster may still have a leader. The wait gives that leader time to invite the agent.
@@ -78,9 +90,12 @@ class RaftCluster:
         self._raft_type = raft_type
         # A *volunteer* is willing to be a voter. An agent that is leaving is no volunteer.
         self._is_volunteer = config.volunteers
+        # A former volunteer *stands in* from its node's notice until it exits.
+        self._stands_in = False
         self._started_at = now
         self._poll_at = now
         self._invite_at = now
+        self._invitation_rounds = 0
         # More addresses to poll: those of unexpected senders, and of leaders that others named.
         self._hinted_addresses: BoundedSet[str] = BoundedSet(HINTS_MAX)
         # The addresses of past and present voters. They are polled while the leader is silent,
@@ -111,7 +126,14 @@ class RaftCluster:
         # The latest term in which this agent has led.
         self._last_led_term = 0
         # For use as the leader: which agents answer, and which of them are volunteers.
-        self._attendance = Attendance((), now)
+        self._attendance = Attendance((), (), now)
+        # The agent that the leader has polled in order to make it a voter.
+        self._next_voter: Peer | None = None
+        # The job's nodes as of the entry at `_nodes_position`. An agent without a vote gets no
+        # entries, and asks its leader for the list, though not before `_renew_nodes_at`.
+        self.nodes = NodeList()
+        self._nodes_position: Position = (0, 0)
+        self._renew_nodes_at = now
         # The most recent time at which this agent knew of a leader.
         self.leader_known_at = now
         # For use while there is no leader: which voters still answer, and which are proved dead.
@@ -130,6 +152,10 @@ class RaftCluster:
         """Return whether this agent can end without costing the others their majority."""
         if self.raft.leads:
             # A leader stays until it has handed over, unless nobody is left to hand over to.
+            # An exit cannot be undone, so it waits longer than usual for an answer to a check.
+            is_unsure = self._attendance.is_checking(now, wait_s=ANSWERING_S)
+            if is_unsure and self.phase is not JobPhase.ENDED:
+                return False
             return self.voters == (self.me,) and not self._successors(now)
         # A voter stays until the leader has removed it from the voters. The exception is a cluster
         # that has had no leader for a while: nobody can remove the voter, so waiting is in vain.
@@ -145,14 +171,21 @@ class RaftCluster:
                 self.search.note_empty(address)
             case NoAnswer(address):
                 self.search.note_silent(address)
+            case Resign() if self._is_volunteer:
+                self._stop_volunteering(now, stands_in=True)
             case Leave():
-                self._is_volunteer = False
-                self._poll_at = now
+                self._stop_volunteering(now, stands_in=False)
             case ForceLead() if self.raft.leader is None:
                 self._force_lead(now, is_ordered=True)
         self._found_if_due(now)
         self._sync_with_raft(now)
         return out
+
+    def _stop_volunteering(self, now: float, *, stands_in: bool) -> None:
+        self._is_volunteer = False
+        self._stands_in = stands_in
+        self._attendance.plan_check(now)
+        self._poll_at = now
 
     def write(self, record: JournalRecord, now: float) -> list[Post]:
         """Replicate the journal record, as `Raft.write` does. Only the leader may call this."""
@@ -181,12 +214,21 @@ class RaftCluster:
         raft = self.raft
         if raft.entry.position > self._position:
             self._note_voters(raft.entry.position, raft.entry.voters, _phase_of(raft.entry))
+        if raft.entry.position > self._nodes_position:
+            self._nodes_position = raft.entry.position
+            self.nodes = NodeList(raft.entry.present, raft.entry.absent)
         if raft.leader is not None:
             self.leader_known_at = now
             self._roll_call.clear()
         if raft.leads and self._last_led_term != raft.term:
             self._last_led_term = raft.term
-            self._attendance = Attendance([v for v in self.voters if v != self.me], now)
+            others = [address for address in self.nodes.living if address != self.me.address]
+            self._attendance = Attendance(self._other_voters, others, now)
+            self._poll_at = now
+
+    @property
+    def _other_voters(self) -> list[Peer]:
+        return [voter for voter in self.voters if voter != self.me]
 
     def _note_voters(self, position: Position, voters: tuple[Peer, ...], phase: JobPhase) -> None:
         self._position = position
@@ -245,9 +287,8 @@ class RaftCluster:
         out: list[Post] = []
         if self.id and message.cluster == self.id:
             self._merge_view(sender, view, now)
-            self._attendance.heard(sender, now, view.volunteers)
-            if view.is_answer:
-                out += self._change_voters(now, just_heard=sender)
+            if self.raft.leads:
+                out += self._note_attendance(sender, view, now)
         elif not self.id:
             # We have no cluster, and the sender has none that we would join. The Search counts the
             # sender's address as one without a cluster.
@@ -255,6 +296,8 @@ class RaftCluster:
             self.search.note_empty(address)
         if not view.is_answer:
             answer = self._view(view.asked_at, is_answer=True)
+            if view.wants_nodes and self.raft.leads:
+                answer = msgspec.structs.replace(answer, nodes=self.nodes)
             out.append(self._post(sender.address, to="", body=answer))
         return out
 
@@ -264,6 +307,9 @@ class RaftCluster:
         self.raft.see_term(view.term, now)
         if view.position > self._position and not self.raft.leads:
             self._note_voters(view.position, view.voters, view.phase)
+        if view.nodes is not None and view.position > self._nodes_position and not self.raft.leads:
+            self._nodes_position = view.position
+            self.nodes = view.nodes
         if view.leader == sender:
             self.raft.hear_leader(sender, view.term, now)
         elif view.leader is not None:
@@ -314,6 +360,7 @@ class RaftCluster:
             position=self._position,
             phase=self.phase,
             volunteers=self._is_volunteer,
+            stands_in=self._stands_in,
             endpoints=tuple(self._endpoints),
             is_at_endpoint=self._config.is_at_endpoint,
         )
@@ -335,7 +382,11 @@ class RaftCluster:
         if leader is not None and now < self.raft.leader_heard_at + 1.5 * POLL_S:
             self._poll_at = now + POLL_S
             self._hinted_addresses.clear()
-            return [self._poll(leader.address, leader.id)]
+            view = self._view(leader.address)
+            if self._position > self._nodes_position and now >= self._renew_nodes_at:
+                self._renew_nodes_at = now + node_list.RENEW_S_PER_NODE * len(self.nodes.living)
+                view = msgspec.structs.replace(view, wants_nodes=True)
+            return [self._post(leader.address, leader.id, view)]
         self._poll_at = now + POLL_S / 2
         # A message to a voter names its id. If a new agent has that address now, it answers
         # NotHere, which proves the voter dead.
@@ -384,12 +435,11 @@ class RaftCluster:
         keeps_record = is_ordered and self.me in self.voters
         if not keeps_record:
             entry = Entry(is_record_lost=self.phase is JobPhase.TRAINS)
-        # Some former voters may still live, and may never have heard of this agent. A leader
-        # invites every address in `entry.absent`, so add the former voters' addresses there.
-        lost = tuple(address for address in self._voter_addresses if address != self.me.address)
-        entry = msgspec.structs.replace(
-            entry, absent=self._endpoints.add_stable_addresses(entry.absent, lost)
-        )
+        # The other nodes may never have heard of this agent, so it must call them. Its copy of their
+        # list may be older than what it knows of the voters.
+        known = (*self.nodes.living, *self._voter_addresses)
+        nodes = node_list.revised(self.nodes, known, self._endpoints.is_stable)
+        entry = msgspec.structs.replace(entry, present=nodes.living, absent=nodes.lost)
         term = forced_term(self.raft.term, self.me.id)
         # The operator may give the order to an agent that has no cluster. That agent founds one.
         self.id = self.id or self.me.id
@@ -398,31 +448,61 @@ class RaftCluster:
     # ---- with the lead
 
     def _do_leader_duties(self, now: float) -> list[Post]:
-        self._poll_at = now + POLL_S / 2
-        out = self._note_absent(now) + self._change_voters(now, just_heard=None)
-        if not self._is_volunteer:
-            # This agent is leaving, so it hands the lead to a voter that stays.
-            ready = [voter for voter in self._successors(now) if voter in self.voters]
-            if ready:
-                out += self._posts(self.raft.hand_over(ready[0]))
-        elif now >= self._invite_at and self.phase is not JobPhase.ENDED:
+        attendance = self._attendance
+        polled = attendance.begin_check_if_due(self._other_voters, now)
+        self._poll_at = min(now + POLL_S / 2, attendance.check_deadline(now))
+        out = self._revise_nodes(now) + self._change_voters(now, just_heard=None)
+        if not self._is_volunteer and not attendance.is_checking(now):
+            out += self._hand_over(now)
+        stays = self._is_volunteer or self._stands_in
+        if stays and now >= self._invite_at and self.phase is not JobPhase.ENDED:
             self._invite_at = now + INVITE_S
-            invited = dict.fromkeys((*self._endpoints, *self.raft.entry.absent))
-            out += [self._poll(address) for address in invited if address != self.me.address]
-        return out
+            self._invitation_rounds += 1
+            polled += self._invited()
+        return out + [self._poll(each) for each in dict.fromkeys(polled) if each != self.me.address]
 
-    def _note_absent(self, now: float) -> list[Post]:
-        """Record the addresses of lost nodes in Raft, so that later leaders invite them too."""
-        before = self.raft.entry.absent
-        lost = tuple(peer.address for peer in self._attendance.remove_gone(now))
-        present = {peer.address for peer in (self.me, *self._attendance.answering(now))}
-        with_lost = self._endpoints.add_stable_addresses(before, lost)
-        absent = tuple(address for address in with_lost if address not in present)
-        return self._posts(self.raft.write_absent(absent, now)) if absent != before else []
+    def _hand_over(self, now: float) -> list[Post]:
+        """Hand the lead to a voter that stays, as soon as that holds the newest entry."""
+        ready = [voter for voter in self._successors(now) if voter in self.raft.entry.voters]
+        if not ready:
+            return []
+        request = self.raft.hand_over(ready[0])
+        if not request:
+            self._poll_at = now + HAND_OVER_RETRY_S
+        return self._posts(request)
+
+    def _invited(self) -> list[str]:
+        lost = node_list.invited(self.nodes.lost, self._invitation_rounds)
+        return [*self._endpoints, *self._attendance.unheard, *lost]
+
+    def _note_attendance(self, sender: Peer, view: View, now: float) -> list[Post]:
+        """Note the View of an agent of this cluster, and act at once if it was waited for."""
+        attendance = self._attendance
+        was_checking = attendance.is_checking(now)
+        if not view.volunteers and sender in self.voters and attendance.counts_on(sender):
+            attendance.plan_check(now)
+        attendance.heard(sender, now, view)
+        if attendance.is_checking(now) != was_checking:
+            self._poll_at = now
+        if view.is_answer and sender == self._next_voter:
+            return self._change_voters(now, just_heard=sender)
+        return []
+
+    def _revise_nodes(self, now: float) -> list[Post]:
+        """Record in Raft which nodes have come and gone, so that later leaders know them too."""
+        self._attendance.remove_gone(now)
+        present = [self.me.address, *self._attendance.addresses()]
+        nodes = node_list.revised(self.nodes, present, self._endpoints.is_stable)
+        return self._posts(self.raft.write_nodes(nodes, now)) if nodes != self.nodes else []
 
     def _successors(self, now: float) -> list[Peer]:
         """Return the agents that could take the lead from us: they answer, and want to vote."""
-        return self._attendance.volunteers(self.voters, now, drop_silent=True)
+        volunteers = self._attendance.volunteers(self.voters, now, drop_silent=True)
+        if volunteers or self._stands_in:
+            return volunteers
+        # All nodes have had their notice, and this agent exits. The others' workers may still need
+        # a lighthouse to finish their step.
+        return self._attendance.stand_ins(now)
 
     def _change_voters(self, now: float, just_heard: Peer | None) -> list[Post]:
         """Make the next change of the voters, if one is due.
@@ -431,7 +511,7 @@ class RaftCluster:
         The periodic call, with `just_heard=None`, only polls the agent. When its answer comes, this
         is called with that agent as `just_heard`, and adds it.
         """
-        if not self.raft.may_change_voters:
+        if not self.raft.may_change_voters or self._attendance.is_checking(now):
             return []
         current = self.raft.entry.voters
         if self._is_volunteer:
@@ -453,6 +533,7 @@ class RaftCluster:
         if just_heard is not None:
             # The answer is not from the agent to be added. Leave the polling to the periodic call.
             return []
+        self._next_voter = added
         return [self._poll(added.address, added.id)]
 
 

@@ -43,6 +43,8 @@ def next_voters(
     unwanted.sort(key=lambda voter: voter in answering)
     removals = [tuple(voter for voter in voters if voter != gone) for gone in unwanted]
     additions = [(*voters, peer) for peer in wanted if peer not in voters]
+    if len(voters) >= VOTERS_MAX:
+        additions = []
     for changed in (*removals, *additions):
         has_majority = 2 * sum(voter in answering for voter in changed) > len(changed)
         if has_majority:

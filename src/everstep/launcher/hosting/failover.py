@@ -119,6 +119,11 @@ class Access:
         elif self._cluster_address:
             self._join(has_failover=True)
 
+    def resign(self) -> None:
+        """Give up this node's vote and lighthouse, since its machine may soon be switched off."""
+        if isinstance(self.hosted, FailoverNode):
+            self.hosted.resign()
+
     def _join(self, *, has_failover: bool) -> None:
         """Find the cluster, wait for its leader, and set `url`.
 
@@ -190,7 +195,7 @@ class Access:
         return ClusterConfig(
             me=Peer(new_agent_id(), address),
             endpoints=endpoints,
-            listed=(*found, *scheduled),
+            listed=(*found, *known.others, *scheduled),
             remembered=known.voters,
             founds_after_s=None if endpoint_index is None else endpoint_index * NEW_CLUSTER_DELAY_S,
             volunteers=volunteers,

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 import msgspec
 
+from everstep.core.failover import node_list
 from everstep.core.failover.messages import JobPhase, Peer
 from everstep.core.types import host_and_port
 from everstep.errors import ConfigError
@@ -27,6 +28,8 @@ POLL_S = 0.25
 STEADY_POLLS = 4
 # A warning is logged once the Raft cluster has had no leader for this long. An election takes less.
 WARN_LEADERLESS_AFTER_S = 4.0
+# This many nodes without a vote are stored beside the voters. A starting agent asks them all.
+OTHERS_STORED = 16
 
 log = logging.getLogger("everstep.launcher")
 
@@ -65,7 +68,7 @@ class ClusterNews:
     def __init__(self, node: FailoverNode, target: LinkTarget, known: KnownNodes) -> None:
         self._node = node
         self._target = target
-        # The job's entry in link/discovery/known_nodes.py. It is written again whenever the voters
+        # The job's entry in link/discovery/known_nodes.py. It is written again whenever the nodes
         # change.
         self._known = known
         # A job may begin without replica groups, and get failover only if it restarts as groups.
@@ -101,7 +104,9 @@ class ClusterNews:
         `finished_with` is the Raft cluster's id if the training is complete, and "" otherwise. The
         id is stored, so that the next agent on this machine stays out of the finished cluster.
         """
-        self._store(msgspec.structs.replace(self._known, voters=(), finished_with=finished_with))
+        self._store(
+            msgspec.structs.replace(self._known, voters=(), others=(), finished_with=finished_with)
+        )
 
     def _poll(self, view: ClusterView) -> None:
         if view.voters == self._voters:
@@ -112,8 +117,10 @@ class ClusterNews:
         if self.is_quiet or view.phase is JobPhase.ENDED:
             return
         voters = tuple(voter.address for voter in view.voters)
-        if voters and voters != self._known.voters:
-            self._store(msgspec.structs.replace(self._known, voters=voters))
+        others = node_list.sample(tuple(a for a in view.nodes if a not in voters), OTHERS_STORED)
+        known = msgspec.structs.replace(self._known, voters=voters, others=others)
+        if voters and known != self._known:
+            self._store(known)
         if view.leader is None:
             self._warn_if_leaderless(view)
             return

@@ -25,6 +25,8 @@ class KnownNodes(msgspec.Struct, frozen=True, kw_only=True):
     endpoints: tuple[str, ...]
     # The addresses of the agents that elect who runs the lighthouse.
     voters: tuple[str, ...] = ()
+    # The addresses of a few more nodes, in case all voters are replaced while this machine is off.
+    others: tuple[str, ...] = ()
     # True if the job uses the token from `local_lighthouses.own_token`.
     has_own_token: bool = False
     # If the training is complete, this is the id of the Raft cluster that ran it, and otherwise "".
