@@ -46,6 +46,13 @@ class StandsWithoutTrial(Raft):
         )
 
 
+class WritesOnDuringAHandover(Raft):
+    def hand_over(self, successor, now):
+        out = super().hand_over(successor, now)
+        self._handover = None
+        return out
+
+
 class DropsSilentVotersAtOnce(RaftCluster):
     """The leader makes those that answer the voters, without waiting for any commit."""
 

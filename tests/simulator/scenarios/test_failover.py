@@ -3,7 +3,7 @@
 import pytest
 
 from everstep.core.failover.cluster_inputs import ClusterConfig, ForceLead
-from everstep.core.failover.messages import ClusterMessage, JobPhase, Peer, View
+from everstep.core.failover.messages import ClusterMessage, JobPhase, Peer, TakeLead, View
 from everstep.core.failover.raft_cluster import RaftCluster
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from tests.simulator.checkers import Violation
@@ -260,11 +260,10 @@ def test_a_cluster_has_one_leader_and_keeps_what_it_has_committed(seeds):
 @pytest.mark.parametrize(
     ("sabotage", "seed", "finding"),
     [
-        ({"raft_type": sabotaged.VotesForAnOlderLog}, 17, "C2"),
-        ({"raft_type": sabotaged.VotesTwice}, 126, "lead in term"),
-        ({"raft_type": sabotaged.CountsHalfAsMajority}, 2, "C2"),
+        ({"raft_type": sabotaged.VotesForAnOlderLog}, 3, "C2"),
+        ({"raft_type": sabotaged.CountsHalfAsMajority}, 16, "C2"),
         ({"raft_type": sabotaged.IgnoresTerms}, 2, "C2"),
-        ({"fleet_type": sabotaged.KeepsIdsOverRestarts}, 0, "C2"),
+        ({"fleet_type": sabotaged.KeepsIdsOverRestarts}, 6, "C2"),
     ],
 )
 def test_a_sabotaged_cluster_is_caught(sabotage, seed, finding):
@@ -280,6 +279,23 @@ def settled(nodes, **others):
 def test_an_odd_number_of_nodes_vote_and_five_at_most(nodes, voters):
     _, leader = settled(nodes)
     assert len(leader.cluster.voters) == voters
+
+
+def two_voters_stand_in_one_term(**sabotage):
+    world, leader = settled(3, **sabotage)
+    world.writes = False
+    world.run_for(1.0)
+    world.fleet.cut(["n1"], ["n2"])
+    cluster = leader.cluster
+    for name in ("n1", "n2"):
+        world.nodes[name].feed(ClusterMessage(cluster.me, cluster.id, "", TakeLead(1)))
+    world.run_for(1.0)
+
+
+def test_of_two_candidates_in_one_term_only_one_wins():
+    two_voters_stand_in_one_term()
+    with pytest.raises(Violation, match="C1"):
+        two_voters_stand_in_one_term(raft_type=sabotaged.VotesTwice)
 
 
 def leads_on_after_a_voter_was_cut_off(**sabotage):

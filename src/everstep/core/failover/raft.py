@@ -68,6 +68,17 @@ class Progress(msgspec.Struct):
     index: int = 0
 
 
+class _Handover(msgspec.Struct, frozen=True):
+    """A leader has asked a voter to succeed it, which holds `entry`.
+
+    Any voter with a newer entry would refuse that candidate. So the leader keeps newer entries to
+    itself, and drops them when it steps down. If it still leads at `ends_at`, it sends them.
+    """
+
+    entry: Entry
+    ends_at: float
+
+
 class Raft:
     """One agent's term, vote and newest entry. Each method returns the messages to send."""
 
@@ -97,6 +108,7 @@ class Raft:
         # The index of this leader's first entry, or of its latest change of the voters. The voters
         # may not change again until that entry is committed.
         self._voters_change_index = 0
+        self._handover: _Handover | None = None
 
     @property
     def leads(self) -> bool:
@@ -165,6 +177,9 @@ class Raft:
         return True
 
     def _become_follower(self, now: float) -> None:
+        if self._handover is not None:
+            self.entry = self._handover.entry
+            self._handover = None
         if self.role is not Role.FOLLOWER:
             self._election_at = now + ELECTION_TIMEOUT_S + self._stagger_s()
         self.role = Role.FOLLOWER
@@ -307,7 +322,7 @@ class Raft:
     @property
     def may_change_voters(self) -> bool:
         """Whether this agent leads, and its first entry and last change of voters are committed."""
-        return self.leads and self.committed >= self._voters_change_index
+        return self.leads and self._handover is None and self.committed >= self._voters_change_index
 
     def change_voters(self, voters: tuple[Peer, ...], now: float) -> Outgoing:
         """Add or remove one voter, so that any old and any new majority have a voter in common."""
@@ -325,10 +340,13 @@ class Raft:
         self._voters_change_index = self.entry.index + 1
         return self._add_entry(msgspec.structs.replace(self.entry, voters=voters), now)
 
-    def hand_over(self, successor: Peer) -> Outgoing:
+    def hand_over(self, successor: Peer, now: float) -> Outgoing:
         """Ask a voter to take the lead, if it holds the newest entry."""
         is_ready = self._progress[successor.id].index == self.entry.index
-        return [(successor, TakeLead(self.term))] if is_ready else []
+        if not is_ready or self._handover is not None:
+            return []
+        self._handover = _Handover(self.entry, ends_at=now + CAMPAIGN_S)
+        return [(successor, TakeLead(self.term))]
 
     def _add_entry(self, entry: Entry, now: float) -> Outgoing:
         assert self.leads
@@ -338,6 +356,10 @@ class Raft:
 
     def _send_entry(self, now: float) -> Outgoing:
         self._resend_at = now + HEARTBEAT_S
+        if self._handover is not None and now >= self._handover.ends_at:
+            self._handover = None
+        if self._handover is not None:
+            return [(voter, Append(self.term)) for voter in self._other_voters]
         out: Outgoing = []
         for voter in self._other_voters:
             has_it = self._progress[voter.id].index == self.entry.index

@@ -466,7 +466,7 @@ class RaftCluster:
         ready = [voter for voter in self._successors(now) if voter in self.raft.entry.voters]
         if not ready:
             return []
-        request = self.raft.hand_over(ready[0])
+        request = self.raft.hand_over(ready[0], now)
         if not request:
             self._poll_at = now + HAND_OVER_RETRY_S
         return self._posts(request)

@@ -6,9 +6,9 @@ import pytest
 
 from everstep.core.failover import node_list
 from everstep.core.failover.cluster_inputs import ForceLead
-from everstep.core.failover.messages import NodeList
+from everstep.core.failover.messages import NodeList, TakeLead
 from tests.simulator.checkers import Violation
-from tests.simulator.raft_clusters import ClusterWorld
+from tests.simulator.raft_clusters import ClusterWorld, Weather
 from tests.simulator.sabotage import sabotaged_clusters as sabotaged
 
 SEEDS = [range(1), pytest.param(range(1, 40), marks=pytest.mark.soak)]
@@ -60,6 +60,27 @@ def test_a_sabotaged_notice_is_caught():
         take_away(3, [0, 1], cluster_type=sabotaged.IgnoresItsNotice)
     with pytest.raises(Violation, match="C4"):
         take_away(4, [1], [2], cluster_type=sabotaged.ChecksNobody)
+
+
+def is_handed_over_amid_writes(**sabotage):
+    world, (leader, *_) = settled(3, **sabotage)
+    send = world.fleet.send
+
+    def write_after_the_request(sender, post):
+        send(sender, post)
+        if isinstance(post.message.body, TakeLead):
+            world.clock.after(0.0, lambda: leader.write(leader.cluster.raft.entry.record))
+
+    world.fleet.send = write_after_the_request
+    # Messages keep their order, as on a TCP connection.
+    world.fleet.weather = Weather(delay_s=(0.001, 0.001))
+    leader.give_notice(30.0)
+    return world.run_until(lambda: world.fleet.leader() not in (None, leader), 1.0)
+
+
+def test_a_record_that_is_written_during_a_handover_does_not_delay_it():
+    assert is_handed_over_amid_writes()
+    assert not is_handed_over_amid_writes(raft_type=sabotaged.WritesOnDuringAHandover)
 
 
 def leaders_leave_in_turn(world):
