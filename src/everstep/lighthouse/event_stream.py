@@ -106,6 +106,10 @@ class EventStreams:
         """Return what people are shown of a served job. `status` is as in /api/v1/status."""
         return summary(job_id, status, self._feeds[job_id].chronicle, time.time(), rows_max)
 
+    def take_replaced(self, job_id: str) -> list[str]:
+        """Return the groups that `summary` has found to be replaced since the last call."""
+        return self._feeds[job_id].chronicle.take_replaced()
+
     def last_words(self, job_id: str, group: str) -> str:
         """Return the stack traces of the group's last failure.
 

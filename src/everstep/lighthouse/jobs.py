@@ -43,6 +43,8 @@ DURABLE_TIMEOUT_S = 5.0
 JOURNAL_WRITERS = 4
 # Alarms are judged from a summary of at most this many groups, those in trouble first.
 ALARM_ROWS_MAX = 20
+# Replaced groups are looked for this long after a join. One look costs as much as a status.
+TIDY_AFTER_S = 30.0
 
 # Makes a job's state machine from the job's id, the settings, its last record, and whether its
 # journal was found damaged.
@@ -95,6 +97,7 @@ class Jobs:
         # as the agents' links do.
         self._orders: dict[str, Orders] = {}
         self._alarms: dict[str, Alarms] = {}
+        self._tidy_timers: dict[str, asyncio.TimerHandle] = {}
         self.streams = EventStreams(self._status_of, settings.events_kept_max)
         self._executor = concurrent.futures.ThreadPoolExecutor(JOURNAL_WRITERS, "everstep-journal")
 
@@ -104,6 +107,8 @@ class Jobs:
 
     async def close(self) -> None:
         """Stop every state machine."""
+        for timer in self._tidy_timers.values():
+            timer.cancel()
         self.streams.close()
         self.rendezvous.close()
         for orders in self._orders.values():
@@ -120,7 +125,7 @@ class Jobs:
     def status(self) -> dict[str, dict[str, object]]:
         found = {job_id: self._status_of(job_id) or {} for job_id in self._jobs}
         return {
-            job_id: {**status, "summary": self.streams.summary(job_id, status)}
+            job_id: {**status, "summary": self._summarize(job_id, status)}
             for job_id, status in found.items()
         }
 
@@ -132,7 +137,7 @@ class Jobs:
         status = self._status_of(job_id)
         if status is None:
             return None
-        summary = self.streams.summary(job_id, status, rows_max)
+        summary = self._summarize(job_id, status, rows_max)
         return {**summary, "history": history(status), "doors": status["doors"]}
 
     def alarms(self, job_id: str, ask: Ask) -> Answer:
@@ -140,8 +145,25 @@ class Jobs:
         status = self._status_of(job_id)
         if status is None:
             raise LookupError(f"no job {job_id!r} here; jobs: {', '.join(self._jobs) or 'none'}")
-        summary = self.streams.summary(job_id, status, ALARM_ROWS_MAX)
+        summary = self._summarize(job_id, status, ALARM_ROWS_MAX)
         return self._alarms.setdefault(job_id, Alarms()).answer(ask, summary)
+
+    def _summarize(
+        self, job_id: str, status: dict[str, object], rows_max: int | None = None
+    ) -> dict[str, object]:
+        """Return the summary, and have all parts forget the groups that it finds replaced."""
+        summary = self.streams.summary(job_id, status, rows_max)
+        if replaced := set(self.streams.take_replaced(job_id)):
+            self._jobs[job_id].machine.forget_groups(replaced)
+            for group in replaced:
+                self.orders(job_id).book.forget(group)
+                self.rendezvous.forget_group(job_id, group)
+        return summary
+
+    def _tidy(self, job_id: str) -> None:
+        """Forget the job's replaced groups, also if nobody asks for its status."""
+        del self._tidy_timers[job_id]
+        self.summary(job_id, rows_max=0)
 
     def orders(self, job_id: str) -> Orders:
         if job_id not in self._orders:
@@ -347,6 +369,9 @@ class Jobs:
 
     def _publish(self, job_id: str, append: Callable[[JobEvent], None], event: JobEvent) -> None:
         append(event)
+        if event.joined and job_id not in self._tidy_timers:
+            loop = asyncio.get_running_loop()
+            self._tidy_timers[job_id] = loop.call_later(TIDY_AFTER_S, self._tidy, job_id)
         if event.kind is EventKind.JOB_ENDED:
             # A group that is busy outside the quorum may never notice, so its agent must end it.
             machine = self._jobs[job_id].machine

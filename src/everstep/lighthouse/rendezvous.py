@@ -184,6 +184,15 @@ class RendezvousServer:
         """Delete the exclusions and vacancies of a job that the lighthouse has dropped."""
         self._shared.pop(job_id, None)
 
+    def forget_group(self, job_id: str, group: str) -> None:
+        """Drop the rendezvous of a group that another has replaced, unless a node is connected."""
+        rendezvous = self._by_job_and_group.get((job_id, group))
+        if rendezvous is not None and not rendezvous.open_links:
+            rendezvous.stop()
+            del self._by_job_and_group[job_id, group]
+            if job_id in self._shared:
+                self._shared[job_id].vacancies.forget(group)
+
     def has_nodes(self, job_id: str) -> bool:
         return job_id in self._job_of.values()
 

@@ -157,3 +157,19 @@ def test_a_group_that_was_added_before_a_failure_or_that_returns_replaces_nobody
 def test_an_announced_group_that_comes_late_replaces_nobody() -> None:
     shown = seen(job(member("a"), member("c"), expected_groups=3), died("b"), joined("c", 98.0))
     assert [row["name"] for row in shown["groups"]] == ["a", "b", "c"]
+
+
+def test_a_machine_that_dies_before_its_first_step_is_forgotten_with_the_one_it_came_for() -> None:
+    started = JobEvent(kind=EventKind.RENDEZVOUS_COMPLETED, at=97.5, group="c")
+    shown = seen(job(member("a"), member("d")), died("b"), started, joined("d", 98.0))
+    assert (shown["headline"], shown["known"]) == ("TRAINING", 2)
+
+
+def test_a_group_that_restarts_is_replaced_only_once_its_node_is_gone() -> None:
+    restarts = JobEvent(kind=EventKind.GROUP_FAILED, at=97.1, replica_id="b", is_restarted=True)
+    chronicle = Chronicle()
+    for event in (died("b"), restarts, joined("c", 98.0)):
+        chronicle.hear(event)
+    for nodes, wanted in ((1, 3), (0, 2)):
+        status = job(member("a"), member("c"), rendezvous={"b": {"nodes": nodes}})
+        assert summary("night", status, chronicle, 100.0, rows_max=0)["wanted"] == wanted

@@ -98,6 +98,11 @@ class Admission:
         warning = self._warn_if_one_more(link, hello)
         return out + self._place(link, hello, now) + warning
 
+    def forget_group(self, group: str) -> None:
+        """Forget the group's last joiner, unless that still waits."""
+        if self._last_joiner_of.get(group) not in self._joiners:
+            self._last_joiner_of.pop(group, None)
+
     def _place(self, link: int, hello: Hello, now: float) -> list[Effect]:
         """Admit the process, unless another live process is connected under its replica_id."""
         other = self._roster.groups.get(hello.report.member.replica_id)

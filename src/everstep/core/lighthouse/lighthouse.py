@@ -20,6 +20,8 @@ This file receives every event, and hands most of the work on:
 All these parts share one JobState (lighthouse_state.py), and change it through its methods.
 """
 
+from collections.abc import Collection, Iterable
+
 import msgspec
 
 from everstep.core.events import EventKind, JobEvent, Publish, of_member
@@ -30,7 +32,7 @@ from everstep.core.lighthouse.failures.agents import Agents
 from everstep.core.lighthouse.failures.deaths import announce_death
 from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
 from everstep.core.lighthouse.failures.fencing import fence_left_out
-from everstep.core.lighthouse.failures.incidents import Incidents
+from everstep.core.lighthouse.failures.incidents import Incidents, has_stepped
 from everstep.core.lighthouse.failures.stuck_members import StuckMembers
 from everstep.core.lighthouse.membership import donors, leaving
 from everstep.core.lighthouse.membership.founding import Founding
@@ -70,6 +72,10 @@ from everstep.core.rendezvous.node_messages import FromAgent
 from everstep.core.status.books import Books
 from everstep.core.status.pace import Pace, Stragglers
 from everstep.core.types import Cause, MemberId, QuorumId
+
+# A process that is gone stays in the roster for at least this long after its last message, since
+# its agent's report of the death may still come. The time does not depend on the job.
+GONE_KEPT_S = 60.0
 
 
 class LinkMessage(msgspec.Struct, frozen=True):
@@ -149,6 +155,8 @@ class LighthouseMachine:
         self._advice_withheld_until: float | None = None
         # For each member, the quorum in which a peer has last blamed it for a failed collective.
         self._blamed_in: dict[MemberId, QuorumId] = {}
+        # The quorum in which `_forget_the_gone` has last looked through the roster.
+        self._tidied_in: QuorumId | None = None
 
     def start(self, now: float) -> list[Effect]:
         """Start serving the job, and persist the new epoch, which is part of every new quorum id.
@@ -220,7 +228,29 @@ class LighthouseMachine:
         if self._state.suspicions.round is None:
             out += self._stuck.probe(now)
         out += fence_left_out(self._state, self._workers, self._incidents, now)
-        return out + self._incidents.announce_failures()
+        out += self._incidents.announce_failures()
+        self._forget_the_gone(now)
+        return out
+
+    def _forget_the_gone(self, now: float) -> None:
+        """Once in each quorum, forget the processes that the job has long gone on without."""
+        current = self._state.quorums.current
+        if current is None or current.id == self._tidied_in:
+            return
+        self._tidied_in = current.id
+        self._blamed_in = {m: at for m, at in self._blamed_in.items() if at == current.id}
+        # Until a living member has made a step, only the dead show that the job has ever trained.
+        if any(map(has_stepped, self._state.connected_holders())):
+            self._forget_if_gone(p for p in self._roster.peers() if now > p.heard_at + GONE_KEPT_S)
+
+    def _forget_if_gone(self, peers: Iterable[Peer]) -> None:
+        for peer in list(peers):
+            member = peer.member
+            has_place = member in self._state.quorums.known_members or member in self._joiners
+            if peer.link is None and not has_place:
+                self._detector.forget(member)
+                self._roster.forget(member)
+        self._recoveries.keep_only(self._roster)
 
     def _extend_deadlines_if_paused(self, now: float) -> None:
         """Give the groups back the time in which the lighthouse could not hear them (rule G1c)."""
@@ -570,6 +600,13 @@ class LighthouseMachine:
     def can_keep(self, group: str, now: float) -> bool:
         """Return whether KeepState of this group would do anything."""
         return self._rivals.can_keep(group, now)
+
+    def forget_groups(self, groups: Collection[str]) -> None:
+        """Drop what the status shows of groups that others have replaced. They may still return."""
+        self._forget_if_gone(p for p in self._roster.peers() if p.member.replica_id in groups)
+        for group in groups:
+            self._books.forget(group)
+            self._admission.forget_group(group)
 
     def status(self, now: float) -> dict[str, object]:
         """Return the quorum, the round, the peers and the job's waits, as plain JSON values."""

@@ -80,6 +80,12 @@ class RecoveryBook:
         self._reports[member] = report
         return [_recovery_event(EventKind.RECOVERY_ENDED, member, report)]
 
+    def keep_only(self, roster: Roster) -> None:
+        """Forget the recoveries that are over, of processes that are no longer in the roster."""
+        for member, report in list(self._reports.items()):
+            if roster.of(member) is None and report.outcome is not RecoveryOutcome.FETCHING:
+                del self._reports[member]
+
     def status(self, member: MemberId) -> dict[str, object] | None:
         """Return the member's latest recovery as plain JSON values, or None if none is known."""
         report = self._reports.get(member)

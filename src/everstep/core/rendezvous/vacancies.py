@@ -31,6 +31,12 @@ class Vacancies:
         else:
             self._in_use.discard(group)
 
+    def forget(self, group: str) -> None:
+        """Forget a group that another has replaced. A numbered group stays open to spares."""
+        self._in_use.discard(group)
+        if not group.isdecimal():
+            self._by_group.pop(group, None)
+
     def open_unused(self, groups: int, nodes: int, now: float) -> None:
         """Record that each unused group from "0" to `groups - 1` lacks `nodes` nodes.
 

@@ -49,6 +49,9 @@ class Books:
         group.current = spent
         group.heard_at = now
 
+    def forget(self, replica_id: str) -> None:
+        self._groups.pop(replica_id, None)
+
     def status(self) -> dict[str, dict[str, float]]:
         """Return each group's seconds up to its last heartbeat.
 

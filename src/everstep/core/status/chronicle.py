@@ -63,9 +63,9 @@ _STATE_AFTER = {
 }
 # A group in one of these states has dropped out of the training.
 _GONE_STATES = (GroupState.FAILED, GroupState.RESTARTING, GroupState.LEFT, GroupState.SILENT)
-# Nobody is known to start a group in one of these states again, so another may take its place.
-_REPLACEABLE_STATES = (GroupState.FAILED, GroupState.LEFT)
-# A group that has only ever been in these states is new to the job.
+# No other group takes the place of a group in one of these states.
+_SETTLED_STATES = (GroupState.TRAINING, GroupState.RUNNING, GroupState.FINISHED)
+# A group that is first seen in one of these states is new to the job.
 _ARRIVING_STATES = (GroupState.STARTING, GroupState.WAITING, GroupState.RECOVERING)
 
 
@@ -94,6 +94,8 @@ class GroupRecord(msgspec.Struct):
     step: int | None = None
     # The failure is that the group is stuck. It waits as a joiner, until it wakes up or is killed.
     is_left_behind: bool = False
+    # This lighthouse has seen the group come to the job, and the group has not trained yet.
+    is_newcomer: bool = False
     restarts: int = 0
     restarts_max: int = 0
     # The group's timeline: when it entered which state.
@@ -104,6 +106,8 @@ class GroupRecord(msgspec.Struct):
     def enter(self, state: GroupState, at: float, why: str = "") -> None:
         """Put the group into this state. The timeline grows only if the state is a new one."""
         self.why = why
+        if not self.timeline or state is GroupState.TRAINING:
+            self.is_newcomer = state in _ARRIVING_STATES
         if state is not self.state or not self.timeline:
             self.state = state
             self.since = at
@@ -156,8 +160,9 @@ class Chronicle:
         self.incidents: collections.deque[Incident] = collections.deque(maxlen=INCIDENTS_MAX)
         # These are the incidents of the groups that are not back yet.
         self._open_incidents: dict[str, Incident] = {}
-        # The times at which new groups have begun to train, since the last `forget_replaced`.
+        # The times at which new groups have begun to train, while they may still replace another.
         self._arrivals: collections.deque[float] = collections.deque(maxlen=GROUPS_MAX)
+        self._replaced: collections.deque[str] = collections.deque(maxlen=GROUPS_MAX)
         # The time of the first event. This lighthouse knows nothing of earlier incidents.
         self.began_at = 0.0
         self.resumed: Resumed | None = None
@@ -216,23 +221,39 @@ class Chronicle:
         """Forget one group that is gone for each new group that has begun to train after it.
 
         Up to the `announced` number of groups, a new one fills a place of its own. The groups in
-        `needed` are never forgotten, and neither are the incidents.
+        `needed` are not known to be gone. Incidents are not forgotten.
         """
         groups = [record for record in self.groups.values() if record.name]
         surplus = len(groups) - announced
-        gone = [r for r in groups if r.state in _REPLACEABLE_STATES and r.name not in needed]
+        idle = [record for record in groups if record.state not in _SETTLED_STATES]
         # Failed groups are replaced first, since the job does not miss those that have left.
-        gone.sort(key=lambda record: (record.state is GroupState.LEFT, record.since))
-        for arrived_at in self._arrivals:
+        idle.sort(key=lambda record: (record.state is GroupState.LEFT, record.since))
+        arrivals = list(self._arrivals)
+        self._arrivals.clear()
+        for arrived_at in arrivals:
             if surplus <= 0:
                 break
-            replaced = next((record for record in gone if record.since <= arrived_at), None)
-            if replaced is not None:
-                gone.remove(replaced)
-                del self.groups[replaced.name]
-                self._open_incidents.pop(replaced.name, None)
+            earlier = [r for r in idle if r.since <= arrived_at and r.name in self.groups]
+            gone = [record for record in earlier if record.name not in needed]
+            if any(r.state is GroupState.FAILED and r.name in needed for r in earlier):
+                gone = [record for record in gone if record.state is not GroupState.LEFT]
+            # Those that have never trained were earlier tries to fill the same place.
+            tries = [record for record in gone if record.is_newcomer]
+            holder = [record for record in gone if not record.is_newcomer][:1]
+            for record in (*holder, *tries)[:surplus]:
+                del self.groups[record.name]
+                self._open_incidents.pop(record.name, None)
+                self._replaced.append(record.name)
                 surplus -= 1
-        self._arrivals.clear()
+            if not holder and len(gone) < len(earlier):
+                # The connections of a dead node stay open for some seconds, so look again later.
+                self._arrivals.append(arrived_at)
+
+    def take_replaced(self) -> list[str]:
+        """Return the names of the groups that were forgotten since the last call."""
+        names = list(self._replaced)
+        self._replaced.clear()
+        return names
 
     def _record_of(self, name: str) -> GroupRecord:
         record = self.groups.get(name)
@@ -248,7 +269,7 @@ class Chronicle:
             # The event's list was cut, so every waiting group is taken to have joined.
             for record in self.groups.values():
                 if record.state is GroupState.WAITING:
-                    record.enter(GroupState.TRAINING, event.at)
+                    self._note_training(record.name, event.at)
         if not event.round:
             # Without a failure round, members have left only on purpose.
             return
@@ -264,7 +285,7 @@ class Chronicle:
 
     def _note_training(self, name: str, at: float) -> None:
         record = self._record_of(name)
-        if all(state in _ARRIVING_STATES for _, state in record.timeline):
+        if record.is_newcomer or not record.timeline:
             self._arrivals.append(at)
         record.enter(GroupState.TRAINING, at)
         self._note_return(name, at)

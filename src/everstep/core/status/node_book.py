@@ -189,6 +189,11 @@ class NodeBook:
         if node.group in self._groups:
             self._groups[node.group].links.discard(link)
 
+    def forget(self, name: str) -> None:
+        """Forget a group that another has replaced, unless it has an agent or has ended the job."""
+        if not self.links_of(name) and not (self._is_over and name == self._ended_last):
+            self._groups.pop(name, None)
+
     @property
     def _is_over(self) -> bool:
         return not self._nodes and self._ended_last is not None

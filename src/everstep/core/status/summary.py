@@ -54,7 +54,8 @@ def summary(
     missed = {row["group"]: row for row in job["missed"]}
     # The events do not tell everything, so correct the chronicle's states from the raw status.
     chronicle.reconcile(known_states(job, present, chronicle), at)
-    chronicle.forget_replaced(job["expected_groups"], needed=missed)
+    with_nodes = [name for name, rendezvous in job["rendezvous"].items() if rendezvous["nodes"]]
+    chronicle.forget_replaced(job["expected_groups"], needed={*present, *missed, *with_nodes})
     # The groups in trouble come first, so that the cut at `rows_max` keeps them.
     records = sorted(
         _groups_of(chronicle), key=lambda r: (r.state in WELL_STATES, natural_key(r.name))

@@ -125,7 +125,7 @@ class Incidents:
             return []
         round_ = self._state.suspicions.round
         out: list[Effect] = []
-        has_job_stepped = any(map(_has_stepped, self._roster.peers()))
+        has_job_stepped = any(map(has_stepped, self._roster.peers()))
         connected = {
             peer.member.replica_id for peer in self._roster.peers() if peer.link is not None
         }
@@ -179,7 +179,7 @@ class Incidents:
         )
 
 
-def _has_stepped(peer: Peer) -> bool:
+def has_stepped(peer: Peer) -> bool:
     """Return whether the process is past the step that it started from."""
     return max(peer.heartbeat.step, peer.hello.report.step) > peer.hello.start_step
 

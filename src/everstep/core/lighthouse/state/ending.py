@@ -29,6 +29,9 @@ from everstep.core.types import (
 )
 
 KEPT_MAX = 100_000
+# Of the failed groups that new ones have replaced, the journal keeps as many as the quorum has
+# members, and at least this many.
+REPLACED_KEPT_MIN = 32
 # A member that is left out for these causes has not failed.
 HARMLESS_CAUSES = (Cause.LEFT, Cause.WARMING_UP)
 
@@ -57,7 +60,22 @@ class Ending:
 
     def note_failure(self, group: str) -> None:
         if 0 < len(group) <= REPLICA_ID_CHARS_MAX:
+            # The group that has failed last comes last.
+            self.failed.discard(group)
             self.failed.add(group)
+
+    def forget_replaced(self, quorum: Quorum, joiners: Iterable[MemberId]) -> None:
+        """Forget one long absent group for each of the quorum's joiners that has not returned.
+
+        Where each replacement has a new name, the journal would otherwise grow without end. If a
+        forgotten group comes after all, it counts as one that was added on purpose.
+        """
+        newcomers = sum(joiner.replica_id not in self.failed for joiner in joiners)
+        present = {member.replica_id for member in quorum.member_ids}
+        absent = [group for group in self.failed if group not in present]
+        long_absent = absent[: -max(REPLACED_KEPT_MIN, len(present))]
+        for group in long_absent[:newcomers]:
+            self.failed.discard(group)
 
     def note_left_out(self, member: MemberId, cause: Cause | None) -> None:
         """Note that a Grant leaves out a member that has not said Goodbye."""

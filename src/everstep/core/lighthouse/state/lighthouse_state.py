@@ -212,6 +212,7 @@ class JobState:
     def adopt_proposal(self, quorum_id: QuorumId) -> Quorum:
         """Make this proposal the current quorum, and its joiners members. Returns that quorum."""
         adopted = self.quorums.adopt_proposal(quorum_id)
+        self.ending.forget_replaced(adopted, filter(adopted.is_member, self.joiners))
         self._let_in(adopted)
         return adopted
 
