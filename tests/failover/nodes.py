@@ -3,9 +3,11 @@
 import contextlib
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
+import subprocess
 import sys
 import time
 from typing import NamedTuple
@@ -24,6 +26,8 @@ from tests.support.namespaces import Hosts, inside
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 400.0
+# The interval of looks that read many files, or ask the lighthouse.
+LOOK_S = 0.1
 TOKEN = "the token of this test"
 EXEC = "import os, sys; os.execvp(sys.argv[1], sys.argv[1:])"
 MEETING = "--rdzv-backend c10d --rdzv-endpoint node0:29400"
@@ -56,6 +60,7 @@ class Nodes:
         self.agents = {}
         self.lost_power_at = 0.0
         self._logs = {}
+        self._names_gone = set()
 
     def __enter__(self):
         self.hosts.__enter__()
@@ -74,12 +79,7 @@ class Nodes:
         """Run `everstep WORDS` on a machine. As on Debian, its own name stands for loopback."""
         disk = self._folder / name
         disk.mkdir(exist_ok=True)
-        lines = [
-            f"{'127.0.1.1' if other == name else self.hosts.address(other)} {other}\n"
-            for other in self._machines
-        ]
-        hosts = self._folder / f"hosts-{name}"
-        hosts.write_text("127.0.0.1 localhost\n" + "".join(lines))
+        hosts = self._write_hosts(name)
         shell = (
             f"hostname {name} && mount --bind {hosts} /etc/hosts && "
             f'mount --bind /dev/null /etc/resolv.conf && exec "$PYTHON" -m everstep.cli {words}'
@@ -93,6 +93,23 @@ class Nodes:
         }
         variables = QUIET | own | self._environment | environment
         return self._spawn(["-c", EXEC, *enter, "sh", "-c", shell], env=variables)
+
+    def _write_hosts(self, name):
+        lines = [
+            f"{'127.0.1.1' if other == name else self.hosts.address(other)} {other}\n"
+            for other in self._machines
+            if other not in self._names_gone
+        ]
+        hosts = self._folder / f"hosts-{name}"
+        hosts.write_text("127.0.0.1 localhost\n" + "".join(lines))
+        return hosts
+
+    def remove(self, *names):
+        """These machines lose power for good, and their names go with them, as in a cloud."""
+        self.lose_power(*names)
+        self._names_gone.update(names)
+        for other in self.agents:
+            self._write_hosts(other)
 
     def ask(self, name, words):
         """Return the exit code and the output of a command."""
@@ -137,14 +154,28 @@ class Nodes:
     def until_logged(self, name, text):
         wait_until(lambda: text in self.log(name), DEADLINE_S, what=f"{name} logs {text!r}")
 
-    def voters(self, asked):
-        """Return the voters' machines as the machine `asked` knows them, the leader's first."""
+    def bytes_received(self, name):
+        """Return how much the machine has received from each other one, on its open connections."""
+        command = ["nsenter", f"--net={self.hosts.file(name)}", "ss", "-HOtin"]
+        lines = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+        counts = re.findall(r"([\d.]+)\]?:\d+\s+[a-z].* bytes_received:(\d+)", lines)
+        return {
+            other: sum(int(count) for peer, count in counts if peer == self.hosts.address(other))
+            for other in self._machines
+            if other != name
+        }
+
+    def status(self, asked):
         port = 19500 if "--master-addr" in self.options else 29400
         credentials = Credentials(job_id="default", token=TOKEN.encode())
         target = LinkTarget(url=f"http://127.0.0.1:{port}", credentials=credentials)
+        with inside(self.hosts.file(asked)):
+            return job_status(target)
+
+    def voters(self, asked):
+        """Return the voters' machines as the machine `asked` knows them, the leader's first."""
         try:
-            with inside(self.hosts.file(asked)):
-                proxies = job_status(target)["doors"]
+            proxies = self.status(asked)["doors"]
         except EverstepError:
             return []
         names = {self.hosts.address(name): name for name in self._machines}
@@ -193,7 +224,7 @@ class Nodes:
             return min(times, default=0.0)
 
         what = f"{names} commit a step of {groups} groups"
-        wait_until(lambda: all(map(first_of, names)), DEADLINE_S, what=what)
+        wait_until(lambda: all(map(first_of, names)), DEADLINE_S, what=what, every_s=LOOK_S)
         return max(map(first_of, names))
 
     def until_all_train(self):
@@ -207,7 +238,7 @@ class Nodes:
             voters = self.voters(next(iter(self.agents)))
             return len(voters) == count and set(voters) <= set(self.agents)
 
-        wait_until(is_settled, DEADLINE_S, what=f"{count} living voters")
+        wait_until(is_settled, DEADLINE_S, what=f"{count} living voters", every_s=LOOK_S)
 
     def finish(self):
         """Let the job end, and check that it has trained one model and lost no step."""

@@ -4,6 +4,7 @@ It ends after the file FOLDER/enough has appeared. While FOLDER/halt-NODE-PLACE 
 pass that place of the step, and says so with a file halted-NODE-PLACE.
 """
 
+import atexit
 import json
 import os
 import sys
@@ -17,7 +18,17 @@ from torch.utils.data import DataLoader
 import everstep as es
 from tests.failover.model import BATCH_SIZE, Net, make_data, make_optimizer
 
-STEP_S = 0.05
+STEP_S = float(os.environ.get("STEP_S", "0.05"))
+
+
+def register_ballast(manager, megabytes):
+    """Add state that takes a while to fetch, and that must arrive whole."""
+    ballast = torch.arange(megabytes << 18, dtype=torch.int32)
+
+    def load(state):
+        assert torch.equal(state["ballast"], ballast)
+
+    manager.register_state_dict_fn("ballast", load, lambda: {"ballast": ballast.clone()})
 
 
 def main(folder, node):
@@ -28,6 +39,8 @@ def main(folder, node):
             (folder / f"halted-{node}-{place}").touch()
             never.wait(0.01)
 
+    # This stands for what scripts do at their end, such as the upload of a tracker's logs.
+    atexit.register(reach, "cleanup")
     torch.set_num_threads(1)
     if os.environ.get("OWN_PROCESS_GROUP"):
         torch.distributed.init_process_group("gloo")
@@ -38,6 +51,8 @@ def main(folder, node):
         sgd.register_step_post_hook(lambda *_: reach("optimizer"))
         optimizer = es.Optimizer(manager, sgd)
         manager.register_state_dict_fn("place", lambda _: reach("joining"), dict)
+        if megabytes := int(os.environ.get("BALLAST_MB", "0")):
+            register_ballast(manager, megabytes)
         data = make_data()
         sampler = es.DistributedSampler(manager, data, batch_size=BATCH_SIZE)
         if os.environ.get("CHECKPOINTS"):

@@ -21,7 +21,14 @@ from typing import Any, TypeVar
 
 from aiohttp import web
 
-from everstep.core.failover.cluster_inputs import ClusterConfig, Event, ForceLead, Leave, Resign
+from everstep.core.failover.cluster_inputs import (
+    ClusterConfig,
+    Event,
+    ForceLead,
+    Leave,
+    Listed,
+    Resign,
+)
 from everstep.core.failover.messages import ClusterMessage, JobPhase, Peer, Post
 from everstep.core.failover.raft_cluster import RaftCluster
 from everstep.core.messages import JournalRecord
@@ -125,6 +132,10 @@ class FailoverNode:
 
     def cluster_view(self) -> ClusterView:
         return self._on_loop(self._cluster_view())
+
+    def ask_at(self, addresses: tuple[str, ...]) -> None:
+        """Look for the job's nodes at these addresses too, in place of those of the last call."""
+        self._loop.call_soon_threadsafe(self._receive, Listed(addresses))
 
     def resign(self) -> None:
         """Begin to hand the vote and the lead to nodes that stay. The proxy keeps working."""

@@ -46,6 +46,12 @@ class Resign(msgspec.Struct, frozen=True):
     """This node has had its notice. The agent runs on, but its power may be cut at any time."""
 
 
+class Listed(msgspec.Struct, frozen=True):
+    """The job's file of nodes now has these addresses. They replace the ones listed before."""
+
+    addresses: tuple[str, ...]
+
+
 class Leave(msgspec.Struct, frozen=True):
     """This agent is about to exit. It should first wait until `RaftCluster.may_exit` is true."""
 
@@ -54,4 +60,4 @@ class ForceLead(msgspec.Struct, frozen=True):
     """The operator says that the other voters are gone for good. Ignored while somebody leads."""
 
 
-Event = ClusterMessage | NoAnswer | Resign | Leave | ForceLead
+Event = ClusterMessage | NoAnswer | Listed | Resign | Leave | ForceLead

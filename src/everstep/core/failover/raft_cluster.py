@@ -32,6 +32,7 @@ from everstep.core.failover.cluster_inputs import (
     Event,
     ForceLead,
     Leave,
+    Listed,
     NoAnswer,
     Resign,
 )
@@ -101,6 +102,7 @@ class RaftCluster:
         # The addresses of past and present voters. They are polled while the leader is silent,
         # since an agent at one of them may have forced the lead.
         self._voter_addresses: tuple[str, ...] = ()
+        self._listed: tuple[str, ...] = ()
         self._endpoints = JobEndpoints(config)
         # For each address at which another job has answered, the endpoints of that job.
         self.other_jobs: dict[str, tuple[str, ...]] = BoundedDict(OTHER_JOBS_MAX)
@@ -171,6 +173,8 @@ class RaftCluster:
                 self.search.note_empty(address)
             case NoAnswer(address):
                 self.search.note_silent(address)
+            case Listed(addresses):
+                self._listed = addresses
             case Resign() if self._is_volunteer:
                 self._stop_volunteering(now, stands_in=True)
             case Leave():
@@ -391,7 +395,7 @@ class RaftCluster:
         # A message to a voter names its id. If a new agent has that address now, it answers
         # NotHere, which proves the voter dead.
         id_by_address = dict.fromkeys(
-            (*self._contacts, *self._voter_addresses, *self._hinted_addresses), ""
+            (*self._contacts, *self._listed, *self._voter_addresses, *self._hinted_addresses), ""
         )
         id_by_address.pop(self.me.address, None)
         id_by_address |= {voter.address: voter.id for voter in self.voters if voter != self.me}
@@ -473,7 +477,7 @@ class RaftCluster:
 
     def _invited(self) -> list[str]:
         lost = node_list.invited(self.nodes.lost, self._invitation_rounds)
-        return [*self._endpoints, *self._attendance.unheard, *lost]
+        return [*self._endpoints, *self._attendance.unheard, *lost, *self._listed]
 
     def _note_attendance(self, sender: Peer, view: View, now: float) -> list[Post]:
         """Note the View of an agent of this cluster, and act at once if it was waited for."""

@@ -113,6 +113,20 @@ def _optional_host(text: str) -> str:
     return addresses.host(text) if spelling.unquoted(text) else ""
 
 
+def _folder_or_url(text: str) -> str:
+    """Parse a path, or a URL for fsspec."""
+    cleaned = spelling.path(text)
+    if re.match(r"\w+:/(?!/)", cleaned):
+        # Each node would take this for a folder on its own disk.
+        raise ValueErrorWithHint("a URL has two slashes after the colon")
+    protocol, is_url, rest = cleaned.partition("://")
+    if not is_url:
+        return cleaned
+    if protocol.lower() in ("http", "https", "memory"):
+        raise ValueErrorWithHint(f"nodes cannot write a file for each other at {protocol}://")
+    return f"{protocol.lower()}://{rest}"
+
+
 def _health_check(text: str) -> str:
     """Parse `--health-check`: a command, which is returned unchanged, or a word in its place.
 
@@ -186,6 +200,7 @@ SETTINGS = Kind(
 SECTIONS = Kind("a list, name:seconds,name:null", _sections, read_table=_limits_by_section)
 LIGHTHOUSES = spelling.listed("HOST:PORT", spelling.unquoted)
 OPTIONAL_HOST = Kind(addresses.HOST.expected, _optional_host)
+FOLDER_OR_URL = Kind("a folder, or a URL such as s3://bucket/folder", _folder_or_url)
 HEALTH_CHECK = Kind("a command, or off", _health_check)
 FILTERS: Kind[tuple[str, ...]] = Kind("a list", _split_at_commas, read_list=tuple)
 SCRIPT_ARGUMENTS: Kind[tuple[str, ...]] = Kind(

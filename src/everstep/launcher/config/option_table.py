@@ -138,6 +138,13 @@ class EverstepOptions:
         default="0",
         is_rare=True,
     )
+    nodes_dir: str | None = option(
+        kinds.FOLDER_OR_URL,
+        "A shared folder or URL where the job lists its nodes, so that new machines find it.",
+        more_help="It turns failover on. Give every node the same.",
+        metavar="FOLDER",
+        is_rare=True,
+    )
     # The next five are the LIGHTHOUSE_LIMITS.
     heartbeat_timeout: float | None = option(
         SECONDS,

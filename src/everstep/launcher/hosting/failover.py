@@ -16,12 +16,13 @@ An agent talks to the Raft cluster through a `FailoverNode`. A `ClusterView` is 
 of the cluster at one moment.
 """
 
+import collections
 import contextlib
 import dataclasses
 import logging
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from everstep.core.failover.cluster_inputs import ClusterConfig
 from everstep.core.failover.messages import JobPhase, Peer
@@ -34,9 +35,12 @@ from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.hosting import embedded
 from everstep.launcher.hosting.failover_news import ClusterNews
 from everstep.launcher.hosting.failover_port import Port, open_port, own_address
+from everstep.launcher.hosting.first_call import answering_calls
+from everstep.launcher.hosting.listed_nodes import ListedNodes
 from everstep.lighthouse.failover import ClusterView, FailoverNode, new_agent_id
 from everstep.link.discovery import known_nodes, local_lighthouses
 from everstep.link.discovery.known_nodes import KnownNodes
+from everstep.link.discovery.nodes_file import NodesFile
 from everstep.link.websocket.outage_log import WARN_AFTER_S
 from everstep.settings.host_lists import scheduled_hosts
 from everstep.settings.hosts import is_loopback
@@ -115,6 +119,8 @@ class Access:
         """Switch failover on, if the job allows it, when a plain world restarts as groups."""
         if self._news is not None:
             # This agent is in the Raft cluster already, but its ClusterNews has been idle so far.
+            if self._news.is_quiet:
+                _log_how_new_machines_find_job(self._settings)
             self._news.is_quiet = False
         elif self._cluster_address:
             self._join(has_failover=True)
@@ -137,14 +143,20 @@ class Access:
             stays_in_cluster = has_failover or port.endpoint is not None
             # This machine may have stored the addresses of the job's nodes in an earlier run.
             known = known_nodes.recall(settings.job_id, settings.endpoints.given)
+            file = _nodes_file(settings)
+            listed = ListedNodes(file) if file is not None else None
             with leaving_on_signals(settings):
-                config = self._config(port, known, volunteers=stays_in_cluster)
+                if listed is not None:
+                    stack.enter_context(listed.reading())
+                config = self._config(port, known, listed, volunteers=stays_in_cluster)
                 url = f"http://{config.me.address}"
                 lighthouse_settings = embedded.lighthouse_settings(settings)
                 node = FailoverNode(
                     config, port.listener, embedded.target_of(settings, url), lighthouse_settings
                 )
                 stack.enter_context(node.running())
+                if listed is not None:
+                    stack.enter_context(listed.serving(node))
                 news = self._watch(stack, node, config, is_quiet=not has_failover)
                 view = _wait_for_leader(node, settings)
             if view.leader is None:
@@ -159,6 +171,8 @@ class Access:
             self.is_at_endpoint = port.endpoint is not None
             self._news = news
             stack.enter_context(embedded.announced(settings, url, is_logged=self.is_at_endpoint))
+            if has_failover:
+                _log_how_new_machines_find_job(settings)
 
             def end_unless_raised(exception_type: object, *_: object) -> None:
                 if exception_type is None:
@@ -168,7 +182,9 @@ class Access:
             # The agent stays in the cluster, so all that was opened here must outlive this block.
             self._stack.enter_context(stack.pop_all())
 
-    def _config(self, port: Port, known: KnownNodes, *, volunteers: bool) -> ClusterConfig:
+    def _config(
+        self, port: Port, known: KnownNodes, listed: ListedNodes | None, *, volunteers: bool
+    ) -> ClusterConfig:
         """Find this agent's own address, and the peers to contact. Raises LighthouseUnreachable.
 
         `volunteers` says whether this agent offers to be a voter, one of those who elect a leader.
@@ -177,25 +193,25 @@ class Access:
         endpoints = settings.endpoints.given
         found = (self._cluster_address,) if self._cluster_address else ()
         scheduled = _scheduler_addresses(settings)
-        # Other agents may be at these addresses. `own_address` takes the first one to which a route
-        # leads, and returns this machine's address on that route. So the order matters.
-        others = (*found, *endpoints, *known.voters, *scheduled)
-        deadline = time.monotonic() + settings.rendezvous.connect_timeout
-        warn_at = time.monotonic() + WARN_AFTER_S
-        has_warned = False
-        while (address := own_address(settings, port, others)) is None:
-            why = "its name is unknown, or no route leads there"
-            if time.monotonic() >= deadline:
-                raise _unreachable(settings, why)
-            if time.monotonic() >= warn_at and not has_warned:
-                has_warned = True
-                _warn_of_waiting(settings, why, deadline)
-            time.sleep(RESOLVE_RETRY_S)
+        callers: collections.deque[str] = collections.deque(maxlen=1)
+
+        def hints() -> tuple[str, ...]:
+            return (*scheduled, *(listed.addresses if listed else ()), *callers)
+
+        def find_address() -> str | None:
+            # Other agents may be at these addresses. `own_address` takes the first one to which a
+            # route leads, and returns this machine's address on that route. So the order matters.
+            return own_address(settings, port, (*found, *endpoints, *known.voters, *hints()))
+
+        address = find_address()
+        if address is None:
+            with answering_calls(settings, port.listener, callers.append):
+                address = _wait_for_address(settings, find_address)
         endpoint_index = endpoints.index(port.endpoint) if port.endpoint is not None else None
         return ClusterConfig(
             me=Peer(new_agent_id(), address),
             endpoints=endpoints,
-            listed=(*found, *known.others, *scheduled),
+            listed=(*found, *known.others, *hints()),
             remembered=known.voters,
             founds_after_s=None if endpoint_index is None else endpoint_index * NEW_CLUSTER_DELAY_S,
             volunteers=volunteers,
@@ -243,8 +259,9 @@ class Access:
         This agent stays outside the Raft cluster, and may join it later (`regroup`).
         """
         first_endpoint = self._settings.endpoints.given[0]
-        # `view.reasons` has an entry for each address at which the job was not found.
-        is_job_at_endpoint = first_endpoint not in view.reasons
+        # `view.reasons` has an entry for each address at which the job was not found. A dead
+        # endpoint gets its entry only after a timeout, and a job that trains may have outlived it.
+        is_job_at_endpoint = first_endpoint not in view.reasons and view.phase is JobPhase.NEW
         # The leader is one of the voters, and an agent at an endpoint always offers to be a voter.
         # If the cluster has just one voter, the agent at the endpoint is presumably the leader.
         is_leader_at_endpoint = is_job_at_endpoint and len(view.voters) == 1
@@ -278,6 +295,40 @@ def _scheduler_addresses(settings: JobSettings) -> list[str]:
     host, port = host_and_port(endpoints.given[0])
     nodes = max(settings.node.max_nodes, settings.replica_groups_total)
     return [joined((name, port)) for name in scheduled_hosts(settings.environment, host, nodes)]
+
+
+def _nodes_file(settings: JobSettings) -> NodesFile | None:
+    folder = settings.options.nodes_dir
+    return NodesFile(folder, settings.job_id, settings.endpoints.given[0]) if folder else None
+
+
+def _log_how_new_machines_find_job(settings: JobSettings) -> None:
+    if (file := _nodes_file(settings)) is not None:
+        log.info("new machines find this job through %s, whichever nodes have gone", file.url)
+    elif not is_loopback(settings.endpoints.lighthouse_bind):
+        addresses = (*settings.endpoints.given, *_scheduler_addresses(settings))
+        hosts = dict.fromkeys(host for host, _ in map(host_and_port, addresses))
+        log.info(
+            "a machine with a new address finds this job only while it has a node at %s. To lift "
+            "that limit, give every node --nodes-dir with a folder or URL that all of them share",
+            " or ".join(hosts),
+        )
+
+
+def _wait_for_address(settings: JobSettings, find_address: Callable[[], str | None]) -> str:
+    """Try until this agent's own address is known. Raises LighthouseUnreachable."""
+    deadline = time.monotonic() + settings.rendezvous.connect_timeout
+    warn_at = time.monotonic() + WARN_AFTER_S
+    has_warned = False
+    while (address := find_address()) is None:
+        why = "its name is unknown, or no route leads there"
+        if time.monotonic() >= deadline:
+            raise _unreachable(settings, why)
+        if time.monotonic() >= warn_at and not has_warned:
+            has_warned = True
+            _warn_of_waiting(settings, why, deadline)
+        time.sleep(RESOLVE_RETRY_S)
+    return address
 
 
 def _wait_for_leader(node: FailoverNode, settings: JobSettings) -> ClusterView:
@@ -327,6 +378,8 @@ def _warn_of_waiting(settings: JobSettings, why: str, deadline: float) -> None:
 
 
 def _unreachable(settings: JobSettings, why: str) -> LighthouseUnreachable:
+    if (file := _nodes_file(settings)) is not None:
+        why += f"; none was found through {file.url} either"
     return LighthouseUnreachable(
         f"no lighthouse at {','.join(settings.endpoints.given)} ({why}): start the job's node "
         "there, or correct --rdzv-endpoint. If that node is dead but the job is still running, "

@@ -1,0 +1,58 @@
+"""Answers the job's calls while this agent knows no route to any other node.
+
+An agent needs such a route to learn its own address (failover_port.py), and that address to join
+the Raft cluster. A machine with an empty disk has no route if the endpoint's name is gone. But the
+job keeps calling where it has lost a node, and each caller says where it listens.
+"""
+
+import asyncio
+import concurrent.futures
+import contextlib
+import socket
+import threading
+from collections.abc import Callable, Iterator
+
+from everstep.core.failover.cluster_inputs import NoAnswer
+from everstep.core.failover.messages import ClusterMessage
+from everstep.launcher.config.settings import JobSettings
+from everstep.lighthouse.app import run_until_complete
+from everstep.lighthouse.cluster_links import ClusterLinks
+from everstep.lighthouse.proxy import Proxy
+
+
+class _HangUp(asyncio.Protocol):
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        transport.close()
+
+
+@contextlib.contextmanager
+def answering_calls(
+    settings: JobSettings, listener: socket.socket, note_caller: Callable[[str], None]
+) -> Iterator[None]:
+    """Until the block ends, report the address of each caller that proves the job's token and id.
+
+    `note_caller` is called on another thread. `listener` stays open.
+    """
+    stop: concurrent.futures.Future[None] = concurrent.futures.Future()
+
+    def deliver(event: ClusterMessage | NoAnswer) -> None:
+        if isinstance(event, ClusterMessage):
+            note_caller(event.sender.address)
+
+    async def answer() -> None:
+        links = ClusterLinks(settings.job_id, settings.token, deliver)
+        proxy = Proxy(listener.dup(), links.protocol, _HangUp)
+        await proxy.open()
+        await asyncio.wrap_future(stop)
+        await proxy.close()
+        await links.close()
+
+    thread = threading.Thread(
+        target=run_until_complete, args=(answer,), name="everstep-first-call", daemon=True
+    )
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set_result(None)
+        thread.join()
