@@ -12,6 +12,7 @@ import random
 from everstep.core.failover.cluster_inputs import ForceLead, Resign
 from everstep.core.failover.raft import Raft
 from everstep.core.failover.raft_cluster import RaftCluster
+from everstep.core.lighthouse.lighthouse import TwinSeen
 from everstep.core.lighthouse.successor import Successor
 from everstep.core.messages import LinkClosed
 from tests.simulator.budgets import Climate, Faults
@@ -46,6 +47,18 @@ class Life(LighthouseNode):
         self.disk = cluster.raft.entry.record
         self._is_damaged = cluster.raft.entry.is_record_lost
         self._awaited = 0
+
+    def start(self):
+        super().start()
+        self._exchange_courses()
+
+    def _exchange_courses(self):
+        if self.machine is not None:
+            self.ask(TwinSeen(self.node.cluster.twins.undecided(self.node.now)))
+        # A fault may have ended this lighthouse meanwhile.
+        if self.machine is not None:
+            self.node.cluster.twins.course = self.machine.course()
+            self._world.after(0.5, self._exchange_courses)
 
     def attach(self, link, end):
         if end.is_agent:
@@ -117,6 +130,12 @@ class Proxies:
         # By the name of a node: its lighthouse, and the leader that it last knew of.
         self._lives = {}
         self._followed = {}
+        self._times_yielded = {}
+
+    def life_of(self, name):
+        """Return the lighthouse that this node follows."""
+        leader = self._world.fleet.nodes[name].cluster.raft.leader
+        return self._lives[leader.address.partition(":")[0]]
 
     @property
     def _life(self):
@@ -193,6 +212,9 @@ class Proxies:
 
     def changed(self, node):
         raft = node.cluster.raft if node.cluster is not None else None
+        if raft and node.cluster.times_yielded > self._times_yielded.get(node.cluster, 0):
+            self._times_yielded[node.cluster] = node.cluster.times_yielded
+            self._world.kill_worker(node.name)
         life = self._lives.get(node.name)
         if life is not None and not (node.leads and raft.term == life.term):
             del self._lives[node.name]

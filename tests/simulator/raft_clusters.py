@@ -6,6 +6,7 @@ C3: there are five voters at most.
 C4: when the faults end, all agents follow one leader, with as many voters as the nodes allow. The
     operator is needed only if a majority of the voters is dead.
 C5: no agent is in the cluster of another job.
+C6: of two twins, at most one is told to yield.
 
 A forced lead gives C2 up, so the entries that come of each are checked by themselves.
 """
@@ -172,7 +173,7 @@ def fleet_rng(seed):
 
 
 class Fleet:
-    """The nodes, the network between them, and the checks C1 to C3 and C5."""
+    """The nodes, the network between them, and the checks C1 to C3, C5 and C6."""
 
     def __init__(self, clock, rng, endpoints, raft_type=Raft, cluster_type=RaftCluster):
         self.clock = clock
@@ -193,6 +194,7 @@ class Fleet:
         self.committed = {}
         # The job of each cluster's founder.
         self._jobs = {}
+        self._verdicts = set()
 
     def agent_id(self, name, start):
         return f"{name}.{start}"
@@ -264,6 +266,10 @@ class Fleet:
         name = node.cluster.id
         if name and self._jobs.setdefault(name, node.job) != node.job:
             raise Violation(f"C5 {node.name} of the {node.job} job is in the cluster {name}")
+        for verdict in node.cluster.twins.verdicts:
+            self._verdicts.add((verdict.kept, verdict.yields))
+            if (verdict.yields, verdict.kept) in self._verdicts:
+                raise Violation(f"C6 {verdict.kept} and {verdict.yields} both yield")
         raft = node.cluster.raft
         for position, parent in raft.added:
             self._parents[name, position] = parent

@@ -88,6 +88,10 @@ log = logging.getLogger("everstep.launcher")
 _Event = Event | Failure | Incident | Order
 
 
+class JobYielded(Exception):
+    """The job has yielded to a second one of its name, and this node's workers were killed."""
+
+
 class Agent:
     """Runs the groups of this node until all of them have ended.
 
@@ -117,6 +121,7 @@ class Agent:
         self._assignment_client = assignment_client
         self._notifier = notifier
         self._on_drain = on_drain
+        self._is_drained = False
         self.settings = settings
         numa = settings.options.numa_binding
         self._node = LocalNode(
@@ -158,15 +163,24 @@ class Agent:
         self._is_stopping_to_regroup = False
         # The job ended before any worker of this node had made its es.Manager.
         self._job_ended_during_start = False
+        self._has_job_yielded = False
 
     # ---- the loop
 
     def run(self) -> int | None:
-        """Return the exit code, or None if the workers must be restarted as replica groups."""
+        """Return the exit code, or None if the workers must be restarted as replica groups.
+
+        Raises JobYielded.
+        """
         self._start()
         try:
             while self._exit_code is None:
                 event = self._next_event()
+                if self._has_job_yielded:
+                    # The workers get no time to save, since their state is given up.
+                    if self._is_drained:
+                        return CODE_DRAINED
+                    raise JobYielded
                 now = time.monotonic()
                 self._poll_groups()
                 if isinstance(event, Closed) and self._has_world_closed_to_regroup():
@@ -339,8 +353,13 @@ class Agent:
 
     # ---- calls from other threads
 
+    def note_yield(self) -> None:
+        """Have `run` raise JobYielded."""
+        self._has_job_yielded = True
+
     def _drain(self, request: DrainRequested) -> None:
         """Begin to leave. `on_drain` does not wait for the loop, which may be busy with workers."""
+        self._is_drained = True
         self._on_drain()
         self._queue.put(request)
 

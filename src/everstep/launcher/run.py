@@ -15,12 +15,13 @@ import dataclasses
 import logging
 import os
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 
 from everstep.core.restarts.budget import BudgetPolicy
 from everstep.core.restarts.restart_events import CODE_OK
 from everstep.errors import ConfigError, RendezvousEnded
-from everstep.launcher.agent import Agent, link_target
+from everstep.launcher.agent import Agent, JobYielded, link_target
 from everstep.launcher.config import automatic_groups
 from everstep.launcher.config.settings import JobSettings, RunAs
 from everstep.launcher.health.cordon import cordon_if_excluded
@@ -86,7 +87,9 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
                 # signal during the wait ends this agent.
                 with automatic_groups.leaving_on_signals(settings):
                     lighthouse_url = url_for_named_groups(settings, lighthouse_url, access.hosted)
-        code = _run_agent(settings, budget, lighthouse_url, access, notifier)
+        code = _run_until_kept(
+            access, lambda: _run_agent(settings, budget, lighthouse_url, access, notifier)
+        )
         if code is not None:
             return code
         # A code of None means that the script has asked for replica groups.
@@ -114,15 +117,33 @@ def _run_automatic_groups(
         access.regroup()
         # `regroup` may have changed `access.url`, so give the notifier the current URL.
         notifier.follow(link_target(settings, access.url))
-        code = _run_node_as_group(settings, budget, access, notifier)
+        code = _run_until_kept(
+            access, lambda: _run_node_as_group(settings, budget, access, notifier)
+        )
         if code == CODE_OK and access.hosted is not None:
             # The other nodes may still need the lighthouse in this agent.
             wait_for_other_nodes(access.hosted)
     else:
         worker_groups = automatic_groups.groups_of_workers(settings)
-        code = _run_agent(worker_groups, budget, lighthouse_url, access, notifier)
+        code = _run_until_kept(
+            access, lambda: _run_agent(worker_groups, budget, lighthouse_url, access, notifier)
+        )
     assert code is not None, "only a world is regrouped"
     return code
+
+
+def _run_until_kept(access: Access, run_groups: Callable[[], int | None]) -> int | None:
+    """Return what `run_groups` does. Call it anew whenever this node's job yields to a twin."""
+    while True:
+        try:
+            return run_groups()
+        except JobYielded:  # noqa: PERF203 - each pass runs a job
+            log.warning(
+                "two jobs had this name and endpoint, and the other one goes on. This node's "
+                "workers start again, and copy its state"
+            )
+        finally:
+            access.watch_for_yield(None)
 
 
 def _run_node_as_group(
@@ -191,6 +212,7 @@ def _run_agent(
             access.resign,
             assignment_client,
         )
+        access.watch_for_yield(agent.note_yield)
         with agent.signals.handled():
             return agent.run()
 

@@ -26,6 +26,7 @@ from typing import NoReturn
 
 from aiohttp import web
 
+from everstep.core.failover.messages import Course, Twin
 from everstep.core.lighthouse.successor import Successor
 from everstep.core.types import joined
 from everstep.lighthouse.announcer import announce
@@ -82,6 +83,11 @@ class Lighthouse:
     def own_hosts(self) -> list[str]:
         """The local IP addresses that members and nodes connected to. Any thread may read them."""
         return self._server.own_hosts if self._server is not None else []
+
+    def exchange_courses(self, job_id: str, twin: Twin | None) -> Course | None:
+        """Do as `Jobs.exchange_courses` does. Call it on the lighthouse's event loop."""
+        assert self._jobs is not None
+        return self._jobs.exchange_courses(job_id, twin)
 
     @property
     def url(self) -> str:

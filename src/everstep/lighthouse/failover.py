@@ -48,6 +48,8 @@ from everstep.settings.config import LighthouseSettings
 LEAVE_TIMEOUT_S = 3.0
 # Meanwhile it checks at this interval whether they still need it.
 POLL_INTERVAL_S = 0.01
+# At this interval a leader tells its lighthouse of a twin, and its cluster of the job's course.
+COURSE_INTERVAL_S = 0.5
 
 log = logging.getLogger("everstep.lighthouse")
 
@@ -72,6 +74,8 @@ class ClusterView:
     # A message for the operator: why there is no leader, and what to do. It is "" while there is a
     # leader, and while nothing is known of the job.
     why_nobody_leads: str
+    # The address of a second job with this name and endpoint that holds training state, or "".
+    twin: str
     # True once every known address has been tried.
     has_searched: bool
     # The addresses at which something other than a failover agent of this job answers.
@@ -109,6 +113,8 @@ class FailoverNode:
         self._lighthouse: Lighthouse | None = None
         # This is set when this agent has won or lost the lead, so a lighthouse must start or stop.
         self._lead_changed = asyncio.Event()
+        self._on_yield: Callable[[], None] | None = None
+        self._times_yielded = 0
 
     @property
     def url(self) -> str:
@@ -140,6 +146,19 @@ class FailoverNode:
     def resign(self) -> None:
         """Begin to hand the vote and the lead to nodes that stay. The proxy keeps working."""
         self._loop.call_soon_threadsafe(self._receive, Resign())
+
+    def watch_for_yield(self, on_yield: Callable[[], None] | None) -> None:
+        """Have `on_yield` called if this node's job yields to a twin (core/failover/twins.py).
+
+        The node's workers then hold a state that is given up, under names that the twin uses too.
+        So the proxy refuses their links until this is called again.
+        """
+
+        async def watch() -> None:
+            self._on_yield = on_yield
+            self._proxy.refuses_links = False
+
+        self._on_loop(watch())
 
     @contextlib.contextmanager
     def running(self) -> Iterator["FailoverNode"]:
@@ -218,13 +237,11 @@ class FailoverNode:
         The cluster tells jobs apart by the text of `--rdzv-endpoint`. Suppose that one node was
         given `node0` and another `10.0.0.1`, which is the same host. They would stay in two
         clusters. So for a message from another cluster, both sides' names are resolved and
-        compared. That is skipped once a group holds state, since an agent then stays with its
-        cluster.
+        compared.
         """
         self._receive(event)
         cluster = self._cluster
-        may_switch_cluster = cluster.phase is JobPhase.NEW
-        if not may_switch_cluster or not isinstance(event, ClusterMessage):
+        if not isinstance(event, ClusterMessage):
             return
         is_from_another_cluster = event.cluster not in ("", cluster.id)
         if is_from_another_cluster:
@@ -259,6 +276,10 @@ class FailoverNode:
         """Send the cluster's messages, and adjust the proxy and the lighthouse to who leads now."""
         for post in posts:
             self._links.send(post.address, post.message)
+        if self._cluster.times_yielded > self._times_yielded and self._on_yield is not None:
+            self._proxy.refuses_links = True
+            self._on_yield()
+        self._times_yielded = self._cluster.times_yielded
         raft = self._cluster.raft
         state = self._state
         if state is not None and raft.leads:
@@ -289,6 +310,7 @@ class FailoverNode:
         lighthouse = Lighthouse(self._settings)
         try:
             async with lighthouse.behind_door(state, self._proxy_addresses) as serve:
+                exchanging = self._loop.create_task(self._exchange_courses(lighthouse, state))
                 try:
                     if state.leads:
                         self._lighthouse = lighthouse
@@ -298,6 +320,7 @@ class FailoverNode:
                         await self._lead_changed.wait()
                         self._lead_changed.clear()
                 finally:
+                    exchanging.cancel()
                     # Fail the pending journal writes, or the lighthouse could not shut down.
                     state.close()
                     self._lighthouse = None
@@ -307,6 +330,13 @@ class FailoverNode:
                     self._proxy.set_destination(None if raft.leads else raft.leader)
         finally:
             self._state = None
+
+    async def _exchange_courses(self, lighthouse: Lighthouse, state: ClusterState) -> None:
+        job_id = self._target.credentials.job_id
+        while state.leads:
+            twins = self._cluster.twins
+            twins.course = lighthouse.exchange_courses(job_id, twins.undecided(time.monotonic()))
+            await asyncio.sleep(COURSE_INTERVAL_S)
 
     async def _stop_leading(self, leading: "asyncio.Task[None]") -> None:
         leading.cancel()
@@ -335,6 +365,7 @@ class FailoverNode:
             phase=cluster.phase,
             without_leader_s=0.0 if has_leader else time.monotonic() - cluster.leader_known_at,
             why_nobody_leads="" if has_leader else self._why_nobody_leads(),
+            twin=next(iter(cluster.twins.addresses(time.monotonic())), ""),
             has_searched=cluster.search.is_complete,
             foreign=frozenset(self._links.foreign),
             reasons=other_jobs | self._links.reasons,

@@ -42,6 +42,7 @@ from everstep.lighthouse.jobs import Jobs, NotDurable
 from everstep.lighthouse.metrics import exposition
 from everstep.lighthouse.same_user import is_of_this_user
 from everstep.lighthouse.site import Site
+from everstep.link.api import liveness
 from everstep.link.websocket import auth
 from everstep.settings.config import LighthouseSettings
 
@@ -71,7 +72,9 @@ class HttpApi:
         app.router.add_get("/metrics", self._metrics)
         app.router.add_get("/healthz", self._healthz)
 
-    async def _healthz(self, _: web.Request) -> web.Response:
+    async def _healthz(self, request: web.Request) -> web.Response:
+        if "history" in request.query and self._jobs.trains(request.query["history"]):
+            return web.Response(text=liveness.TRAINS)
         return web.Response(text="ok\n")
 
     async def _status(self, request: web.Request) -> web.Response:

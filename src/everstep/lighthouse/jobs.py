@@ -16,12 +16,14 @@ from collections.abc import Callable
 from typing import Any
 
 from everstep.core.events import EventKind, JobEvent
+from everstep.core.failover.messages import Course, Twin
 from everstep.core.lighthouse.lighthouse import (
     DrainGroup,
     KeepState,
     LighthouseMachine,
     LinkMessage,
     StartNewHistory,
+    TwinSeen,
 )
 from everstep.core.messages import JournalRecord, LinkClosed, Refused, ToLighthouse
 from everstep.core.node_news import Order
@@ -173,6 +175,17 @@ class Jobs:
     def _send_order(self, order: Order, links: list[int]) -> None:
         assert self._server is not None
         self._server.send(order, links)
+
+    def exchange_courses(self, job_id: str, twin: Twin | None) -> Course | None:
+        """Tell the job whether it must halt for a twin, and return its own course."""
+        job = self._jobs.get(job_id)
+        if job is None:
+            return None
+        job.receive(TwinSeen(twin))
+        return job.machine.course()
+
+    def trains(self, history: str) -> bool:
+        return any(job.machine.trains(history) for job in self._jobs.values())
 
     def names(self) -> list[str]:
         return list(self._jobs)

@@ -69,6 +69,8 @@ class Proxy:
         self._agent_http_protocol = agent_http_protocol
         self._server: asyncio.Server | None = None
         self._destination: Here | Peer | None = None
+        # While this is set, only links that another proxy has relayed are let through.
+        self.refuses_links = False
         # This is resolved, and replaced, whenever the destination changes.
         self._destination_changed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         # One task for each connection that is not routed yet, the oldest first.
@@ -133,15 +135,17 @@ class Proxy:
         is_link = connection.begins_like(b"GET /link ")
         timeout_s = LINK_WAIT_S if is_link else REQUEST_WAIT_S
         with contextlib.suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(self._pass_to_lighthouse(connection), timeout_s)
+            await asyncio.wait_for(self._pass_to_lighthouse(connection, is_link), timeout_s)
         # This agent answers an HTTP request that has reached no lighthouse. A link that has reached
         # none is closed when this task ends (see `_start_routing`).
         if not connection.is_passed and not is_link:
             connection.pass_to(self._agent_http_protocol())
 
-    async def _pass_to_lighthouse(self, connection: "_NewConnection") -> None:
+    async def _pass_to_lighthouse(self, connection: "_NewConnection", is_link: bool) -> None:
         """Pass the connection to the lighthouse, as soon as there is one that can be reached."""
         while not connection.is_passed and not connection.transport.is_closing():
+            if is_link and self.refuses_links and not connection.is_relayed:
+                return
             destination = self._destination
             if isinstance(destination, Here):
                 protocol = destination.serve()

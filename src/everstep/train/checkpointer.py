@@ -24,6 +24,7 @@ import msgspec
 from everstep.core.types import Lineage
 from everstep.engine.member.rank_exchange import Posted
 from everstep.engine.member.runtime import WAIT_SLICE_S
+from everstep.engine.member.whereabouts import Whereabouts
 from everstep.engine.rescue.committed_state import NotCommitted
 from everstep.engine.state.live_state import Checkpoints, Election, Reading
 from everstep.errors import ConfigError
@@ -283,7 +284,14 @@ class Checkpointer(Checkpoints):
         unique_history = self._start_id if history == _ALONE else history
         history_digest = files.digest_of(unique_history.encode())
         if self._writer is None or self._writer.ownership.history != history_digest:
-            ownership = Ownership(self._storage, history_digest, is_first_rank=self._rank == 0)
+            runtime = self._engine.participant.session.runtime
+            whereabouts = Whereabouts(history, runtime.lighthouse_target)
+            ownership = Ownership(
+                self._storage,
+                history_digest,
+                is_first_rank=self._rank == 0,
+                whereabouts=whereabouts,
+            )
             self._last_save_begun_step = None
             self._elections = Elections(self._storage, ownership)
             self._writer = Writer(

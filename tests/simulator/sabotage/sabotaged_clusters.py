@@ -96,6 +96,35 @@ class NeverGivesWay(RaftCluster):
         return not self.id and super()._gives_way_to(cluster, view)
 
 
+class StaysWithTheFirstThatItHears(RaftCluster):
+    def _enter(self, cluster, me, now):
+        super()._enter(cluster, me, now)
+        self._has_known_leader = True
+
+
+class IgnoresTwins(RaftCluster):
+    def _on_twin(self, message, view, now):
+        return []
+
+
+class BothTwinsJudge(RaftCluster):
+    def _enter(self, cluster, me, now):
+        super()._enter(cluster, me, now)
+        self.twins._is_judge = lambda ours, theirs: True
+
+
+class TellsUncommittedVerdicts(RaftCluster):
+    def _sync_with_raft(self, now):
+        super()._sync_with_raft(now)
+        self.twins.learn(self.id, self.raft.entry.verdicts)
+
+
+class NeverHalts(Successor):
+    def start(self, now):
+        self._rounds.halt = lambda why, now: []
+        return super().start(now)
+
+
 class _EndpointsOfAnyJob(JobEndpoints):
     def is_of_this_job(self, view):
         return True

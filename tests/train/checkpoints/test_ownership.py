@@ -1,4 +1,4 @@
-"""A folder has one owner: the job that was started last. A job says what it begins with."""
+"""A folder has one owner: the job that was started last, unless an earlier one provably trains."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -6,9 +6,13 @@ import pytest
 import torch
 
 import everstep as es
+from everstep.link.operate import job_status
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
 from everstep.train.checkpoints.ownership import CLAIMS_KEPT
 from tests.kit.groups import run_groups
 from tests.kit.loop import make_step, wrap
+from tests.support.waiting import wait_until
 from tests.train.checkpoints.training import Drifting, contents, same, saved, wait_for_saves
 
 
@@ -135,6 +139,42 @@ def make_job(manager, folder):
             make_step(model, optimizer, torch.randn(6, 4))
 
     return train
+
+
+def test_a_start_leaves_the_folder_to_a_job_whose_lighthouse_says_that_it_trains(tmp_path, caplog):
+    def later(manager, group):
+        make_job(manager, tmp_path)(9 if group else 7)
+
+    def earlier(manager, _):
+        net = torch.nn.Linear(4, 1)
+        model, optimizer = wrap(manager, net)
+        es.Checkpointer(manager, tmp_path, every_steps=1, keep=1)
+        for _ in manager.steps(4):
+            make_step(model, optimizer, torch.randn(6, 4))
+            wait_for_saves()
+            if manager.current_step() == 2:
+                url = f"http://{lighthouse.address}"
+                target = LinkTarget(url=url, credentials=Credentials(job_id="default"))
+                wait_until(lambda t=target: job_status(t)["summary"]["step"] == 2, 60.0)
+                run_groups(2, later)
+
+    with es.Lighthouse.in_thread(es.LighthouseSettings(port=0)) as lighthouse:
+        run_groups(1, earlier, lighthouse=lighthouse.address)
+        (subfolder,) = tmp_path.glob("job-*")
+        assert f"{tmp_path} belongs to another job, which still trains" in caplog.text
+        assert (saved(tmp_path), saved(subfolder)) == ([4], [9])
+        # The lighthouse outlives the job, which proves nothing.
+        run_groups(1, later)
+        assert saved(tmp_path) == [7]
+
+
+@pytest.mark.parametrize(
+    "note", [b"\xff", b'{"history": "h", "lighthouse": ["http://[", "x://h:p"]}']
+)
+def test_a_claim_with_a_useless_note_is_taken_over(tmp_path, note):
+    (tmp_path / ".owner-7-abc-0").write_bytes(note)
+    Drifting(tmp_path).run(1)
+    assert saved(tmp_path) == [1]
 
 
 def test_groups_that_name_different_folders_are_told(tmp_path, caplog):

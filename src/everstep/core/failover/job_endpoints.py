@@ -36,6 +36,9 @@ class JobEndpoints:
             if len(self._endpoints) < ENDPOINTS_MAX:
                 self._endpoints.add(endpoint)
 
+    def shares_one_with(self, view: View) -> bool:
+        return any(endpoint in self._endpoints for endpoint in view.endpoints)
+
     def is_of_this_job(self, view: View) -> bool:
         """Return whether the view's sender runs this job, and not another with its token and id.
 
@@ -49,7 +52,7 @@ class JobEndpoints:
            To add a node to a running job, a user may give it the address of any living agent. That
            address need not be in the job's list of endpoints.
         """
-        if any(endpoint in self._endpoints for endpoint in view.endpoints):
+        if self.shares_one_with(view):
             return True
         polled_address = view.asked_at
         if not view.is_answer:

@@ -28,6 +28,34 @@ class NodeList(msgspec.Struct, frozen=True):
     lost: tuple[str, ...] = ()
 
 
+class Course(msgspec.Struct, frozen=True, kw_only=True):
+    """How far a job has trained, as its lighthouse tells a twin (twins.py)."""
+
+    script: str
+    # The step of the checkpoint that the job began with, and its newest step.
+    start_step: int
+    step: int
+    # How many groups hold its state, and the name of one of them.
+    groups: int
+    group: str
+    # The operator has chosen this job, with `everstep keep`.
+    is_kept: bool = False
+
+
+class Twin(msgspec.Struct, frozen=True):
+    """A second job with our name and endpoint: the address of its lighthouse, and its course."""
+
+    address: str
+    course: Course
+
+
+class Verdict(msgspec.Struct, frozen=True, kw_only=True):
+    """The nodes of the cluster `yields` drop their training state, and join the cluster `kept`."""
+
+    kept: str
+    yields: str
+
+
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
     """An entry of Raft's log. It holds the whole state, so only the newest one is kept."""
 
@@ -42,6 +70,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     absent: tuple[str, ...] = ()
     # The addresses of the living nodes, oldest first. A leader of release 0.3 lists none.
     present: tuple[str, ...] = ()
+    verdicts: tuple[Verdict, ...] = ()
 
     @property
     def position(self) -> Position:
@@ -131,6 +160,12 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag="view"):
     # A question to the leader may ask for the list of nodes, and the answer then has it.
     wants_nodes: bool = False
     nodes: NodeList | None = None
+    # The seconds since the sender's cluster was founded. Unlike a date, they need no common clock.
+    age_s: float = 0.0
+    # Only a leader tells its job's course.
+    course: Course | None = None
+    # The committed verdicts on the sender's cluster.
+    verdicts: tuple[Verdict, ...] = ()
 
 
 class NotHere(msgspec.Struct, frozen=True, tag="not_here"):

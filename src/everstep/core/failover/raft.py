@@ -27,6 +27,7 @@ from everstep.core.failover.messages import (
     Peer,
     RaftMessage,
     TakeLead,
+    Verdict,
     Vote,
 )
 from everstep.core.messages import JournalRecord
@@ -318,6 +319,9 @@ class Raft:
         """Add an entry with the addresses of the nodes, so that later leaders know them too."""
         entry = msgspec.structs.replace(self.entry, present=nodes.living, absent=nodes.lost)
         return self._add_entry(entry, now)
+
+    def write_verdicts(self, verdicts: tuple[Verdict, ...], now: float) -> Outgoing:
+        return self._add_entry(msgspec.structs.replace(self.entry, verdicts=verdicts), now)
 
     @property
     def may_change_voters(self) -> bool:

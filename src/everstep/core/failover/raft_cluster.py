@@ -1,13 +1,14 @@
 """The state machine by which a job's agents find each other, and elect who runs the lighthouse.
 
 Up to five of a cluster's agents are voters, and run Raft (raft.py). The others only ask who leads.
-The rules are V1 to V12 of docs/protocol.md. This file adds what Raft leaves to its user:
+The rules are V1 to V13 of docs/protocol.md. This file adds what Raft leaves to its user:
 
     finding       A new agent asks every address that it knows, and joins the cluster that answers.
     founding      If none answers, the agent at the endpoint creates a cluster (search.py).
     inviting      A leader polls the endpoints and lost nodes, so that a new agent there finds it.
     the nodes     The job keeps the addresses of all its nodes (node_list.py).
     giving way    If two clusters meet, one whose job holds no state yet merges into the other.
+    twins         If both hold state, one yields, or both halt (twins.py).
     other jobs    Jobs with the same token and id are told apart (job_endpoints.py).
     the voters    A leader replaces voters that are gone or leaving (voters.py).
     forcing       One agent takes the lead of a cluster that has lost its majority (forcing.py).
@@ -48,10 +49,12 @@ from everstep.core.failover.messages import (
     Position,
     Post,
     RaftMessage,
+    Verdict,
     View,
 )
 from everstep.core.failover.raft import Outgoing, Raft
 from everstep.core.failover.search import Search
+from everstep.core.failover.twins import VERDICTS_MAX, Twins
 from everstep.core.failover.voters import next_voters, wanted_voters
 from everstep.core.messages import JournalRecord
 from everstep.core.types import BoundedDict, BoundedSet
@@ -114,6 +117,8 @@ class RaftCluster:
         # voters, since one that does not answer may be cut off, and still be in a cluster.
         remembered = [address for address in config.remembered if address in self._contacts]
         self.search = Search(self._contacts, remembered)
+        # How often this agent has left a cluster by a verdict. Its workers must then start anew.
+        self.times_yielded = 0
         self._enter("", config.me, now)
 
     def _enter(self, cluster: str, me: Peer, now: float) -> None:
@@ -138,6 +143,10 @@ class RaftCluster:
         self._renew_nodes_at = now
         # The most recent time at which this agent knew of a leader.
         self.leader_known_at = now
+        # Until this agent has known a leader, its workers cannot hold this cluster's state.
+        self._has_known_leader = False
+        self._founded_at = now
+        self.twins = Twins()
         # For use while there is no leader: which voters still answer, and which are proved dead.
         self._roll_call = RollCall()
 
@@ -223,7 +232,12 @@ class RaftCluster:
             self.nodes = NodeList(raft.entry.present, raft.entry.absent)
         if raft.leader is not None:
             self.leader_known_at = now
+            self._has_known_leader = True
             self._roll_call.clear()
+        if not raft.leads:
+            self.twins.course = None
+        elif raft.committed == raft.entry.index:
+            self.twins.learn(self.id, raft.entry.verdicts)
         if raft.leads and self._last_led_term != raft.term:
             self._last_led_term = raft.term
             others = [address for address in self.nodes.living if address != self.me.address]
@@ -282,12 +296,11 @@ class RaftCluster:
             return []
         if view.is_answer:
             self._track_other_jobs(view)
+        if self._looks_for_a_better_job(view, now):
+            return []
+        self.twins.learn(self.id, view.verdicts)
         if message.cluster != self.id and self._gives_way_to(message.cluster, view):
-            # An agent that leaves a cluster forgets how it has voted there. Should the agent ever
-            # return, the old cluster must not take it for the same voter. So it takes a new id.
-            me = Peer(f"{self.me.id}+", self.me.address) if self.id else self.me
-            self._enter(message.cluster, me, now)
-            self._poll_at = now
+            self._move_to(message.cluster, view, now)
         out: list[Post] = []
         if self.id and message.cluster == self.id:
             self._merge_view(sender, view, now)
@@ -298,12 +311,41 @@ class RaftCluster:
             # sender's address as one without a cluster.
             address = view.asked_at if view.is_answer else sender.address
             self.search.note_empty(address)
+        elif self.phase is view.phase is JobPhase.TRAINS and self._endpoints.shares_one_with(view):
+            out += self._on_twin(message, view, now)
         if not view.is_answer:
-            answer = self._view(view.asked_at, is_answer=True)
+            answer = self._view(view.asked_at, now, is_answer=True)
             if view.wants_nodes and self.raft.leads:
                 answer = msgspec.structs.replace(answer, nodes=self.nodes)
             out.append(self._post(sender.address, to="", body=answer))
         return out
+
+    def _looks_for_a_better_job(self, view: View, now: float) -> bool:
+        """Return whether to ignore an ended job for now, since one that trains may yet answer."""
+        is_starting = not self.id and now < self._started_at + POLL_S
+        return is_starting and view.phase is JobPhase.ENDED and len(self._contacts) > 1
+
+    def _move_to(self, cluster: str, view: View, now: float) -> None:
+        verdicts = self.twins.verdicts
+        if Verdict(kept=cluster, yields=self.id) in verdicts:
+            self.times_yielded += 1
+        # An agent that leaves a cluster forgets how it has voted there. Should the agent ever
+        # return, the old cluster must not take it for the same voter. So it takes a new id.
+        me = Peer(f"{self.me.id}+", self.me.address) if self.id else self.me
+        self._enter(cluster, me, now)
+        self._founded_at = now - view.age_s
+        self.twins.learn(cluster, verdicts)
+        self._poll_at = now
+
+    def _on_twin(self, message: ClusterMessage, view: View, now: float) -> list[Post]:
+        self.twins.see(message.cluster, message.sender.address, view, now)
+        if not self.raft.leads:
+            return []
+        written = self.raft.entry.verdicts
+        verdict = self.twins.judge(self.id, message.cluster, view, now - self._founded_at, written)
+        if verdict is None:
+            return []
+        return self._posts(self.raft.write_verdicts((*written, verdict)[-VERDICTS_MAX:], now))
 
     def _merge_view(self, sender: Peer, view: View, now: float) -> None:
         """Take over what is newer in the View of another agent of this cluster."""
@@ -335,11 +377,16 @@ class RaftCluster:
         # `finished_with` is the id of a cluster with which this node has already finished the job.
         if cluster in ("", self._config.finished_with) or not is_worth_joining:
             return False
+        if Verdict(kept=cluster, yields=self.id) in self.twins.verdicts:
+            return trains and has_leader
         if not self._endpoints.is_of_this_job(view):
             return False
         if not self.id:
             return True
-        # We give way only while our job is NEW, which means that no group holds training state yet.
+        if trains and has_leader and not self._has_known_leader:
+            # The first agent that we have heard may be left over from a job that is dead.
+            return True
+        # Otherwise we give way only while our job is NEW, so that no group holds training state.
         # And we never give way to a cluster whose job has ended.
         if self.phase is not JobPhase.NEW or view.phase is JobPhase.ENDED:
             return False
@@ -354,7 +401,7 @@ class RaftCluster:
         )
         return _Precedence(trains, has_leader, view.term, len(view.voters), cluster) > ours
 
-    def _view(self, asked_at: str, *, is_answer: bool = False) -> View:
+    def _view(self, asked_at: str, now: float, *, is_answer: bool = False) -> View:
         return View(
             asked_at=asked_at,
             is_answer=is_answer,
@@ -367,10 +414,13 @@ class RaftCluster:
             stands_in=self._stands_in,
             endpoints=tuple(self._endpoints),
             is_at_endpoint=self._config.is_at_endpoint,
+            age_s=now - self._founded_at,
+            course=self.twins.course,
+            verdicts=self.twins.verdicts,
         )
 
-    def _poll(self, address: str, to: str = "") -> Post:
-        return self._post(address, to, self._view(address))
+    def _poll(self, address: str, now: float, to: str = "") -> Post:
+        return self._post(address, to, self._view(address, now))
 
     def _post(self, address: str, to: str, body: RaftMessage | View | NotHere) -> Post:
         return Post(address, ClusterMessage(self.me, self.id, to, body))
@@ -386,7 +436,7 @@ class RaftCluster:
         if leader is not None and now < self.raft.leader_heard_at + 1.5 * POLL_S:
             self._poll_at = now + POLL_S
             self._hinted_addresses.clear()
-            view = self._view(leader.address)
+            view = self._view(leader.address, now)
             if self._position > self._nodes_position and now >= self._renew_nodes_at:
                 self._renew_nodes_at = now + node_list.RENEW_S_PER_NODE * len(self.nodes.living)
                 view = msgspec.structs.replace(view, wants_nodes=True)
@@ -399,7 +449,7 @@ class RaftCluster:
         )
         id_by_address.pop(self.me.address, None)
         id_by_address |= {voter.address: voter.id for voter in self.voters if voter != self.me}
-        return [self._poll(address, to) for address, to in id_by_address.items()]
+        return [self._poll(address, now, to) for address, to in id_by_address.items()]
 
     def _found_if_due(self, now: float) -> None:
         # `founds_after_s` is how long this agent waits before it may found a cluster. It is None
@@ -410,6 +460,7 @@ class RaftCluster:
         if self.search.allows_founding:
             # A cluster takes the id of its founder.
             self.id = self.me.id
+            self._founded_at = now
             self.raft.lead_alone(term=1, entry=Entry(), now=now)
 
     def _should_force_lead(self, now: float) -> bool:
@@ -462,8 +513,10 @@ class RaftCluster:
         if stays and now >= self._invite_at and self.phase is not JobPhase.ENDED:
             self._invite_at = now + INVITE_S
             self._invitation_rounds += 1
-            polled += self._invited()
-        return out + [self._poll(each) for each in dict.fromkeys(polled) if each != self.me.address]
+            polled += self._invited() + self.twins.addresses(now)
+        return out + [
+            self._poll(each, now) for each in dict.fromkeys(polled) if each != self.me.address
+        ]
 
     def _hand_over(self, now: float) -> list[Post]:
         """Hand the lead to a voter that stays, as soon as that holds the newest entry."""
@@ -538,7 +591,7 @@ class RaftCluster:
             # The answer is not from the agent to be added. Leave the polling to the periodic call.
             return []
         self._next_voter = added
-        return [self._poll(added.address, added.id)]
+        return [self._poll(added.address, now, added.id)]
 
 
 def _phase_of(entry: Entry) -> JobPhase:

@@ -15,6 +15,7 @@ This file receives every event, and hands most of the work on:
     agents.py          what the nodes' agents report of the members' processes
     drains.py          a request that a group leave
     rivals.py          the operator's choice between several training states
+    twin_halt.py       a second job of the same name
     job_end.py         the end of the job
 
 All these parts share one JobState (lighthouse_state.py), and change it through its methods.
@@ -25,6 +26,7 @@ from collections.abc import Collection, Iterable
 import msgspec
 
 from everstep.core.events import EventKind, JobEvent, Publish, of_member
+from everstep.core.failover.messages import Course, Twin
 from everstep.core.failure_detector import Doubt, Suspicion
 from everstep.core.lighthouse.admission import Admission
 from everstep.core.lighthouse.drains import Drains
@@ -41,6 +43,7 @@ from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.overview import RecoveryBook, overview
 from everstep.core.lighthouse.split_brain.rivals import Rivals
 from everstep.core.lighthouse.split_brain.strangers import Strangers
+from everstep.core.lighthouse.split_brain.twin_halt import TwinHalt
 from everstep.core.lighthouse.state import operator_advice
 from everstep.core.lighthouse.state.failed_builds import FailedBuild
 from everstep.core.lighthouse.state.job_config import JobConfig
@@ -107,7 +110,13 @@ class KeepState(msgspec.Struct, frozen=True):
     replica_id: str
 
 
-Event = LinkClosed | LinkMessage | StartNewHistory | DrainGroup | KeepState
+class TwinSeen(msgspec.Struct, frozen=True):
+    """The job must halt because of this twin. With None it need not."""
+
+    twin: Twin | None
+
+
+Event = LinkClosed | LinkMessage | StartNewHistory | DrainGroup | KeepState | TwinSeen
 
 
 class LighthouseMachine:
@@ -131,6 +140,7 @@ class LighthouseMachine:
         self._founding = Founding(self._state)
         self._workers = WorkerBook()
         self._rivals = Rivals(self._state)
+        self._twin_halt = TwinHalt(self._state)
         self._strangers = Strangers(self._state, self._rivals)
         self._admission = Admission(
             self._state, self._rounds, self._proposer, self._workers, self._strangers
@@ -189,6 +199,11 @@ class LighthouseMachine:
                 out += self._on_start_new_history()
             case DrainGroup():
                 out += self._on_drain_group(event, now)
+            case TwinSeen(twin):
+                self._twin_halt.see(twin)
+                out += self._rounds.halt(self._twin_halt.choice(), now)
+            case KeepState(replica_id) if self._twin_halt.can_keep(replica_id):
+                self._twin_halt.keep()
             case KeepState(replica_id):
                 out += self._rivals.keep(replica_id, now)
         return out + self.tick(now)
@@ -599,7 +614,15 @@ class LighthouseMachine:
 
     def can_keep(self, group: str, now: float) -> bool:
         """Return whether KeepState of this group would do anything."""
-        return self._rivals.can_keep(group, now)
+        return self._twin_halt.can_keep(group) or self._rivals.can_keep(group, now)
+
+    def course(self) -> Course | None:
+        """Return how far the job has come, or None unless a connected group is to train on."""
+        return self._twin_halt.course()
+
+    def trains(self, history: str) -> bool:
+        """Return whether a connected group holds the state of this history, and is to train on."""
+        return history == self._state.quorums.history and self.course() is not None
 
     def forget_groups(self, groups: Collection[str]) -> None:
         """Drop what the status shows of groups that others have replaced. They may still return."""
@@ -620,5 +643,5 @@ class LighthouseMachine:
             # Always empty, and kept for programs that read it. Release 0.1.0 listed here the groups
             # that it kept out after repeated failures.
             "held": {},
-            **waits(state, self._founding, rivals, now),
+            **waits(state, self._founding, rivals, self._twin_halt.choice(), now),
         }

@@ -8,7 +8,8 @@ core/lighthouse/state/operator_advice.py. The entries are:
     missed          The absent groups that it waits for, because they may hold its state.
     strangers       The groups outside of the quorum that have said Hello with such state.
     rivals          The states between which the operator has to choose.
-    choice          The text that asks for that choice, or "".
+    choice          The text that asks for that choice, or for that between two jobs, or "".
+    has_twin        The job is halted, because a second one has its name and endpoint.
 """
 
 import msgspec
@@ -20,7 +21,7 @@ from everstep.core.lighthouse.state.operator_advice import Rival
 
 
 def waits(
-    state: JobState, founding: Founding, rivals: list[Rival], now: float
+    state: JobState, founding: Founding, rivals: list[Rival], choice_of_job: str, now: float
 ) -> dict[str, object]:
     """Return the entries as plain JSON values."""
     config = state.config
@@ -35,7 +36,7 @@ def waits(
         "has_just_begun": has_just_begun,
         "waits": operator_advice.JUST_BEGUN
         if has_just_begun
-        else _why_waiting(state, founding, now),
+        else choice_of_job or _why_waiting(state, founding, now),
         "missed": [
             {
                 "group": group,
@@ -54,7 +55,8 @@ def waits(
             if stranger.is_here(now)
         ],
         "rivals": [msgspec.structs.asdict(rival) for rival in rivals],
-        "choice": operator_advice.choice(config, rivals) if rivals else "",
+        "choice": operator_advice.choice(config, rivals) if rivals else choice_of_job,
+        "has_twin": bool(choice_of_job),
     }
 
 

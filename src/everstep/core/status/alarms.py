@@ -58,6 +58,7 @@ class AlarmCause(str, enum.Enum):
     LOW_GOODPUT = "low-goodput"
     CHECKPOINTS_FAIL = "checkpoints-fail"
     DIVERGED = "diverged"
+    TWO_JOBS = "two-jobs"
     RESUMED = "resumed"
     ENDED = "ended"
     LIGHTHOUSE_GONE = "lighthouse-gone"
@@ -84,7 +85,7 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True):
     is_voter: bool = False
     # The asker ends now, and will not ask again.
     is_last: bool = False
-    # An agent of release 0.3.0 cannot read an answer with the cause CHECKPOINTS_FAIL or DIVERGED.
+    # An agent of release 0.3.0 cannot read the causes CHECKPOINTS_FAIL, DIVERGED and TWO_JOBS.
     knows_checkpoints: bool = False
 
 
@@ -228,7 +229,10 @@ class Alarms:
         if (diverged := summary.get("diverged")) and ask.knows_checkpoints:
             title = f"the job has diverged at step {diverged['step']:,}"
             raised.append((Alarm(AlarmCause.DIVERGED, title), []))
-        if self._standstill_since is not None:
+        if summary.get("has_twin") and ask.knows_checkpoints:
+            title = "two jobs have one name, and wait for `everstep keep`"
+            raised.append((Alarm(AlarmCause.TWO_JOBS, title), []))
+        elif self._standstill_since is not None:
             standstill_s = summary["at"] - self._standstill_since
             if standstill_s >= (BUSY_STANDSTILL_S if summary["is_busy"] else STANDSTILL_S):
                 title = f"the job has stood still for {exact_span(standstill_s)}"

@@ -91,6 +91,7 @@ def summary(
         "wanted": 0 if is_finished else max(len(wanted), job["expected_groups"]),
         **_goodput_entries(job_time, until),
         "is_busy": standstill.is_busy(state, job),
+        "has_twin": job.get("has_twin", False),
         "resumed": msgspec.to_builtins(chronicle.resumed),
         **pace,
         "about_steps": about_steps(pace),

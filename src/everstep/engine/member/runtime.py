@@ -369,6 +369,10 @@ class MemberRuntime:
         with self.changed:
             self.changed.wait(timeout_s)
 
+    def lighthouse_target(self) -> LinkTarget | None:
+        """Return all known addresses of the lighthouse, or None if this rank has no link to one."""
+        return None if self._client is None else self._client.target_with_proxies
+
     def full_members(self) -> tuple[MemberId, ...]:
         with self.changed:
             return self.replica.full_members

@@ -130,6 +130,11 @@ class Access:
         if isinstance(self.hosted, FailoverNode):
             self.hosted.resign()
 
+    def watch_for_yield(self, on_yield: Callable[[], None] | None) -> None:
+        """Do as `FailoverNode.watch_for_yield` does. Without failover, no job yields."""
+        if isinstance(self.hosted, FailoverNode):
+            self.hosted.watch_for_yield(on_yield)
+
     def _join(self, *, has_failover: bool) -> None:
         """Find the cluster, wait for its leader, and set `url`.
 

@@ -82,6 +82,7 @@ class ClusterNews:
         self._logged_voters_line = ""
         self._logged_why_leaderless = ""
         self._has_warned_of_disk = False
+        self._has_twin = False
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
@@ -122,6 +123,12 @@ class ClusterNews:
         known = msgspec.structs.replace(self._known, voters=voters, others=others)
         if voters and known != self._known:
             self._store(known)
+        if view.twin and not self._has_twin:
+            command = dataclasses.replace(self._target, url=f"http://{view.twin}").command("status")
+            log.warning(
+                "a second job has this one's name and endpoint; to see it, run: %s", command
+            )
+        self._has_twin = bool(view.twin)
         if view.leader is None:
             self._warn_if_leaderless(view)
             return

@@ -277,6 +277,11 @@ class LinkClient(Generic[MessageT]):
                 first_wait.give_up_at - now,
             )
 
+    @property
+    def target_with_proxies(self) -> LinkTarget:
+        """The target with every address that is known to lead to the lighthouse."""
+        return with_proxies(self._target, self._proxies)
+
     def _note_proxies(self, proxies: tuple[str, ...]) -> None:
         self._proxies = proxies
 

@@ -2,23 +2,27 @@
 
 The owner is a history.
 
-A file cannot show whether its writer is still alive, and a restarted job must not have to wait. So
-a new history always takes the folder over. If the former owner still runs, it notices the takeover
-before its next write or deletion, and saves into a subfolder `job-HISTORY` from then on.
+A restarted job must not have to wait. So a new history takes the folder over, unless the owner's
+lighthouse confirms that the owner still trains. In that case the new history saves into a subfolder
+`job-HISTORY`. A former owner that runs without such proof notices the takeover before its next write
+or deletion, and saves into its own subfolder from then on.
 
 A history claims the folder with an empty file, `.owner-NUMBER-HISTORY-TIME`, which fits even on a
 full disk. NUMBER is one above the highest in the folder, and HISTORY is a hash of the history's
 name. The highest NUMBER wins, and the higher HISTORY breaks a tie. No claim overwrites another, so
-two jobs that start at the same moment still agree on one owner.
+two jobs that start at the same moment still agree on one owner. The owner then writes into its
+claim where its lighthouse is.
 """
 
+import contextlib
 import dataclasses
 import logging
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
-from everstep.train.checkpoints.storage import Storage
+from everstep.engine.member.whereabouts import Whereabouts
+from everstep.train.checkpoints.storage import Storage, StorageFailed
 
 # A new owner keeps this many of the earlier claims, and deletes the older ones. A former owner that
 # still runs can then find its own claim below a newer one, and so knows that it was displaced.
@@ -61,7 +65,18 @@ def subfolders_among(names: Iterable[str]) -> list[str]:
 class Ownership:
     """Tracks whether one history owns a folder. Only a group's rank 0 claims it, or warns."""
 
-    def __init__(self, storage: Storage, history: str, *, is_first_rank: bool) -> None:
+    def __init__(
+        self,
+        storage: Storage,
+        history: str,
+        *,
+        is_first_rank: bool,
+        whereabouts: Whereabouts | None = None,
+    ) -> None:
+        """Without `whereabouts`, a claim takes the folder even from a job that trains."""
+        self._whereabouts = whereabouts
+        # What this process has last written into its history's claim.
+        self._published = b""
         # This is HISTORY as it appears in file names: the caller has already hashed the name.
         self.history = history
         self.fallback_subfolder = f"job-{history}"
@@ -83,6 +98,9 @@ class Ownership:
         self._known_subfolders.update(subfolders_among(names))
         if any(other.history == self.history for other in claims):
             return
+        if self.fallback_subfolder in names or (claims and self._defers_to(claims[-1], names)):
+            self._is_displaced = True
+            return
         number = claims[-1].number + 1 if claims else 1
         new_claim = _Claim(number, self.history, int(time.time()))
         self._storage.write(new_claim.name, lambda _: None)
@@ -96,6 +114,39 @@ class Ownership:
             )
         for old in claims[:-CLAIMS_KEPT]:
             self._storage.delete(old.name)
+        self._published = b""
+        self.publish_whereabouts()
+
+    def _defers_to(self, owner: _Claim, sizes: Mapping[str, int]) -> bool:
+        """If the owner provably trains, make this history's subfolder, and return True."""
+        if self._whereabouts is None or not sizes.get(owner.name):
+            return False
+        url = self._whereabouts.find_other_job(self._storage.read(owner.name) or b"")
+        if url is None:
+            return False
+        # The subfolder tells the other groups of this history where to save.
+        first_claim = _Claim(1, self.history, int(time.time()))
+        self._storage.write(f"{self.fallback_subfolder}/{first_claim.name}", lambda _: None)
+        log.warning(
+            "%s belongs to another job, which still trains (its lighthouse is at %s). This job "
+            "saves into %s: to go on with it later, give its Checkpointer that folder",
+            self._storage.url,
+            url,
+            self._storage.url_of(self.fallback_subfolder),
+        )
+        return True
+
+    def publish_whereabouts(self) -> None:
+        """Write into this history's claim where its lighthouse is, if that has changed."""
+        note = self._whereabouts.note() if self._whereabouts is not None else b""
+        if not note or note == self._published or self._is_displaced:
+            return
+        # The claim holds without the note, and the next save tries again.
+        with contextlib.suppress(StorageFailed):
+            claims = _claims_among(self._storage.list())
+            if claims and claims[-1].history == self.history:
+                self._storage.put(claims[-1].name, note)
+                self._published = note
 
     def current_subfolder(self, *, may_claim: bool = True) -> str:
         """Return where this history may write and delete: "" for the folder, or its subfolder.
@@ -127,7 +178,7 @@ class Ownership:
         # Remember a claim that another process has written, in case its file is deleted later.
         self._has_claimed |= is_claim_listed
         self._warn_of_new_subfolders(subfolders_among(names))
-        return ""
+        return self.fallback_subfolder if self._is_displaced else ""
 
     def _warn_displaced(self, owner: _Claim | None) -> None:
         if self._is_first_rank:

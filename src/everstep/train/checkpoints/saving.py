@@ -129,6 +129,7 @@ class Saving:
         if writer.pruner is not None:
             writer.pruner.prune(self._subfolder, self._step, self._job, self._progress.record)
             writer.pruner.warn_of_other_jobs(self._subfolder, self._step)
+            writer.ownership.publish_whereabouts()
 
     def _current_subfolder(self) -> str:
         return self._writer.ownership.current_subfolder(may_claim=self._writer.pruner is not None)

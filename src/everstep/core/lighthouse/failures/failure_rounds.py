@@ -46,6 +46,22 @@ class FailureRounds:
         self._proposer = proposer
         self._builds = FailedBuilds(state.config.path_pause_s)
         self._granted_at = 0.0
+        # While this is not "", no round is granted.
+        self._why_halted = ""
+
+    def halt(self, why: str, now: float) -> list[Effect]:
+        """Keep the members frozen in a round, for this reason. With "" they go on."""
+        was_halted = bool(self._why_halted)
+        self._why_halted = why
+        if not why:
+            return self.try_grant(now) if was_halted else []
+        out: list[Effect] = []
+        if not was_halted:
+            members = self._state.quorums.known_members
+            out += self._roster.send(Waiting(why, is_warning=True), members)
+        if self._state.suspicions.round is None:
+            return out + self.open_round((), Cause.OUT_OF_STEP, "the job halts", now)
+        return out + self.try_grant(now)
 
     # ---- evidence of a failure (G1)
 
@@ -323,6 +339,8 @@ class FailureRounds:
                     is_early = operator_advice.has_just_begun(state, now)
                     return self._tell_why_undecided(about_missed, is_advice_withheld=is_early)
                 return self._tell_why_undecided(NOBODY_HOLDS)
+            case Won() if self._why_halted:
+                return self._tell_why_undecided(self._why_halted)
             case Won(survivors) if self._risks_evicting_last_holder(survivors):
                 # Wait. Within `link_grace_s` the survivors connect again, or become suspects too.
                 return []

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 import msgspec
 
 from everstep.core.commands import everstep_command
+from everstep.core.failover.messages import Course, Twin
 from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.suspicions import KNOWN_DEAD
@@ -169,6 +170,23 @@ def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
         f"the job has {len(rivals)} states, and none is overwritten until you choose the one to "
         f"keep: {'; '.join(states)}. The other groups then take it over. "
         f"{how_to_begin_anew(config)}"
+    )
+
+
+def choice_of_job(config: JobConfig, ours: Course, twin: Twin) -> str:
+    """Return the sentences that name two jobs of one name, and the command that keeps each."""
+
+    def describe(course: Course, address: str) -> str:
+        keep = everstep_command("keep", course.group, job=config.job_id, lighthouse=address)
+        groups = "1 group" if course.groups == 1 else f"{course.groups} groups"
+        return (
+            f"has gone from step {course.start_step:,} to {course.step:,} with {groups} (`{keep}`)"
+        )
+
+    return (
+        "two jobs have this name and endpoint, and both halt until you keep one. This one "
+        f"{describe(ours, config.address)}. The other {describe(twin.course, twin.address)}. All "
+        "nodes then join the job that you keep"
     )
 
 

@@ -1,0 +1,57 @@
+"""Halts a job while a second one trains under its name (rule V13 of docs/protocol.md).
+
+The second job, its twin, has a lighthouse of its own. The agents find it, and decide which of the
+two goes on (core/failover/twins.py). This file tells them how far our job has come, and whether the
+operator has kept it. The halt is a failure round whose Grant is held back, so nothing is lost.
+"""
+
+from everstep.core.failover.messages import Course, Twin
+from everstep.core.lighthouse.state import operator_advice
+from everstep.core.lighthouse.state.lighthouse_state import JobState
+from everstep.core.lighthouse.state.roster import Peer
+
+
+class TwinHalt:
+    """Knows whether the job is halted, and what to tell the operator."""
+
+    def __init__(self, state: JobState) -> None:
+        self._state = state
+        self._twin: Twin | None = None
+        self._is_kept = False
+
+    def course(self) -> Course | None:
+        """Return how far the job has come, or None unless a connected group is to train on."""
+        holders = self._staying_holders()
+        if not holders:
+            return None
+        return Course(
+            script=holders[0].hello.script,
+            start_step=self._state.quorums.start_step,
+            step=max(max(peer.heartbeat.step, peer.hello.report.step) for peer in holders),
+            groups=len(holders),
+            group=holders[0].member.replica_id,
+            is_kept=self._is_kept,
+        )
+
+    def see(self, twin: Twin | None) -> None:
+        self._twin = twin
+        if twin is None:
+            self._is_kept = False
+
+    def choice(self) -> str:
+        """Return the text that asks the operator to keep one job, or "" if ours need not halt."""
+        if self._twin is None or (course := self.course()) is None:
+            return ""
+        return operator_advice.choice_of_job(self._state.config, course, self._twin)
+
+    def can_keep(self, group: str) -> bool:
+        names = (peer.member.replica_id for peer in self._staying_holders())
+        return self._twin is not None and group in names
+
+    def keep(self) -> None:
+        self._is_kept = True
+
+    def _staying_holders(self) -> list[Peer]:
+        """A job that is being stopped has none. It neither halts nor outlasts another."""
+        state = self._state
+        return [peer for peer in state.connected_holders() if peer.member not in state.leaving]

@@ -1,0 +1,56 @@
+"""Asks the lighthouse of another job whether that job still trains.
+
+The job may have ended long ago, and its addresses may belong to anybody by now. So the question
+carries no token. It names the job's history, which is random, and known only to those who can read
+the job's status or its checkpoints' folder.
+"""
+
+import contextlib
+import http.client
+import queue
+import threading
+import time
+from collections.abc import Sequence
+from urllib.parse import urlencode, urlsplit
+
+from everstep.errors import ConfigError
+from everstep.link.api.http_requests import connect
+from everstep.link.websocket.dial import LinkTarget
+
+# The answer of /healthz?history=NAME if a connected group holds that history's state.
+TRAINS = "trains\n"
+# A start is delayed by this long if the machines of the job before it are switched off.
+ANSWER_TIMEOUT_S = 2.0
+ASKED_MAX = 16
+
+
+def where_it_trains(history: str, urls: Sequence[str], own: LinkTarget) -> str | None:
+    """Return a URL that confirms that the history trains. None proves nothing.
+
+    Of `own`, only the settings for TLS are used.
+    """
+    answers: queue.SimpleQueue[str | None] = queue.SimpleQueue()
+
+    def ask(url: str) -> None:
+        answers.put(url if _confirms(url, history, own) else None)
+
+    asked = urls[:ASKED_MAX]
+    # The lookup of a name has no timeout, so nobody waits for these threads.
+    for url in asked:
+        threading.Thread(target=ask, args=(url,), name="everstep-liveness", daemon=True).start()
+    deadline = time.monotonic() + ANSWER_TIMEOUT_S
+    with contextlib.suppress(queue.Empty):
+        for _ in asked:
+            if found := answers.get(timeout=max(0.0, deadline - time.monotonic())):
+                return found
+    return None
+
+
+def _confirms(url: str, history: str, own: LinkTarget) -> bool:
+    try:
+        path = f"{urlsplit(url).path}/healthz?{urlencode({'history': history})}"
+        with contextlib.closing(connect(own, url, ANSWER_TIMEOUT_S)) as connection:
+            connection.request("GET", path)
+            return connection.getresponse().read(len(TRAINS)) == TRAINS.encode()
+    except (OSError, ValueError, http.client.HTTPException, ConfigError):
+        return False
