@@ -5,6 +5,7 @@
 
 import os
 import re
+import shutil
 import signal
 import time
 
@@ -139,6 +140,46 @@ def test_nodes_with_a_notice_give_up_their_votes_while_their_workers_still_run(s
         nodes.go_on("node2")
         nodes.until_all_train()
         nodes.finish()
+
+
+def test_two_jobs_that_meet_halt_and_notify_until_one_is_kept(spawn, tmp_path):
+    told = tmp_path / "told"
+    told.touch()
+    options = f"--nnodes 1:3 --replica-groups auto {MEETING} --rdzv-conf last_call_timeout=1"
+    options += f" --notify 'cat >> {told}'"
+    with Nodes(spawn, tmp_path, 2, options, CHECKPOINTS="1") as nodes:
+        nodes.start_all()
+        os.kill(nodes.agents["node0"].pid, signal.SIGTERM)
+        nodes.agents.pop("node0").wait(DEADLINE_S)
+        nodes.until_all_train()
+        nodes.halt("node1", "forward")
+        nodes.until_halted("node1", "forward")
+        behind = max(commit.step for commit in nodes.commits())
+        nodes.hosts.cut_off("node0")
+        shutil.rmtree(tmp_path / "node0")
+        # No other node can show this one its address.
+        nodes.start("node0", f"--local-addr {nodes.hosts.address('node0')}")
+
+        def step_of_node0():
+            return max(commit.step for commit in nodes.commits("node0"))
+
+        wait_until(lambda: step_of_node0() > behind + 40, DEADLINE_S, every_s=0.2)
+        nodes.hosts.heal()
+        wait_until(lambda: told.read_text().count("wait for `everstep keep`") == 2, DEADLINE_S)
+        nodes.go_on("node1")
+        # A group saves when it has stood still for half a minute.
+        for name in nodes.names:
+            nodes.until_logged(name, "saved step")
+        ahead = step_of_node0()
+        kept_workers = nodes.workers("node0")
+        _, status = nodes.ask("node1", "status")
+        _, keep_the_other = re.findall(r"`everstep (keep .*?)`", status)[:2]
+        assert keep_the_other in told.read_text()
+        assert nodes.ask("node1", keep_the_other)[0] == 0
+        nodes.until_all_train()
+        assert nodes.workers("node0") == kept_workers
+        assert max(commit.step for commit in nodes.commits("node1")) > ahead
+        assert "no replica group has made" not in nodes.log("node1")
 
 
 def lose_the_majority(nodes):

@@ -17,7 +17,7 @@ from everstep.launcher.hosting.failover import access_to_lighthouse
 from everstep.lighthouse.app import Lighthouse
 from everstep.link import subscribe
 from everstep.link.api.http_requests import connect, request
-from everstep.link.discovery import local_lighthouses
+from everstep.link.discovery import known_nodes, local_lighthouses
 from everstep.link.operate import ask, job_status
 from everstep.settings.config import LighthouseSettings
 from tests.launcher.config.typed import TOKEN, settings
@@ -176,3 +176,14 @@ def test_bytes_that_are_no_request_disturb_no_proxy(agents):
                 caller.sendall(junk)
     with party(second.url):
         agents.until_voters(second, [first])
+
+
+def test_the_file_of_voters_that_release_0_3_wrote_opens():
+    path = local_lighthouses.path_in_folder("9664fcc4d56ec519.nodes")
+    path.write_text(
+        '{"job_id":"old","endpoints":["n0:1"],"voters":["n1:1"],"has_own_token":true,'
+        '"finished_with":""}'
+    )
+    known = known_nodes.recall("old", ("n0:1",))
+    path.unlink()
+    assert (known.voters, known.others, known.has_own_token) == (("n1:1",), (), True)

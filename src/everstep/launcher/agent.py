@@ -178,6 +178,8 @@ class Agent:
                 event = self._next_event()
                 if self._has_job_yielded:
                     # The workers get no time to save, since their state is given up.
+                    for workers in self._workers.values():
+                        workers.kill_and_wait(self.settings.shutdown_timeout_s)
                     if self._is_drained:
                         return CODE_DRAINED
                     raise JobYielded

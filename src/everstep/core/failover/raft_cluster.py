@@ -379,11 +379,12 @@ class RaftCluster:
             return False
         if Verdict(kept=cluster, yields=self.id) in self.twins.verdicts:
             return trains and has_leader
-        if not self._endpoints.is_of_this_job(view):
+        if self.twins.has_yielded(cluster) or not self._endpoints.is_of_this_job(view):
             return False
         if not self.id:
             return True
-        if trains and has_leader and not self._has_known_leader:
+        is_alive = trains and has_leader and self._endpoints.shares_one_with(view)
+        if is_alive and not self._has_known_leader:
             # The first agent that we have heard may be left over from a job that is dead.
             return True
         # Otherwise we give way only while our job is NEW, so that no group holds training state.

@@ -58,9 +58,12 @@ class Twins:
                 self.verdicts = (*self.verdicts, verdict)[-VERDICTS_MAX:]
                 self._sightings.pop(verdict.yields, None)
 
+    def has_yielded(self, cluster: str) -> bool:
+        return any(verdict.yields == cluster for verdict in self.verdicts)
+
     def see(self, theirs: str, address: str, view: View, now: float) -> None:
         """Note the View of the twin's agent at `address`."""
-        if any(verdict.yields == theirs for verdict in self.verdicts):
+        if self.has_yielded(theirs):
             return
         sighting = self._sightings[theirs] = self._sightings.get(theirs, _Sighting(now))
         sighting.at = now

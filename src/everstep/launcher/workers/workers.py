@@ -100,6 +100,8 @@ class GroupWorkers:
         )
         # This reports a stall in the optimizer steps of a script that has no es.Manager.
         self.steps = StepWatch(node.settings, node.monitor, client, round_)
+        # This is released once for each worker whose exit has been handled.
+        self._exits = threading.Semaphore(0)
 
     def start(self) -> None:
         started = []
@@ -141,6 +143,13 @@ class GroupWorkers:
                     worker.process.signal(signal_number)
                 # A process that is suspended, as by SIGSTOP, would not handle the signal.
                 worker.process.signal_group(signal.SIGCONT)
+
+    def kill_and_wait(self, timeout_s: float) -> None:
+        """Kill the workers, and wait until they have freed their memory. Call this only once."""
+        self.stop(Stop.KILL)
+        deadline = time.monotonic() + timeout_s
+        for _ in self._workers:
+            self._exits.acquire(timeout=max(0.0, deadline - time.monotonic()))
 
     def kill_as_failure(self, why: str) -> None:
         """Kill one worker for `everstep kill`. The job reacts as it would to a real crash."""
@@ -344,6 +353,7 @@ class GroupWorkers:
         self._report_gone(
             worker.local_rank, status, failure, root_cause, **_progress_in(worker.steps_file)
         )
+        self._exits.release()
 
     def _report_gone(
         self,
