@@ -12,6 +12,7 @@ from everstep.core.types import MemberId, Quorum
 from everstep.engine.member.job_time import JobTimes
 from everstep.engine.member.main_rank import MainRank, is_main_before_first_step
 from everstep.engine.member.script_status import ScriptStatus
+from everstep.engine.member.whereabouts import Whereabouts
 from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.session import Session
 from everstep.errors import ConfigError
@@ -117,6 +118,9 @@ class Participant:
     def status(self) -> ScriptStatus:
         """What the job's status shows of this script."""
         return self.session.runtime.status
+
+    def whereabouts(self, history: str) -> Whereabouts:
+        return Whereabouts(history, self.session.runtime.lighthouse_target)
 
     # ---- the job, and this group's place in it
 

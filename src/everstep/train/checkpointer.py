@@ -24,7 +24,6 @@ import msgspec
 from everstep.core.types import Lineage
 from everstep.engine.member.rank_exchange import Posted
 from everstep.engine.member.runtime import WAIT_SLICE_S
-from everstep.engine.member.whereabouts import Whereabouts
 from everstep.engine.rescue.committed_state import NotCommitted
 from everstep.engine.state.live_state import Checkpoints, Election, Reading
 from everstep.errors import ConfigError
@@ -284,8 +283,7 @@ class Checkpointer(Checkpoints):
         unique_history = self._start_id if history == _ALONE else history
         history_digest = files.digest_of(unique_history.encode())
         if self._writer is None or self._writer.ownership.history != history_digest:
-            runtime = self._engine.participant.session.runtime
-            whereabouts = Whereabouts(history, runtime.lighthouse_target)
+            whereabouts = self._engine.participant.whereabouts(history)
             ownership = Ownership(
                 self._storage,
                 history_digest,

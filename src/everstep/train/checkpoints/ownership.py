@@ -178,6 +178,10 @@ class Ownership:
         # Remember a claim that another process has written, in case its file is deleted later.
         self._has_claimed |= is_claim_listed
         self._warn_of_new_subfolders(subfolders_among(names))
+        return self._subfolder
+
+    @property
+    def _subfolder(self) -> str:
         return self.fallback_subfolder if self._is_displaced else ""
 
     def _warn_displaced(self, owner: _Claim | None) -> None:
