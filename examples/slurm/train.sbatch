@@ -13,66 +13,103 @@
 #SBATCH --open-mode=append
 
 export folder=$PWD/everstep-$SLURM_JOB_ID # on a file system that all nodes share
-export first=${SLURMD_NODENAME:-$(hostname)}
-port=$((20000 + SLURM_JOB_ID % 10000)) # jobs that share a node need different ones
+nodes=$(scontrol show hostnames "$SLURM_JOB_NODELIST")
+export first=${nodes%%$'\n'*} # it begins the job, and any other node may take over
+export batch_host=$SLURMD_NODENAME # it runs this script
+export port=$((20000 + SLURM_JOB_ID % 10000)) # jobs that share a node need different ones
 export self=$SLURM_JOB_ID # for Slurm's commands. The last task of a job array has the id of the whole array:
 [ "$self" != "$SLURM_ARRAY_JOB_ID" ] || self+=_$SLURM_ARRAY_TASK_ID
-export EVERSTEP_LIGHTHOUSE=$first:$port EVERSTEP_JOB_ID=$SLURM_JOB_ID EVERSTEP_TOKEN_FILE=$folder/token
+export PET_RDZV_BACKEND=c10d PET_RDZV_ENDPOINT=$first:$port EVERSTEP_NODES_DIR=$folder EVERSTEP_TOKEN_FILE=$folder/token
+export EVERSTEP_JOB_ID=$SLURM_JOB_ID${SLURM_RESTART_COUNT:+-$SLURM_RESTART_COUNT} # a requeued job waits for no former node
+unset EVERSTEP_LIGHTHOUSE
 
 [ $# -gt 0 ] || set -- examples/train.py --epochs 1000 --checkpoints "$folder/checkpoints"
 
 train() { # the script; on each node, with a replica group for each GPU
   groups=${SLURM_GPUS_ON_NODE:-1} nodes=$SLURM_STEP_NUM_NODES
   export NUM_REPLICA_GROUPS=$((groups * nodes))
-  exec everstep run --replica-groups "$groups" --max-restarts 100 --term-timeout 110 --tee 3 --log-dir "$folder/$SLURMD_NODENAME" "$@"
+  exec everstep run --failover --replica-groups "$groups" --max-restarts 100 --term-timeout 110 --tee 3 --log-dir "$folder/$SLURMD_NODENAME" "$@"
 }
 
 on_each_node() { # train, and again if `everstep run` is killed
-  # srun would mix lines of over 1,000 bytes with those of other nodes.
-  exec > >(trap '' TERM && LC_ALL=C exec sed -uE "s/.{900}/&\n/g; s/^/$SLURMD_NODENAME /mg") 2>&1
-  requeue_without_first_node &>/dev/null &
+  trap 'touch "$folder/unfinished"; kill -USR1 $agent 2>/dev/null' TERM # it is to leave; a second SIGTERM would mean at once
+  [ "$SLURMD_NODENAME" != "$first" ] || check_port
+  log_to_file
+  watch_nodes &>/dev/null &
   disown
-  trap 'touch "$folder/unfinished"; kill -USR1 $agent' TERM # it is to leave; a second SIGTERM would mean at once
   while true; do
     train "$@" &
     agent=$!
     while kill -0 $agent 2>/dev/null; do wait $agent; done # a signal ends `wait`, too
     wait $agent
     code=$?
-    case $code in 0 | 2 | 90 | 92 | 93) exit $code ;; esac # see docs/command-line.md
-    [ -e "$folder/unfinished" ] && exit $code
+    case $code in 0 | 2 | 90 | 92 | 93) break ;; esac # see docs/command-line.md
+    [ -e "$folder/unfinished" ] && break
+    [ $code = 91 ] && grep -rqvx dead "$folder/ended" && break # the job has ended without this node
     sleep 5
   done
+  echo $code >"$folder/ended/$SLURMD_NODENAME"
+  end_without_batch_host
+  exec &>/dev/null
+  timeout 10 tail --pid=$copier --sleep-interval=0.2 -f /dev/null # wait for the last lines
+  exit $code
 }
 
-requeue_without_first_node() { # Slurm does not do it while other nodes are left
-  while sleep $((60 + SLURM_NODEID)) && kill -0 $$; do
+check_port() {
+  (: <"/dev/tcp/127.0.0.1/$port") 2>/dev/null || return 0
+  echo "The lighthouse cannot start: port $port is in use. Change the line port=... of your train.sbatch."
+  scancel "$self"
+  exit 90
+}
+
+log_to_file() { # srun only gets a copy: it dies with the batch host, and a write to it then blocks
+  log=$folder/$SLURMD_NODENAME.log
+  touch "$log"
+  start=$(($(stat --format=%s "$log") + 1))
+  exec 3>&1 &> >(trap '' TERM && exec cat >>"$log")
+  writer=$!
+  ( # srun would mix lines of over 1,000 bytes with those of other nodes.
+    trap '' TERM
+    tail --bytes=+$start --pid=$writer --sleep-interval=0.2 -f "$log" | LC_ALL=C sed -uE "s/.{900}/&\n/g; s/^/$SLURMD_NODENAME /mg"
+  ) >&3 2>&3 &
+  copier=$!
+}
+
+watch_nodes() { # note the dead ones, and queue the job again if too few are left to elect a lighthouse
+  trap '' TERM
+  while sleep $((60 + SLURM_NODEID ** 2)) && kill -0 $$; do
     nodes=$(squeue --noheader --jobs "$self" --format %N) && [ -n "$nodes" ] || continue
-    scontrol show hostnames "$nodes" | grep -qx "$first" || scontrol requeue "$self"
+    nodes=$(scontrol show hostnames "$nodes") || continue
+    dead=$(scontrol show hostnames "$SLURM_STEP_NODELIST" | grep -vxF "$nodes") || continue
+    for node in $dead; do echo dead >"$folder/ended/$node"; done
+    everstep status --lighthouse "$(addresses "$nodes")"
+    if [ $? = 91 ]; then misses=$((misses + 1)); else misses=0; fi
+    [ $misses -lt 2 ] || [ -e "$folder/ended/$SLURMD_NODENAME" ] || scontrol requeue "$self"
   done
 }
 
-lighthouse() { # started again if it is killed
-  trap '' TERM # the groups need it to leave
-  until everstep lighthouse --bind 0.0.0.0 --port "$port" --job "$SLURM_JOB_ID" --state-dir "$folder/lighthouse-${SLURM_RESTART_COUNT:-0}"; do
-    if [ $? -eq 90 ]; then
-      echo "The lighthouse cannot start. If port $port is in use, change the line port=... of your train.sbatch."
-      scancel "$self"
-    fi
+end_without_batch_host() { # if that is dead, Slurm would keep the other nodes until the time is over
+  SECONDS=0
+  until [ "$(ls "$folder/ended" | wc -l)" -ge "$SLURM_STEP_NUM_NODES" ]; do
+    [ $SECONDS -lt 900 ] || return # the others train on
     sleep 1
   done
+  grep -qsx dead "$folder/ended/$batch_host" && mkdir "$folder/ended/.once" 2>/dev/null || return
+  [ "$(squeue --noheader --jobs "$self" --format %T)" = RUNNING ] || return # it was cancelled or requeued already
+  if [ -e "$folder/unfinished" ]; then scontrol requeue "$self"; else scancel "$self"; fi
 }
 
-mkdir -p "$folder" && rm -f "$folder/unfinished"
-[ -s "$EVERSTEP_TOKEN_FILE" ] || (umask 077 && head -c 32 /dev/urandom | base64 >"$EVERSTEP_TOKEN_FILE")
-echo "everstep status --lighthouse $EVERSTEP_LIGHTHOUSE --job $SLURM_JOB_ID --token-file $(printf %q "$EVERSTEP_TOKEN_FILE")"
+addresses() { # of a few of these nodes; each leads to the lighthouse
+  head -5 <<<"$1" | sed "s/$/:$port/" | paste -sd,
+}
 
-set -m # the lighthouse gets a process group, to be ended with it
-lighthouse &
-trap "kill -KILL -- -$!" EXIT
+rm -rf "$folder/unfinished" "$folder/ended" && mkdir -p "$folder/ended"
+[ -s "$EVERSTEP_TOKEN_FILE" ] || (umask 077 && head -c 32 /dev/urandom | base64 >"$EVERSTEP_TOKEN_FILE")
+echo "everstep status --lighthouse $(addresses "$nodes") --job $EVERSTEP_JOB_ID --token-file $(printf %q "$EVERSTEP_TOKEN_FILE")"
+
 trap exit TERM # scancel: end when srun has, and do not queue again
 
-export -f train on_each_node requeue_without_first_node
+export -f train on_each_node check_port log_to_file watch_nodes end_without_batch_host addresses
 srun --ntasks-per-node=1 --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" \
   bash -c 'on_each_node "$@"' bash "$@"
 code=$?

@@ -32,7 +32,7 @@ GOES_ON = r"the job goes on at step (\d+)"
 def cluster() -> Iterator[Slurm]:
     with slurm_cluster() as slurm:
         text = SCRIPT.read_text()
-        # The script lies elsewhere. And looking for the first node every 3 s, not every minute.
+        # The script lies elsewhere. And looking for dead nodes every 3 s, not every minute.
         for old, new in (("examples/train.py", f"{ROOT}/examples/train.py"), ("$((60 +", "$((3 +")):
             assert old in text
             text = text.replace(old, new)
@@ -49,18 +49,43 @@ def slurm(cluster: Slurm) -> Iterator[Slurm]:
     cluster.repair()
 
 
-def test_a_job_outlives_a_node_and_is_queued_again_when_it_loses_the_first(slurm: Slurm) -> None:
+def test_a_job_outlives_a_node_and_is_queued_again_when_too_few_are_left(slurm: Slurm) -> None:
     job = submit(slurm, "--nodes=1-3", *SMALL, "train.sbatch")
-    epoch = int(job.expect(EPOCH)[1])
+    epoch = int(job.expect(EPOCH, START_S)[1])
     slurm.fail("n3")
     assert int(job.expect(EPOCH)[1]) == epoch + 1
     wait_until(lambda: job.ask("NumNodes") == "2")
     job.expect(EPOCH)
     slurm.fail("n1")
+    job.expect_state("PENDING", START_S)
     job.start_again()
     assert int(job.expect(GOES_ON)[1]) > 0
     job.expect(EPOCH)
     assert job.ask("NodeList") == "n2"
+
+
+@pytest.mark.parametrize("end", ["CANCELLED", "PENDING"])
+def test_a_job_trains_on_without_its_first_node_and_still_ends_or_is_queued_again(
+    slurm: Slurm, end: str
+) -> None:
+    job = submit(slurm, "--nodes=2-3", *SMALL, "train.sbatch")
+    job.expect(EPOCH, START_S)
+    job.wait(lambda: "any node of this job may fail" in job.log, START_S, "three voters")
+    folder = slurm.home / f"everstep-{job.id}"
+    slurm.fail("n1")
+    job.wait((folder / "ended/n1").exists, START_S, "the others learn of the death from Slurm")
+
+    def epochs() -> int:
+        return sum(len(re.findall(EPOCH, log.read_text())) for log in folder.glob("n?.log"))
+
+    before = epochs()
+    job.wait(lambda: epochs() >= before + 2, START_S, "two more epochs")
+    assert (job.ask("JobState"), job.ask("Restarts")) == ("RUNNING", "0")
+    if end == "PENDING":
+        slurm.run("scancel", "--signal=TERM", job.id)
+    else:
+        slurm.run(*job.log.splitlines()[0].replace(" status ", " stop ").split())
+    job.expect_state(end, START_S)
 
 
 def test_an_agent_that_is_killed_starts_again_on_its_node(slurm: Slurm) -> None:

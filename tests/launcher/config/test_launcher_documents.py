@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import socket
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ import yaml
 
 from everstep import cli
 from everstep.exit_codes import ExitCode
+from everstep.launcher.config.endpoints import Failover
 from everstep.launcher.config.settings import JobSettings
 from tests.launcher.config.typed import settings, values
 
@@ -53,7 +55,9 @@ def test_each_gpu_of_the_slurm_job_is_a_group_of_its_own() -> None:
     """The example's model is whole on each rank, and nothing is averaged between the ranks of one group."""
     (words,) = commands(SBATCH.read_text(), "run")
     exported = {
-        "EVERSTEP_LIGHTHOUSE": "node0:20077",
+        "PET_RDZV_BACKEND": "c10d",
+        "PET_RDZV_ENDPOINT": "node0:20077",
+        "EVERSTEP_TOKEN": "the token of this test",
         "EVERSTEP_JOB_ID": "77",
         "NUM_REPLICA_GROUPS": "32",
     }
@@ -72,24 +76,20 @@ def test_each_gpu_of_the_slurm_job_is_a_group_of_its_own() -> None:
         ("http://node0:20077", "77")
     }
     assert {(node.replica_groups_total, node.node.local_world_size) for node in nodes} == {(32, 1)}
-
-
-def test_the_lighthouse_of_the_slurm_job_is_open_to_its_nodes() -> None:
-    (words,) = commands(SBATCH.read_text(), "lighthouse")
-    assert _flags(words) <= _lighthouse_flags()
-    assert "--bind" in words
+    assert {node.endpoints.failover for node in nodes} == {Failover.ON}
 
 
 def test_a_port_that_is_in_use_ends_the_slurm_job_with_what_to_change() -> None:
     found = re.search(
-        r"^lighthouse\(\) \{.*?^\}\n", SBATCH.read_text(), flags=re.MULTILINE | re.DOTALL
+        r"^check_port\(\) \{.*?^\}\n", SBATCH.read_text(), flags=re.MULTILINE | re.DOTALL
     )
     assert found is not None
-    stand_ins = "everstep() { return 90; }\nscancel() { exit 7; }\nport=20077\n"
-    command = ["bash", "-c", f"{stand_ins}{found[0]}lighthouse"]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        command = ["bash", "-c", f"scancel() {{ exit 7; }}\nport={port}\n{found[0]}check_port"]
+        ended = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert ended.returncode == 7
-    assert "If port 20077 is in use, change the line port=" in ended.stdout
+    assert f"port {port} is in use. Change the line port=" in ended.stdout
 
 
 # ---- Kubernetes
