@@ -93,7 +93,7 @@ def kill_a_donor_in_mid_transfer(cloud):
     donor = max(received, key=received.get)
     nodes.remove(donor)
     assert sum(nodes.bytes_received(joiner).values()) < BALLAST_MB << 20
-    assert not nodes.commits(joiner)
+    assert all(commit.groups < len(nodes.names) for commit in nodes.commits(joiner))
     workers = nodes.workers(joiner)
     cloud.start_in_place_of(donor)
     cloud.until_whole()

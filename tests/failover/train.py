@@ -23,12 +23,14 @@ STEP_S = float(os.environ.get("STEP_S", "0.05"))
 
 def register_ballast(manager, megabytes):
     """Add state that takes a while to fetch, and that must arrive whole."""
-    ballast = torch.arange(megabytes << 18, dtype=torch.int32)
+    # It differs between processes, since a joiner does not fetch what it holds already.
+    ballast = torch.arange(megabytes << 18, dtype=torch.int32) + os.getpid()
 
     def load(state):
-        assert torch.equal(state["ballast"], ballast)
+        ballast.copy_(state["ballast"])
+        assert (ballast.diff() == 1).all()
 
-    manager.register_state_dict_fn("ballast", load, lambda: {"ballast": ballast.clone()})
+    manager.register_state_dict_fn("ballast", load, lambda: {"ballast": ballast})
 
 
 def main(folder, node):
