@@ -1,5 +1,7 @@
 """Where a group's time goes, and that it adds up."""
 
+import time
+
 import pytest
 
 from everstep.core.ledger import Account, JobTime, Ledger, Spent
@@ -55,7 +57,7 @@ def test_the_job_s_time_goes_on_over_restarts_and_all_of_it_has_a_cause() -> Non
     assert first.began_at == 100.0
     # Half of the groups made the next step. Then all of them died, and began again 20 s later from a checkpoint.
     half = first.after(Spent(training_ms=6000), Spent(training_ms=16_000), 0.5, at=120.0)
-    assert half.taken_over(Spent(waiting_ms=3000), at=140.0) == half
+    assert half.resumed(at=140.0).wall_s == 40.0
     # from a peer
     assert half.taken_over(Spent(waiting_ms=3000), at=121.0).disturbed_s == half.disturbed_s + 1.0
     after_restart = half.after(Spent(), Spent(training_ms=10_000), 1.0, at=150.0)
@@ -74,3 +76,34 @@ def test_a_member_that_took_over_the_job_s_time_tells_it_at_once() -> None:
     joiner.begin(replica.stopwatch)
     joiner.load_state_dict(trained.state_dict())
     assert replica.stopwatch.job_time.missing_s == 1.0
+
+
+def goodput_after(state: list[float], *, is_from_checkpoint: bool) -> float:
+    times = JobTimes()
+    times.load_state_dict(state, is_from_checkpoint=is_from_checkpoint)
+    times.step_committed(1.0)
+    return round(times.goodput(), 2)
+
+
+def trained_until(at: float) -> list[float]:
+    return [at - 10_000, at, 10_000.0, 0.0, 0.0]
+
+
+def test_the_time_after_a_crash_is_lost_and_that_after_a_stop_is_not() -> None:
+    state = trained_until(time.time() - 10_000)
+    assert goodput_after(state, is_from_checkpoint=True) == 0.5
+    assert goodput_after([*state, True], is_from_checkpoint=True) == 1.0
+
+
+@pytest.mark.parametrize("ahead_s", [-86_400, 86_400])
+def test_neither_a_donors_clock_nor_setting_the_own_one_changes_the_goodput(
+    ahead_s: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = time.time
+    assert goodput_after(trained_until(clock() + ahead_s), is_from_checkpoint=False) == 1.0
+    times = JobTimes()
+    times.load_state_dict(trained_until(clock() - 10_000), is_from_checkpoint=True)
+    monkeypatch.setattr(time, "time", lambda: clock() + ahead_s)
+    times.step_committed(1.0)
+    assert round(times.goodput(), 2) == 0.5
+    assert goodput_after(times.state_dict(), is_from_checkpoint=True) == 0.5

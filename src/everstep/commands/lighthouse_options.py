@@ -6,6 +6,7 @@ The command itself is in cli.py.
 import argparse
 from argparse import Namespace
 from collections.abc import Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from everstep.commands.declaration import nonempty_path, option, seconds_option
@@ -101,6 +102,8 @@ def lighthouse_settings(args: Namespace, environ: Mapping[str, str]) -> "Lightho
         for name, value in given.items()
         if name in LighthouseSettings.__dataclass_fields__
     }
+    if args.token_file:
+        fields["shown_token_file"] = str(Path(args.token_file).absolute())
     return LighthouseSettings(token=job_token(token_file=args.token_file), **fields)
 
 

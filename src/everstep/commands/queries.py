@@ -135,8 +135,8 @@ def why(args: Namespace) -> None:
     from everstep.settings.config import named_job
 
     job = named_job(args.job)
-    if args.group is None and not _has_lighthouse(args, job):
-        print_line(status_view.why_of_ended_job(local_jobs.last_ended(job)))
+    if not _has_lighthouse(args, job):
+        print_line(status_view.why_of_ended_job(local_jobs.last_ended(job), args.group))
         return
     target = target_of(args)
     summary = job_status(target)["summary"]

@@ -13,6 +13,7 @@ from typing import Any
 
 from everstep.core.commands import option_words
 from everstep.core.status import explanation
+from everstep.core.status.advice import as_entries, how_to_start_again
 from everstep.core.status.chronicle import GroupState
 from everstep.core.status.explanation import headline, span
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
@@ -104,7 +105,15 @@ def why(summary: Summary, name: str, target: LinkTarget) -> str:
 
     Raises ConfigError if the job has no group of this name.
     """
-    group = next((group for group in summary["groups"] if group["name"] == name), None)
+    return explanation.of_group(
+        summary, _group_named(summary, name), option_words(**target.options)
+    )
+
+
+def _group_named(summary: Summary, name: str) -> Summary:
+    group: Summary | None = next(
+        (group for group in summary["groups"] if group["name"] == name), None
+    )
     if group is None:
         known = (
             ", ".join(group["name"] for group in summary["groups"][:LISTED_GROUPS_MAX])
@@ -113,7 +122,7 @@ def why(summary: Summary, name: str, target: LinkTarget) -> str:
         raise ConfigError(
             f"no group {name!r} is known in job {summary['job']}; its groups: {known}"
         )
-    return explanation.of_group(summary, group, option_words(**target.options))
+    return group
 
 
 def why_of_job(summary: Summary, target: LinkTarget) -> str:
@@ -125,10 +134,23 @@ def why_of_job(summary: Summary, target: LinkTarget) -> str:
     return "\n\n".join(paragraph for paragraph in (text, stack_text) if paragraph)
 
 
-def why_of_ended_job(summary: Summary) -> str:
-    """Explain a job that has ended."""
-    # The job's lighthouse is gone, so suggested commands have a placeholder for its address.
-    text = explanation.of_job(summary, option_words(lighthouse="HOST:PORT"))
+def why_of_ended_job(summary: Summary, name: str | None = None) -> str:
+    """Explain a job that has ended, or its group of this name."""
+    # Every "ago" counts from now, and not from the job's end.
+    age_s = max(0.0, time.time() - summary["at"])
+    today = {**summary, "at": summary["at"] + age_s}
+    if summary["saved_s_ago"] is not None:
+        today["saved_s_ago"] += age_s
+    # The lighthouse is gone. If it went before the job's last agent, some advice still needs it.
+    start_again = as_entries((how_to_start_again(),))
+    today["groups"] = [
+        group | start_again if group.get("next_around_lighthouse") else group
+        for group in summary["groups"]
+    ]
+    if name is None:
+        text = explanation.of_job(today, lighthouse_options="")
+    else:
+        text = explanation.of_group(today, _group_named(today, name), lighthouse_options="")
     ended_at = day_and_time(summary["at"])
     return f"No job of yours runs here. This is how one ended, {ended_at}:\n\n{text}"
 

@@ -165,7 +165,7 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     outcome: str = ""
     # The agent of the failed group starts it again soon.
     is_restarted: bool = False
-    # The number of restarts by the group's agent that count against `restarts_max`.
+    # How often the group has been restarted. `restarts_max` is the limit of that number, or 0.
     restarts: int = 0
     restarts_max: int = 0
     # The group's failed worker wrote to this file on `node`.

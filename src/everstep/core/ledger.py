@@ -48,6 +48,10 @@ class Spent(msgspec.Struct, frozen=True, array_like=True):
     def total_ms(self) -> int:
         return sum(msgspec.structs.astuple(self))
 
+    @property
+    def lost_ms(self) -> int:
+        return self.total_ms - self.training_ms
+
 
 class _Balance(NamedTuple):
     # The seconds on each account until `began_at`, in the order of Account.
@@ -112,6 +116,7 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     """
 
     # The Unix time at which the job's first step began. It is 0 until a step has committed.
+    # It moves with `until` when the clock is set, and when the job goes on after a stop.
     began_at: Seconds = 0.0
     # The totals cover the time up to this Unix time.
     until: Seconds = 0.0
@@ -120,6 +125,20 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
     missing_s: Seconds = 0.0
     # In this time the groups handled a failure, or waited for something.
     disturbed_s: Seconds = 0.0
+    # The job has ended on purpose at `until`. Its time stands still until its next step.
+    is_stopped: bool = False
+
+    @property
+    def wall_s(self) -> float:
+        return max(0.0, self.until - self.began_at)
+
+    def ending_at(self, until: float) -> "JobTime":
+        """Return the same totals on another clock, by which they end at `until`."""
+        if not self.began_at:
+            return self
+        # A clock that was reset to 1970 must not make the beginning 0 or negative.
+        began_at = max(1.0, until - self.wall_s)
+        return msgspec.structs.replace(self, began_at=began_at, until=began_at + self.wall_s)
 
     def after(self, before: Spent, current: Spent, share: float, at: float) -> "JobTime":
         """Return these totals plus the time between two snapshots of a member's ledger.
@@ -140,21 +159,25 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
         )
 
     def taken_over(self, spent: Spent, at: float) -> "JobTime":
-        """Return the totals for a member that loads them at `at`, from a peer or a checkpoint.
+        """Return the totals for a member that has fetched them from a peer at `at`.
 
-        The totals end at `until`. How the gap from `until` to `at` counts depends on their source:
-
-        - From a living peer: the peer has waited for the transfer, so the gap counts as disturbed.
-        - From a checkpoint: the gap is added to no total, and so counts as a restart of the job.
-
-        The source is assumed to be a peer if the member was already running at `until`. `spent` is
-        the member's own ledger, and shows how long the member has been running.
+        The peer has waited for the transfer since `until`, so that gap counts as disturbed. But a
+        gap that is longer than the member's own ledger, `spent`, only shows that the clocks differ.
         """
         gap_s = at - self.until
-        was_running = 0 < gap_s < spent.total_ms / 1e3
-        if not self.began_at or not was_running:
-            return self
+        if not self.began_at or self.is_stopped or not 0 < gap_s < spent.total_ms / 1e3:
+            return self.ending_at(at)
         return msgspec.structs.replace(self, until=at, disturbed_s=self.disturbed_s + gap_s)
+
+    def resumed(self, at: float) -> "JobTime":
+        """Return the totals for a job that has read them from a checkpoint at `at`.
+
+        Unless the job was stopped, the time since `until` is added to the wall time and to no
+        total. So it counts as a restart of the job.
+        """
+        if not self.began_at or self.is_stopped or at < self.until:
+            return self.ending_at(at)
+        return msgspec.structs.replace(self, until=at)
 
     def goodput(self, at: float) -> float:
         """Return the fraction of the time up to `at` that went into steps which count."""

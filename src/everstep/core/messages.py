@@ -26,6 +26,7 @@ from everstep.core.branches import Branch, Gap
 from everstep.core.events import Publish
 from everstep.core.full_pace import FullPace
 from everstep.core.ledger import JobTime, Spent
+from everstep.core.pause import Pause
 from everstep.core.recovery import RecoveryReport
 from everstep.core.rendezvous.node_messages import ToNode
 from everstep.core.types import (
@@ -147,6 +148,8 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     hears_deaths: bool = False
     # The member knows `Refused.reprieve_s`. Release 0.3 would ignore it, and hang for ever.
     takes_reprieve: bool = False
+    # The member sends `Heartbeat.pause` as soon as it has measured it. Release 0.3 does not.
+    tells_pauses: bool = False
 
 
 class AskDonor(msgspec.Struct, frozen=True, tag="ask-donor"):
@@ -259,6 +262,8 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     # The folder of the member's Checkpointer, for `everstep rollback`.
     saves_to: str = ""
     troubles: Troubles = Troubles()
+    # How long the latest failure of another group has held this member up.
+    pause: Pause | None = None
 
 
 class Drain(msgspec.Struct, frozen=True, tag="drain"):

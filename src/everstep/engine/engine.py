@@ -212,6 +212,9 @@ class Engine:
         session.at_end.close()
         self.participant.session_ends()
         self.rank_layout.end()
+        is_on_purpose = error is None or (isinstance(error, SystemExit) and not error.code)
+        if is_on_purpose:
+            self.participant.times.stop()
         committed = self.rescuing.state
         try:
             session.recovery.catch_up.close()
@@ -234,8 +237,7 @@ class Engine:
             finally:
                 runtime.__exit__(None, error, None)
             # A script that has failed writes no last checkpoint: its weights may be half updated.
-            is_clean_exit = isinstance(error, SystemExit) and not error.code
-            if error is None or is_clean_exit or isinstance(error, CannotTrain):
+            if is_on_purpose or isinstance(error, CannotTrain):
                 self._warn_if_without_step(runtime)
                 checkpoint.write_after_leaving(committed.read if is_amid_step else None)
         finally:
@@ -627,7 +629,7 @@ class Engine:
             "inquest": self.inquest.state(),
             "turns": self._gate.optimizer_order.state_dict(),
             "entrances": self._gate.iteration_starts.state_dict(),
-            "time": self.participant.times.state_dict(),
+            "time": self.participant.saved_time(),
             "announces_passes": self.uneven_passes.are_announced,
             "first_members": self.uneven_passes.first_members,
             "makes_optional": self.participant.makes_optional,
@@ -652,5 +654,5 @@ class Engine:
             self.advice.has_named_running_along = state.get("has_named_running_along", False)
             self.participant.session.stepper.allow_optional(state.get("makes_optional", True))
         self.uneven_passes.are_announced = state.get("announces_passes", False)
-        self.participant.load_counts(state)
+        self.participant.load_counts(state, is_from_checkpoint=self.live_state.is_from_checkpoint)
         self.live_state.checkpoints.state_replaced(state["since_checkpoint_s"])

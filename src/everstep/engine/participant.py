@@ -61,11 +61,19 @@ class Participant:
         """Note the step of the checkpoint with which this process would begin a history."""
         self._last_step = step
 
-    def load_counts(self, state: Mapping[str, Any]) -> None:
+    def saved_time(self) -> list[float]:
+        """Return the job's time, for a checkpoint or for another group."""
+        is_stopping = False
+        if self.is_running:
+            view = self.session.runtime.view()
+            is_stopping = view.is_departing and not view.others_stay
+        return self.times.state_dict(is_stopping=is_stopping)
+
+    def load_counts(self, state: Mapping[str, Any], *, is_from_checkpoint: bool) -> None:
         """Take the job's counts from a checkpoint, or from the state of another group."""
         self.batches_committed = state["batches_committed"]
         if state["time"] is not None:
-            self.times.load_state_dict(state["time"])
+            self.times.load_state_dict(state["time"], is_from_checkpoint=is_from_checkpoint)
 
     def step_decided(self, decision: StepResult) -> None:
         self._last_step = decision.step

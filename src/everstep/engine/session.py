@@ -48,6 +48,7 @@ def connect(
     config = ReplicaConfig(
         replica_id=settings.replica_group_id,
         nonce=secrets.token_hex(8),
+        tells_pauses=True,
         expected_replicas=settings.replica_groups,
         min_replicas=settings.min_replicas,
         init_sync=init_sync,

@@ -470,7 +470,7 @@ class Agent:
         """Report a failure to the lighthouse, which forwards it to every node for logging."""
         self.health.worker_failed(failure.why)
         first = self._final_report.first_failure_of(failure.group)
-        report = self._failure_news.make_report(failure, first, self._machine.restarts_used)
+        report = self._failure_news.make_report(failure, first, self._machine.tally(failure.group))
         if not self._rendezvous[failure.group].report(report):
             # The link is down, and sends the report after it reconnects. Log the failure here now.
             self._failure_news.log_directly(report)

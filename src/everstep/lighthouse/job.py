@@ -79,6 +79,7 @@ def make_machine(
         lighthouse=secrets.token_hex(8),
         history=secrets.token_hex(8),
         address=address,
+        token_file=settings.shown_token_file,
         unix_time_at_zero=time.time() - time.monotonic(),
         min_replicas=settings.min_replicas,
         join_timeout_s=settings.join_timeout_s,

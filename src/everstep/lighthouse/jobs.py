@@ -148,7 +148,7 @@ class Jobs:
         if status is None:
             raise LookupError(f"no job {job_id!r} here; jobs: {', '.join(self._jobs) or 'none'}")
         summary = self._summarize(job_id, status, ALARM_ROWS_MAX)
-        return self._alarms.setdefault(job_id, Alarms()).answer(ask, summary)
+        return self._alarms.setdefault(job_id, Alarms()).answer(ask, summary, time.monotonic())
 
     def _summarize(
         self, job_id: str, status: dict[str, object], rows_max: int | None = None

@@ -27,21 +27,18 @@ METRICS = {
     "loss": ("gauge", "The last that a script has told."),
     "goodput": (
         "gauge",
-        "Part of the time since the job's first start that went into steps which count.",
+        "Part of the time since the job's first step that went into steps which count.",
     ),
     "seconds_since_checkpoint": ("gauge", "Age of the newest checkpoint."),
     "failures_total": ("counter", "Members that failed, since this lighthouse knows the job."),
     # This falls when a job resumes from a checkpoint, so it is no counter, despite its name.
-    "seconds_total": ("gauge", "Where the job's time went since its first start, by account."),
+    "seconds_total": ("gauge", "Where the job's time went since its first step, by account."),
     "voter_leads": (
         "gauge",
         "Under failover, one for each voting node: 1 if it runs the lighthouse, else 0.",
     ),
     "group_up": ("gauge", "1 while the group trains, else 0."),
-    "group_restarts": (
-        "gauge",
-        "Restarts that count against --max-restarts, as of the last failure.",
-    ),
+    "group_restarts": ("gauge", "How often the group has been restarted after a failure."),
 }
 
 
@@ -72,7 +69,7 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
     yield "step", job_labels, summary["step"]
     yield "loss", job_labels, summary["loss"]
     yield "goodput", job_labels, summary["goodput"]
-    yield "failures_total", job_labels, job["failures"]
+    yield "failures_total", job_labels, summary["failures"]
     # "missing" is the time lost to absent groups, and "disturbed" that lost to failures and waits.
     for account in ("training", "missing", "disturbed"):
         yield (

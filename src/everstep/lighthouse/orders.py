@@ -17,7 +17,6 @@ from typing import Any
 
 from everstep.core.lighthouse.membership.leaving import PATIENT_SHARE
 from everstep.core.node_news import NodeNews, Order, OrderKind
-from everstep.core.status.advice import as_entries
 from everstep.core.status.node_book import NodeBook
 from everstep.core.status.summary import stall_of_members
 
@@ -81,7 +80,7 @@ class Orders:
         Raises LookupError if the group has no connected agent, or if steps may be lost and
         `is_forced` is not set.
         """
-        links = self._require_links(name)
+        links = self._require_links(name, status)
         if not is_forced:
             _check_that_others_hold_the_state(name, status)
         self._send(Order(OrderKind.KILL, name, "killed by `everstep kill`"), links[:1])
@@ -102,7 +101,7 @@ class Orders:
         if not self.book.links_of(name) and (links := self.book.former_links_of(name)):
             self._send(Order(OrderKind.RESTART, name, why), links)
             return f"{_display_name(name)}: starting again, with a full budget of restarts"
-        links = self._require_links(name)
+        links = self._require_links(name, status)
         if not is_forced:
             _check_that_others_hold_the_state(name, status)
         # A group that waits to join is killed at once: it has nothing to save, and might not react
@@ -150,15 +149,14 @@ class Orders:
                 grace_s, end_if_it_lingers
             )
 
-    def _require_links(self, name: str) -> list[int]:
+    def _require_links(self, name: str, status: Status) -> list[int]:
         links = self.book.links_of(name)
         if links:
             return links
         rows: Any = self.book.status(time.monotonic())["groups"]
         if name in rows:
-            # The book has the group's `everstep run` command in pieces. `as_entries(...)["next"]`
-            # joins them into one line, with HOST:PORT in place of the lighthouse's address.
-            command = as_entries(rows[name]["command"])["next"]
+            # The book has the group's `everstep run` command in pieces (core/status/advice.py).
+            command = status["lighthouse_options"].join(rows[name]["command"])
             raise LookupError(
                 f"the `everstep run` of {_display_name(name)} has ended. "
                 f"On its node or another, run: {command}"

@@ -94,6 +94,7 @@ def target(
     url = settings.lighthouse
     is_lighthouse_given = bool(url)
     token = settings.token
+    token_path = settings.token_file
     # If the user has named no job, `job` is "default" and `given_job` is None.
     job = settings.job_id
     given_job = named_job(job_id)
@@ -104,7 +105,8 @@ def target(
     if local is not None:
         # If the user has given neither token nor address, use the token file of the job found here.
         if token is None and url is None and local.token_file:
-            token = job_token(token_file=local.token_file)
+            token_path = Path(local.token_file)
+            token = job_token(token_file=token_path)
         url = url or local.url
         # A private lighthouse is one that listens on loopback only. `own_token` is the token that
         # Everstep has made for all private lighthouses of this user.
@@ -131,7 +133,7 @@ def target(
         credentials=Credentials(job_id=job, token=token),
         connect_timeout_s=settings.connect_timeout_s,
         tls_ca=settings.tls_ca,
-        token_file=settings.token_file,
+        token_file=token_path,
     )
 
 

@@ -166,6 +166,7 @@ class LighthouseSettings:
     - `state`: with `etcd://HOST:PORT/PREFIX`, jobs are remembered there. This lighthouse then
       stands by while another one serves them.
     - `token`: the job token, which every client must prove to have.
+    - `shown_token_file`: the commands that the lighthouse suggests get this as `--token-file`.
     - `tls_cert`, `tls_key`: with these files it serves TLS.
     - `jobs`: only these jobs are served. If there are none, any job is, up to `jobs_max` at once.
     - `events_kept_max`: how many events of each job are kept for readers that come late.
@@ -194,6 +195,7 @@ class LighthouseSettings:
     jobs_max: int = 1000
     events_kept_max: int = 4096
     own_user_reads: bool = False
+    shown_token_file: str = ""
     crash_loop_limit: int = CRASH_LOOP_LIMIT
     notify: Receiver | None = None
     notify_goodput: float = 0.8

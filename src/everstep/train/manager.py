@@ -351,7 +351,7 @@ class Manager(FormerMethods):
         state = {
             "step": engine.participant.known_step(),
             "batches_committed": engine.participant.batches_committed,
-            "time": engine.participant.times.state_dict(),
+            "time": engine.participant.saved_time(),
         }
         return formats.MANAGER.write(state)
 
@@ -366,7 +366,7 @@ class Manager(FormerMethods):
         state = formats.MANAGER.read(state_dict)
         check_count("step", state["step"], 0, STEPS_MAX)
         engine.participant.resume_at(state["step"])
-        engine.participant.load_counts(state)
+        engine.participant.load_counts(state, is_from_checkpoint=True)
         engine.live_state.checkpoints.saved_at = time.monotonic()
 
     # ---- questions

@@ -93,7 +93,7 @@ def test_a_group_that_never_came_is_missing_as_well() -> None:
 
 def test_the_goodput_falls_while_nobody_trains_and_no_more_once_the_job_has_ended() -> None:
     assert seen(job(member("0")))["goodput"] == 1.0
-    assert seen(job(), died("0"))["goodput"] == 0.8
+    assert seen(job(pace=PACE | {"step_s_ago": 10.0}), died("0"))["goodput"] == 0.8
     assert seen(job(ended=True))["goodput"] == 1.0
 
 

@@ -144,7 +144,7 @@ def test_a_job_ends_though_a_group_that_came_back_hangs(spawn, tmp_path, lightho
     assert agent.wait(2 * GRACE_S) == 0
     step = summary_when(lighthouse, lambda summary: summary["ending"])["step"]
     saved = re.search(r"saved step (\d+); the same command goes on from there", stderr_of(agent))
-    assert int(saved[1]) >= step  # the last heartbeat may be some steps old
+    assert int(saved[1]) == step
 
 
 def test_one_of_the_agents_tells_that_the_lighthouse_is_gone(spawn, tmp_path):

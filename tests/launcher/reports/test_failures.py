@@ -468,7 +468,7 @@ def test_an_exception_in_one_group_is_one_line_and_the_others_go_on_while_it_cle
     assert len(logged) == 3, logged  # the first two say where to see how the job is
     pattern = (
         r"group 1 died \(ValueError: bad record, script\.py:23, [^ ]+\); "
-        r"others went on after \d+ ms, 0 steps lost; restart 1 of 10"
+        r"others went on after [\d.]+ m?s, 0 steps lost; restart 1 of 10"
     )
     assert re.fullmatch(pattern, logged[2]), logged
 
@@ -612,7 +612,7 @@ def test_the_death_of_a_node_is_one_line_on_the_others(spawn: Spawner, tmp_path:
         assert agents[0].wait(START_S) == 0
     (line,) = incidents(agents[0])
     assert re.fullmatch(
-        r"group 1 died \(its node cannot be reached\); others went on after \d+ ms, 0 steps lost",
+        r"group 1 died \(its node cannot be reached\); others went on after [\d.]+ m?s, 0 steps lost",
         line,
     )
 

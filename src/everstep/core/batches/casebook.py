@@ -248,7 +248,7 @@ class Casebook(msgspec.Struct):
         if self.aborts_in_a_row >= ABORTS_IN_A_ROW_MAX:
             ruling.stop = (
                 f"{self.aborts_in_a_row} attempts in a row have aborted. The last: {ruling.abort}. "
-                "If every batch fails, the weights may be bad: `everstep rollback` goes back"
+                "If every batch fails, the weights may be bad: `everstep rollback STEP` goes back"
             )
 
     def _count_skips(self, ruling: Ruling, max_skips: int) -> None:

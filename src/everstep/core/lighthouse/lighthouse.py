@@ -25,6 +25,7 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
+from everstep.core.commands import option_words
 from everstep.core.events import EventKind, JobEvent, Publish, of_member
 from everstep.core.failover.messages import Course, Twin
 from everstep.core.failure_detector import Doubt, Suspicion
@@ -243,7 +244,7 @@ class LighthouseMachine:
         if self._state.suspicions.round is None:
             out += self._stuck.probe(now)
         out += fence_left_out(self._state, self._workers, self._incidents, now)
-        out += self._incidents.announce_failures()
+        out += self._incidents.announce_failures(self._pace, now)
         self._forget_the_gone(now)
         return out
 
@@ -380,14 +381,23 @@ class LighthouseMachine:
             and state.quorums.current is not None
             and state.quorums.is_current(peer.member)
         ):
-            if self._pace.history != state.quorums.history:
-                self._pace = Pace(state.quorums.history)
-            self._pace.heard(beat, now, groups=len(state.quorums.current.members))
+            self._current_pace().heard(beat, now, groups=len(state.quorums.current.members))
             self._pace.troubles.heard(peer.member, beat.troubles)
             out += self._stragglers.heard(peer.member, beat, state.quorums.current, now)
+        elif shows_pace and peer.left_history == state.quorums.history:
+            self._current_pace().heard_from_leaver(beat, now)
+        if shows_pace and beat.step:
+            self._books.note_step(peer.member.replica_id, beat.step)
+        out += self._incidents.lines.heard(beat.pause, now)
         out += self._recoveries.heard(peer.member, beat.recovery)
         out += self._stuck.judge(peer, beat, now)
         return out
+
+    def _current_pace(self) -> Pace:
+        """Return the Pace of the current history. Each history is measured afresh."""
+        if self._pace.history != self._state.quorums.history:
+            self._pace = Pace(self._state.quorums.history)
+        return self._pace
 
     def _on_adopted(self, message: Adopted, now: float) -> list[Effect]:
         """Handle a member's report that it has adopted a proposal, which becomes current (G4)."""
@@ -640,6 +650,9 @@ class LighthouseMachine:
             "pace": self._pace.status(now),
             "slow": self._stragglers.status(),
             "ledger": self._books.status(),
+            "group_steps": self._books.steps(),
+            "pauses": {str(key): s for key, s in self._incidents.lines.pauses.items()},
+            "lighthouse_options": option_words(**self._config.options),
             # Always empty, and kept for programs that read it. Release 0.1.0 listed here the groups
             # that it kept out after repeated failures.
             "held": {},

@@ -440,6 +440,7 @@ class ReplicaState:
             round=self.round,
             hears_deaths=True,
             takes_reprieve=True,
+            tells_pauses=self.config.tells_pauses,
             lends_at=self.joining.serves_at if self.joining.runs_along else (),
         )
 
@@ -463,6 +464,7 @@ class ReplicaState:
             recovery=self._fetch_reports.for_heartbeat(now, holds_state=self.holds_state),
             job_time=stopwatch.job_time,
             full_pace=stopwatch.full_pace,
+            pause=stopwatch.pause,
             # A restarted script that counts its own steps begins to count again, and so may run
             # past the job's end.
             may_overrun=self.departure.counts_by_itself and self.has_returned,
@@ -482,6 +484,10 @@ class ReplicaState:
             return [Send(self.heartbeat(now))]
         return []
 
+    def show_pause(self, now: float) -> list[Effect]:
+        """Send the pause that was just measured. One member is enough, so only the first does."""
+        return [Send(self.heartbeat(now))] if self.rank == 0 and self._link.is_welcomed else []
+
     # ---- how the member's time is counted
 
     def book(self, move: Move, now: float) -> None:
@@ -495,7 +501,13 @@ class ReplicaState:
         if (self.is_in_doubt or is_new_round) and self.lineage is not None:
             self.stopwatch.note_failure(now)
         self._round_booked = self.round
-        self.stopwatch.ledger.enter(self._account_of(move), now)
+        account = self._account_of(move)
+        self.stopwatch.ledger.enter(account, now)
+        if self.lineage is None:
+            # This member is no survivor, so its wait says nothing about the job's.
+            self.stopwatch.forget_failure(self.round)
+        elif account is Account.TRAINING and self.stopwatch.lost_before_failure_ms is not None:
+            self.stopwatch.note_survival(self.round, now)
 
     def _account_of(self, move: Move) -> Account:
         if self.lineage is None:

@@ -19,6 +19,8 @@ from everstep.core.full_pace import FullPace
 from everstep.core.hangs.learning import WARM_UP
 from everstep.core.ledger import Account, JobTime, Ledger
 from everstep.core.messages import BETWEEN, EVALUATION, LOADING, MODEL, SCRIPT_ACTIVITIES, Activity
+from everstep.core.pause import Pause
+from everstep.core.types import NO_ROUND, FailureRound
 
 # `longest_s` shrinks by this factor after each stretch of computing. So one slow step is forgotten
 # after a few hundred steps.
@@ -50,6 +52,12 @@ class Stopwatch:
     full_pace: FullPace = dataclasses.field(default_factory=FullPace)
     # A failure has struck since the script last began to compute.
     is_disturbed: bool = False
+    # How long the latest failure has held this member up. It is set once the member trains again.
+    pause: Pause | None = None
+    # While a failure holds the member up, this is the ledger's `lost_ms` from before it.
+    lost_before_failure_ms: int | None = None
+    # The latest failure round that no longer holds the member up.
+    _round_got_over: FailureRound = NO_ROUND
 
     # The open sections, with the innermost one last.
     _sections: tuple[str, ...] = ()
@@ -97,15 +105,32 @@ class Stopwatch:
         self._had_section = bool(self._sections)
 
     def note_failure(self, now: float) -> None:
-        """Note a failure, and count the current activity's time so far as spent on detecting it.
+        """Note a failure, and count the current wait as spent on detecting it.
 
         Suppose that the thread has waited in a reduction for 2 s when it learns of a peer's death.
         Those 2 s were counted as training, and now move to DETECTING.
         """
+        if self.lost_before_failure_ms is None:
+            self.lost_before_failure_ms = self.ledger.spent(now).lost_ms
         if not self.is_disturbed:
             self.is_disturbed = True
-            _, since = self.doing
-            self.ledger.rebook(Account.DETECTING, since, now)
+            activity, since = self.doing
+            # What the script has computed meanwhile is not lost.
+            if activity not in SCRIPT_ACTIVITIES:
+                self.ledger.rebook(Account.DETECTING, since, now)
+
+    def note_survival(self, round_id: FailureRound, now: float) -> None:
+        """Note that the member trains again after `note_failure`, and measure its pause."""
+        assert self.lost_before_failure_ms is not None
+        if round_id > self._round_got_over:
+            lost_ms = self.ledger.spent(now).lost_ms - self.lost_before_failure_ms
+            self.pause = Pause(self._round_got_over, round_id, max(0, lost_ms) / 1e3)
+        self.forget_failure(round_id)
+
+    def forget_failure(self, round_id: FailureRound) -> None:
+        """Measure no further pause for the rounds up to this one."""
+        self.lost_before_failure_ms = None
+        self._round_got_over = round_id
 
     def evaluate(self, now: float) -> None:
         """Note that a forward pass in eval mode begins.

@@ -288,13 +288,16 @@ class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_fail
     host: str = ""
     # The agent will start the workers again soon.
     is_restarted: bool = False
-    # The agent has used up `restarts` of the `restarts_max` restarts that it is allowed.
+    # How often this group has been restarted after a failure, and how often it may be. The limit
+    # is 0 if there is none, or if another number counts against it (core/restarts/budget.py).
     restarts: int = 0
     restarts_max: int = 0
     # This file on `host` has what the worker wrote to stderr.
     log: str = ""
     # The exception's traceback, or else the end of the file `log`. It is truncated.
     last_words: str = ""
+    # The job's step that the workers had reached, or 0 if that is not known.
+    step: int = 0
 
 
 class Vouched(msgspec.Struct, frozen=True, tag="vouched"):

@@ -187,6 +187,7 @@ class RendezvousMachine:
         return {
             **self._round.status(waiting=len(self._rounds.barrier.arrived)),
             "machines": [spec.machine_name for spec in specs],
+            "restarts": max((node.restarts for node in nodes.values()), default=0),
             "restarts_max": max((spec.max_restarts for spec in specs), default=0),
             "nodes": len(nodes),
             "closed": self._closure.message.reason if self._closure.message is not None else None,

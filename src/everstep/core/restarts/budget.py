@@ -151,8 +151,11 @@ class RestartBudget:
 
     def describe(self, group: str) -> str:
         """Describe the most recent restart for the log, such as "restart 2 of 10"."""
-        del group
-        return f"restart {self.used} of {self._policy.max_restarts}"
+        text = f"restart {self.used} of {self._policy.max_restarts}"
+        in_all = self.restarts(group)
+        if in_all == self.used:
+            return text
+        return f"{text} (this group has had {in_all})" if group else f"{text} ({in_all} in all)"
 
     def _check_progress(self, group: str, reached: int, raised: str) -> Exhausted | None:
         """Count this start if it was futile. Return a refusal at `no_progress_max`, else None."""

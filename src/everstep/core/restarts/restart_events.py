@@ -255,6 +255,14 @@ class Exit(msgspec.Struct, frozen=True):
     code: int
 
 
+class Tally(msgspec.Struct, frozen=True):
+    """The figures of one group that are reported with its failure, as in WorkersFailed."""
+
+    restarts: int
+    restarts_max: int
+    step: int
+
+
 class ReportFailure(msgspec.Struct, frozen=True):
     """Report that the group's workers have failed on this node. All nodes of the job log it."""
 

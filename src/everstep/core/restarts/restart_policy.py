@@ -63,6 +63,7 @@ from everstep.core.restarts.restart_events import (
     RoundOver,
     StartWorkers,
     StillSaving,
+    Tally,
     WorkerGone,
     closing_reason,
 )
@@ -141,6 +142,11 @@ class RestartMachine:
     @property
     def restarts_used(self) -> int:
         return self._budget.used
+
+    def tally(self, group: str) -> Tally:
+        restarts = self._budget.restarts(group)
+        limit = self._config.budget.max_restarts if restarts == self.restarts_used else 0
+        return Tally(restarts, limit, self._groups[group].reached)
 
     def _exit_code(self) -> int:
         """Return the node's exit code. A failure of one group wins over the drain of another."""

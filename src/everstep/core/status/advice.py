@@ -40,6 +40,16 @@ def as_entries(pieces: Advice) -> dict[str, object]:
     }
 
 
+def how_to_start_again(node_command: str = "") -> str:
+    """Return the advice for a failed group of a job that has ended."""
+    # The rendezvous stays closed for a minute (`closed_kept_s` in rendezvous_nodes.py).
+    text = (
+        "the job has ended. Fix the cause, and repeat the command on each node (after a minute, if "
+        "the lighthouse still runs)"
+    )
+    return f"{text}. On this one: `{node_command}`" if node_command else text
+
+
 def restart_command(job_id: str, group: str) -> Advice:
     """Return the command that restarts `group`. In a job without replica groups, `group` is ""."""
     return command_for_group("restart", job_id, group)

@@ -5,7 +5,7 @@ the alarms that are due, and sends them (launcher/reports/notifier.py). The ligh
 it has handed out, so a receiver gets each alarm once, however many agents ask for it. An agent that
 gets no answer raises the alarm LIGHTHOUSE_GONE by itself.
 
-All alarms are derived from the job's summary (summary.py), and all times are Unix times from it.
+All alarms are derived from the job's summary (summary.py).
 """
 
 import collections
@@ -146,15 +146,18 @@ class Alarms:
         self._last_step: int | None = None
         self._total_steps = 0
 
-    def answer(self, ask: Ask, summary: Summary) -> Answer:
-        """Return the alarms that are due for this receiver, and mark them as sent."""
-        at = summary["at"]
-        self._observe(summary)
+    def answer(self, ask: Ask, summary: Summary, now: float | None = None) -> Answer:
+        """Return the alarms that are due for this receiver, and mark them as sent.
+
+        `now` is on the monotonic clock. Without it, durations go by the summary's Unix time.
+        """
+        at = summary["at"] if now is None else now
+        self._observe(summary, at)
         receiver = self._receivers.get(ask.receiver)
         if receiver is None:
             receiver = self._receivers[ask.receiver] = _Receiver()
         alarms = []
-        for alarm, occurrences in self._active_alarms(ask, summary):
+        for alarm, occurrences in self._active_alarms(ask, summary, at):
             unreported = [each for each in occurrences if each not in receiver.reported]
             # Skip an alarm about one-time events if this receiver has been told of them all.
             if occurrences and not unreported:
@@ -171,9 +174,8 @@ class Alarms:
         position = _position(receiver, ask, at, again_s)
         return Answer(alarms=tuple(alarms), summary=dict(summary), again_s=again_s, turn=position)
 
-    def _observe(self, summary: Summary) -> None:
+    def _observe(self, summary: Summary, at: float) -> None:
         """Note from the summary whether the job stands still, and sample its goodput and speed."""
-        at = summary["at"]
         if summary["started_at"] != self._started_at:
             # The same job was started again. The time between the runs does not count as lost.
             self._started_at = summary["started_at"]
@@ -186,10 +188,9 @@ class Alarms:
             silence_s = summary["step_s_ago"] if summary["state"] == OverallState.STALLED else 0.0
             self._standstill_since = at - (silence_s or 0.0)
         if summary["step_s_ago"] is not None:
-            self._sample(summary)
+            self._sample(summary, at)
 
-    def _sample(self, summary: Summary) -> None:
-        at = summary["at"]
+    def _sample(self, summary: Summary, at: float) -> None:
         if self._last_step is not None:
             # The job's step goes back when it resumes from a checkpoint. The total never does.
             self._total_steps += max(0, summary["step"] - self._last_step)
@@ -205,7 +206,9 @@ class Alarms:
         while len(samples) > 1 and samples[1].at <= at - HOUR_S:
             samples.popleft()
 
-    def _active_alarms(self, ask: Ask, summary: Summary) -> list[tuple[Alarm, list[_Occurrence]]]:
+    def _active_alarms(
+        self, ask: Ask, summary: Summary, at: float
+    ) -> list[tuple[Alarm, list[_Occurrence]]]:
         """Return each alarm whose cause holds, with the one-time events that it is about.
 
         An alarm without such events is about a lasting condition, and repeats every hour.
@@ -233,7 +236,7 @@ class Alarms:
             title = "two jobs have one name, and wait for `everstep keep`"
             raised.append((Alarm(AlarmCause.TWO_JOBS, title), []))
         elif self._standstill_since is not None:
-            standstill_s = summary["at"] - self._standstill_since
+            standstill_s = at - self._standstill_since
             if standstill_s >= (BUSY_STANDSTILL_S if summary["is_busy"] else STANDSTILL_S):
                 title = f"the job has stood still for {exact_span(standstill_s)}"
                 raised.append((Alarm(AlarmCause.STANDS_STILL, title), []))

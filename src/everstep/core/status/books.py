@@ -23,6 +23,8 @@ class _Group:
     current: Spent
     # The total milliseconds of the group's earlier processes, in the order of Account.
     earlier_ms: tuple[int, ...] = (0,) * len(Account)
+    # The job's step, as the group has last reported it.
+    step: int | None = None
 
     @property
     def totals_ms(self) -> tuple[int, ...]:
@@ -51,6 +53,13 @@ class Books:
 
     def forget(self, replica_id: str) -> None:
         self._groups.pop(replica_id, None)
+
+    def note_step(self, replica_id: str, step: int) -> None:
+        """Note the step of the heartbeat that was just passed to `heard`."""
+        self._groups[replica_id].step = step
+
+    def steps(self) -> dict[str, int | None]:
+        return {name: group.step for name, group in self._groups.items()}
 
     def status(self) -> dict[str, dict[str, float]]:
         """Return each group's seconds up to its last heartbeat.

@@ -9,12 +9,13 @@ In a job without replica groups, all workers count as one group whose name is ""
 
 import collections
 import enum
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 import msgspec
 
 from everstep.core.events import EventKind, JobEvent
 from everstep.core.messages import LEFT_WITHOUT_ERROR
+from everstep.core.pause import how_others_went_on
 from everstep.core.recovery import RecoveryOutcome
 from everstep.core.types import NAMES_MAX, BoundedDict, Cause
 
@@ -56,10 +57,8 @@ WELL_STATES = (GroupState.TRAINING, GroupState.RUNNING, GroupState.FINISHED, Gro
 # These events do nothing but put their group into another state.
 _STATE_AFTER = {
     EventKind.MEMBER_WAITING: GroupState.WAITING,
-    EventKind.MEMBER_CLEARED: GroupState.TRAINING,
     EventKind.DRAIN_ASKED: GroupState.LEAVING,
     EventKind.MEMBER_LEFT: GroupState.LEFT,
-    EventKind.RECOVERY_STARTED: GroupState.RECOVERING,
 }
 # A group in one of these states has dropped out of the training.
 _GONE_STATES = (GroupState.FAILED, GroupState.RESTARTING, GroupState.LEFT, GroupState.SILENT)
@@ -90,7 +89,7 @@ class GroupRecord(msgspec.Struct):
     log: str = ""
     # The worker's traceback, or else the end of its stderr.
     last_words: str = ""
-    # The others went on without the group at this step.
+    # The step that the group had reached, or else at which the others went on without it.
     step: int | None = None
     # The failure is that the group is stuck. It waits as a joiner, until it wakes up or is killed.
     is_left_behind: bool = False
@@ -127,6 +126,9 @@ class Incident(msgspec.Struct):
     log: str = ""  # HOST:PATH
     back_after_s: float | None = None
     is_ordered: bool = False
+    # The failure round after which the others went on, and how long they stood still.
+    round: str = ""
+    pause_s: float | None = None
 
     @property
     def sentence(self) -> str:
@@ -166,6 +168,11 @@ class Chronicle:
         # The time of the first event. This lighthouse knows nothing of earlier incidents.
         self.began_at = 0.0
         self.resumed: Resumed | None = None
+        self.failures = 0
+        # The incidents of the groups that are in the quorum again, and may yet fetch the state.
+        self._returning: dict[str, Incident] = BoundedDict(GROUPS_MAX)
+        # When the current history began, if this lighthouse has seen that.
+        self.founded_at = 0.0
         # Every group that held the trained weights has died, and no new history has begun yet.
         self._is_history_lost = False
 
@@ -174,6 +181,7 @@ class Chronicle:
         self.began_at = self.began_at or at
         match event.kind:
             case EventKind.JOB_FOUNDED:
+                self.founded_at = at
                 if self._is_history_lost:
                     self.resumed = Resumed(at, event.step or 0)
                 self._is_history_lost = False
@@ -191,6 +199,16 @@ class Chronicle:
             case EventKind.RECOVERY_ENDED:
                 if event.outcome == RecoveryOutcome.DONE.word:
                     self._note_training(event.replica_id, at)
+                    if incident := self._returning.pop(event.replica_id, None):
+                        incident.back_after_s = at - incident.at
+            case EventKind.RECOVERY_STARTED:
+                self._record_of(event.replica_id).enter(GroupState.RECOVERING, at, event.evidence)
+                if incident := self._returning.get(event.replica_id):
+                    incident.back_after_s = None
+            case EventKind.MEMBER_CLEARED:
+                self._record_of(event.replica_id).enter(GroupState.TRAINING, at, event.evidence)
+                self._note_return(event.replica_id, at)
+                self._returning.pop(event.replica_id, None)
             case EventKind.RENDEZVOUS_COMPLETED:
                 self._rendezvous_completed(event)
             case EventKind.RENDEZVOUS_CLOSED:
@@ -203,6 +221,13 @@ class Chronicle:
                         record.enter(GroupState.FINISHED, at)
             case kind if kind in _STATE_AFTER and event.replica_id:
                 self._record_of(event.replica_id).enter(_STATE_AFTER[kind], at, event.evidence)
+
+    def note_pauses(self, pauses: Mapping[str, float]) -> None:
+        """Add the survivors' pauses, by failure round. They are measured after the round's event."""
+        for incident in self.incidents:
+            if incident.round in pauses:
+                incident.pause_s = pauses[incident.round]
+                incident.went_on = how_others_went_on(incident.pause_s)
 
     def note_restart(self, name: str, at: float) -> None:
         """Note an operator's `everstep restart`. It is no failure, so no event tells of it."""
@@ -282,6 +307,7 @@ class Chronicle:
                 record.enter(GroupState.FAILED, event.at, record.why)
             if name in self._open_incidents:
                 self._open_incidents[name].went_on = event.evidence
+                self._open_incidents[name].round = event.round
 
     def _note_training(self, name: str, at: float) -> None:
         record = self._record_of(name)
@@ -292,9 +318,11 @@ class Chronicle:
 
     def _note_return(self, name: str, at: float) -> None:
         self._record_of(name).is_left_behind = False
+        self._record_of(name).step = None
         incident = self._open_incidents.pop(name, None)
         if incident is not None:
             incident.back_after_s = at - incident.at
+            self._returning[name] = incident
 
     def _member_failed(self, event: JobEvent) -> None:
         """Record a failure as the lighthouse sees it, such as a closed connection or silence."""
@@ -313,6 +341,8 @@ class Chronicle:
         self._add_incident(Incident(event.at, event.replica_id, why))
 
     def _add_incident(self, incident: Incident) -> Incident:
+        self.failures += 1
+        self._returning.pop(incident.group, None)
         self._open_incidents[incident.group] = incident
         self.incidents.append(incident)
         return incident
@@ -334,8 +364,11 @@ class Chronicle:
         # In this kind of event, `stacks` holds the worker's traceback or the end of its stderr.
         record.last_words = event.stacks
         record.host = event.node or record.host
-        record.restarts = event.restarts
-        record.restarts_max = event.restarts_max
+        record.step = event.step or record.step
+        # The report of a lost node comes from no agent, and has no count.
+        if event.action:
+            record.restarts = event.restarts
+            record.restarts_max = event.restarts_max
         # The group may be on its way back by now. In that case, its state does not change.
         is_away = record.state in (GroupState.FAILED, GroupState.SILENT, GroupState.RUNNING)
         if is_away or record.is_left_behind:

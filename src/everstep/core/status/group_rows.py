@@ -22,7 +22,13 @@ from typing import Any
 
 from everstep.core.commands import option_words
 from everstep.core.status import standstill
-from everstep.core.status.advice import Advice, advice, as_entries, restart_command
+from everstep.core.status.advice import (
+    Advice,
+    advice,
+    as_entries,
+    how_to_start_again,
+    restart_command,
+)
 from everstep.core.status.chronicle import WELL_STATES, GroupRecord, GroupState
 
 TIMELINE_MAX = 30
@@ -51,7 +57,19 @@ def group_row(
         overrides = {"why": why_kept_out, **as_entries(next_advice)}
     else:
         overrides = _overrides_if_stalled(record, member, job_id, job, at)
-    return default_row | overrides
+    row = default_row | overrides
+    pieces = row["next_around_lighthouse"]
+    if isinstance(pieces, tuple) and job.get("lighthouse_options"):
+        row["next"] = job["lighthouse_options"].join(pieces)
+    return row
+
+
+def after_the_end(row: Row, job: Job) -> dict[str, object]:
+    """Return a group's row for a job that has ended. Its advice needs no running lighthouse."""
+    if row["is_well"]:
+        return dict(row)
+    command = _agent_report(job, row["name"]).get("node_command", "")
+    return {**row, **as_entries((how_to_start_again(command),))}
 
 
 def _default_row(
@@ -64,7 +82,8 @@ def _default_row(
     if member is not None:
         doing = member["section"] or member["activity"]
     report = _agent_report(job, record.name)
-    step = report.get("step") or record.step
+    # The nodes of the group's rendezvous also know of restarts from before this lighthouse began.
+    restarts = max(record.restarts, rendezvous.get("restarts", 0))
     next_advice = _how_to_start(record, job_id, job) or (_what_next(record, member, job),)
     return {
         "name": record.name,
@@ -72,12 +91,10 @@ def _default_row(
         "is_well": record.state in WELL_STATES,
         "since": round(record.since, 3),
         "host": host,
-        # Show the job's step for all groups that train. They are at the same step, but their own
-        # heartbeats are up to half a second old, and would differ.
-        "step": job["pace"]["step"] if record.state is GroupState.TRAINING else step,
+        "step": _step(record, job),
         "doing": doing,
-        "restarts": record.restarts,
-        "restarts_max": record.restarts_max or rendezvous.get("restarts_max", 0),
+        "restarts": restarts,
+        "restarts_max": record.restarts_max if restarts else rendezvous.get("restarts_max", 0),
         "failure": record.failure,
         "failed_at": round(record.failed_at, 3),
         "log": record.log,
@@ -91,6 +108,18 @@ def _default_row(
             [round(at, 1), state.value] for at, state in list(record.timeline)[-TIMELINE_MAX:]
         ],
     }
+
+
+def _step(record: GroupRecord, job: Job) -> int | None:
+    """Return the step at which a group is, or at which it has stopped."""
+    # Groups that train are at the job's step. Their own heartbeats are up to half a second old, and
+    # would differ.
+    if record.state in (GroupState.TRAINING, GroupState.LEAVING):
+        return int(job["pace"]["step"])
+    # An agent counts the steps of a script without a Manager.
+    counted: int | None = _agent_report(job, record.name).get("step")
+    last_heard: int | None = job.get("group_steps", {}).get(record.name)
+    return counted or record.step or last_heard
 
 
 def _missed_group_entries(

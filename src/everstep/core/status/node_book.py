@@ -101,6 +101,7 @@ class NodeBook:
             spec.launched,
             script=spec.launched.script[:TEXT_CHARS_MAX],
             command=tuple(piece[:COMMAND_CHARS_MAX] for piece in spec.launched.command),
+            node_command=spec.launched.node_command[:COMMAND_CHARS_MAX],
         )
         # A new run begins with an agent that started later than all known ones, while no other is
         # connected. An agent that merely reconnects is one of the known ones.
@@ -270,6 +271,7 @@ class NodeBook:
         ended = group.ended if not group.links else None
         return {
             "command": group.launched.command,
+            "node_command": group.launched.node_command,
             "can_restart": bool(group.links) or not alive.isdisjoint(group.ended_on),
             "step": max((news.steps for news in news_by_link.values()), default=None),
             "stall": stall,

@@ -87,7 +87,7 @@ class Pace:
         # best of those reports: the one with the most groups, and among those the one that was
         # measured over the most steps.
         self._full_pace = FullPace()
-        self._saves = Saves()
+        self.saves = Saves()
         self.troubles = JobTroubles()
         self._loss: _Loss | None = None
         # These are the samples of the last RECENT_S.
@@ -102,12 +102,19 @@ class Pace:
     def heard(self, beat: Heartbeat, now: float, groups: int = 1) -> None:
         """Note the heartbeat of a member of the quorum. `groups` is the quorum's size."""
         self._note_step(beat, now)
-        self._saves.heard(beat, now)
+        self.saves.heard(beat, now)
         self._note_full_pace(beat.full_pace)
         if beat.loss is not None:
             self._note_loss(_Loss(*beat.loss))
         if not self._recent or now >= self._recent[-1].at + SAMPLE_S:
             self._sample(groups, now)
+
+    def heard_from_leaver(self, beat: Heartbeat, now: float) -> None:
+        """Note the heartbeat of a group that has left the quorum. It may have made the last step."""
+        self._note_step(beat, now)
+        self.saves.heard(beat, now)
+        if beat.loss is not None:
+            self._note_loss(_Loss(*beat.loss))
 
     def _note_step(self, beat: Heartbeat, now: float) -> None:
         # `_first_step` is negative before the first heartbeat. It stays negative if a faulty member
@@ -131,7 +138,13 @@ class Pace:
             self._step = beat.step
             self._stepped_at = now
         if beat.step == self._step:
-            self._job_time = beat.job_time
+            # The members' clocks may differ, or be set. The job's beginning must not move.
+            began_at = self._job_time.began_at or beat.job_time.began_at
+            if beat.job_time.began_at:
+                until = began_at + beat.job_time.wall_s
+                self._job_time = msgspec.structs.replace(
+                    beat.job_time, began_at=began_at, until=until
+                )
 
     def _note_full_pace(self, reported: FullPace) -> None:
         best = self._full_pace
@@ -160,7 +173,7 @@ class Pace:
         """
         pairs = itertools.pairwise(self._points)
         graph = [(after, _rate(before, after)) for before, after in pairs]
-        saved_at = self._saves.saved_at
+        saved_at = self.saves.saved_at
         return {
             "step": max(0, self._step),
             "step_s_ago": round(now - self._stepped_at, 1) if self._step > _NO_STEP else None,
@@ -168,8 +181,8 @@ class Pace:
             "usual_steps_per_s": _rounded(self._usual_rate(graph)),
             "loss": _json_loss(self._loss.value) if self._loss is not None else None,
             "saved_s_ago": round(now - saved_at, 1) if saved_at is not None else None,
-            "saves_to": self._saves.folder,
-            "save_failure": self._saves.failure(now),
+            "saves_to": self.saves.folder,
+            "save_failure": self.saves.failure(now),
             **self.troubles.status(),
             "time": msgspec.structs.asdict(self._job_time),
             "history": [

@@ -26,7 +26,7 @@ from everstep.core.ledger import JobTime
 from everstep.core.status import standstill
 from everstep.core.status.chronicle import WELL_STATES, Chronicle, GroupRecord, GroupState
 from everstep.core.status.condition import condition
-from everstep.core.status.group_rows import group_row
+from everstep.core.status.group_rows import after_the_end, group_row
 from everstep.core.status.group_states import known_states
 from everstep.core.status.job_troubles import about_steps
 from everstep.core.status.overall_state import OverallState
@@ -76,10 +76,11 @@ def summary(
     # The summary leaves out the points of the graph. Readers get them from `history()` below.
     del pace["history"]
     job_time = JobTime(**pace.pop("time"))
-    # Goodput is the share of the time that went into training. The members have reported their time
-    # up to `job_time.until`. If the job trains or has finished, goodput is measured up to there.
-    # Otherwise it is measured up to now, so that the time since the report counts as lost.
-    until = job_time.until if state in (OverallState.TRAINING, OverallState.FINISHED) else at
+    if not training:
+        # The last groups may have died some steps after their last heartbeats.
+        died_at = [r.step for r in records if r.step and r.failed_at > chronicle.founded_at]
+        pace["step"] = max([pace["step"], *died_at])
+    chronicle.note_pauses(job.get("pauses", {}))
     newest_incidents = list(reversed(chronicle.incidents))[:INCIDENTS_MAX]
     entries = {
         "job": job_id,
@@ -89,7 +90,7 @@ def summary(
         "slow": [{"group": name, "why": why_slow} for name, why_slow in job["slow"].items()],
         "training": training,
         "wanted": 0 if is_finished else max(len(wanted), job["expected_groups"]),
-        **_goodput_entries(job_time, until),
+        "failures": chronicle.failures,
         "is_busy": standstill.is_busy(state, job),
         "has_twin": job.get("has_twin", False),
         "resumed": msgspec.to_builtins(chronicle.resumed),
@@ -104,13 +105,22 @@ def summary(
                 "group": incident.group,
                 "text": incident.sentence,
                 "log": incident.log,
+                "pause_s": incident.pause_s,
                 "is_ordered": incident.is_ordered,
             }
             for incident in newest_incidents
         ],
         "incidents_since": chronicle.began_at,
     }
-    return entries | condition(entries, job, {record.state for record in records})
+    entries |= condition(entries, job, {record.state for record in records})
+    # The members have reported their time up to their last step. If the job should be training and
+    # is not, the time since then counts as lost.
+    until = job_time.until
+    if entries["ending"] is not None:
+        entries["groups"] = [after_the_end(row, job) for row in rows]
+    elif state not in (OverallState.TRAINING, OverallState.FINISHED) and not job_time.is_stopped:
+        until += pace["step_s_ago"] or 0.0
+    return entries | _goodput_entries(job_time, until)
 
 
 def _goodput_entries(job_time: JobTime, until: float) -> dict[str, object]:

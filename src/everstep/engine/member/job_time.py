@@ -6,6 +6,9 @@ waits, and the steps that a restart has lost. While only 3 of 4 groups train, a 
 
 The seconds come from this member's Stopwatch. The totals are part of the state that joiners take
 over and that checkpoints store, so they survive all restarts of the job.
+
+The wall clock measures only the time from a checkpoint to its resume, and from a donor to its
+joiner. So setting it while the job runs changes nothing.
 """
 
 import collections
@@ -18,6 +21,8 @@ from everstep.core.member.stopwatch import Stopwatch
 
 # `steps_per_s` averages over this many steps.
 RECENT_STEPS = 50
+# The totals follow the wall clock when it is this far from them.
+CLOCK_DRIFT_MAX_S = 0.1
 
 
 class JobTimes:
@@ -33,6 +38,8 @@ class JobTimes:
         # A `Spent` is a reading of this process's stopwatch. This one was taken at the most recent
         # update of `_time`. The next update adds what the stopwatch has counted since.
         self._spent_at_update = Spent()
+        # When that update was, on the monotonic clock.
+        self._updated_at = 0.0
         # The fraction of the job's groups that made the most recent step.
         self._fraction_of_groups = 1.0
         self._stepped_at: collections.deque[float] = collections.deque(maxlen=RECENT_STEPS + 1)
@@ -57,15 +64,16 @@ class JobTimes:
             self._stopwatch.full_pace = self._stopwatch.full_pace.after(groups, took_s)
         self._stepped_at.append(now)
         # `began_at` is 0 until the job's first step has been added.
-        if self._time.began_at:
+        if self._time.began_at and not self._time.is_stopped:
             self._add_new_time()
         else:
-            self._begin_job()
+            self._add_first_step()
         self._publish()
 
     def goodput(self) -> float:
         """Return the fraction of the job's time that has gone into steps which count."""
-        return self._time.goodput(time.time())
+        job_time = self._time
+        return job_time.goodput(job_time.until)
 
     def steps_per_s(self) -> float:
         """Return the rate of the last RECENT_STEPS steps, or 0.0 before the second step."""
@@ -73,17 +81,26 @@ class JobTimes:
         intervals = len(times) - 1
         return intervals / (times[-1] - times[0]) if intervals > 0 else 0.0
 
-    def state_dict(self) -> list[float]:
+    def stop(self) -> None:
+        """Count no time until the next step, since the script ends on purpose."""
         self._add_new_time()
-        return list(msgspec.structs.astuple(self._time))
+        self._time = msgspec.structs.replace(self._time, is_stopped=True)
 
-    def load_state_dict(self, state: object) -> None:
+    def state_dict(self, *, is_stopping: bool = False) -> list[float]:
+        """Return the totals. With `is_stopping`, the job is about to end on purpose."""
+        self._add_new_time()
+        *totals, is_stopped = msgspec.structs.astuple(self._time)
+        # Release 0.3 reads the totals, and ignores what follows them.
+        return [*totals, True] if is_stopped or is_stopping else totals
+
+    def load_state_dict(self, state: object, *, is_from_checkpoint: bool = False) -> None:
         """Replace the job's totals with those from a peer or a checkpoint."""
         spent = self._spent_now()
-        # The next update adds only the time from now on.
-        self._spent_at_update = spent
-        # Time has passed since the totals were saved, and `taken_over` accounts for that gap.
-        self._time = msgspec.convert(state, JobTime).taken_over(spent, at=time.time())
+        loaded = msgspec.convert(state, JobTime)
+        at = time.time()
+        self._update(
+            loaded.resumed(at) if is_from_checkpoint else loaded.taken_over(spent, at), spent
+        )
         # The next heartbeat must carry the loaded time, or the lighthouse would use the old value.
         self._publish()
 
@@ -92,24 +109,36 @@ class JobTimes:
         if self._stopwatch is not None:
             self._stopwatch.job_time = self._time
 
-    def _begin_job(self) -> None:
-        """Begin the job's time with its first step. The start-up does not count as lost time."""
+    def _add_first_step(self) -> None:
+        """Add the job's first step, or the first after a stop. The start-up is no lost time."""
         spent = self._spent_now()
-        first_step = Spent(training_ms=spent.training_ms - self._spent_at_update.training_ms)
-        self._time = JobTime().after(before=Spent(), current=first_step, share=1.0, at=time.time())
-        self._spent_at_update = spent
+        training_ms = max(0, spent.training_ms - self._spent_at_update.training_ms)
+        at = time.time()
+        before = self._time.ending_at(at - training_ms / 1e3)
+        self._update(before.after(Spent(), Spent(training_ms), share=1.0, at=at), spent)
 
     def _add_new_time(self) -> None:
-        if not self._time.began_at:
+        if not self._time.began_at or self._time.is_stopped:
             return
         spent = self._spent_now()
-        self._time = self._time.after(
+        elapsed_s = time.monotonic() - self._updated_at
+        added = self._time.after(
             before=self._spent_at_update,
             current=spent,
             share=self._fraction_of_groups,
-            at=time.time(),
+            at=self._time.until + elapsed_s,
         )
+        at = time.time()
+        is_clock_set = abs(at - added.until) > CLOCK_DRIFT_MAX_S
+        self._time = added.ending_at(at) if is_clock_set else added
         self._spent_at_update = spent
+        self._updated_at += elapsed_s
+
+    def _update(self, job_time: JobTime, spent: Spent) -> None:
+        """Replace the totals. The next update adds only the time from now on."""
+        self._time = job_time
+        self._spent_at_update = spent
+        self._updated_at = time.monotonic()
 
     def _spent_now(self) -> Spent:
         if self._stopwatch is None:

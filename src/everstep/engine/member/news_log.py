@@ -7,7 +7,6 @@ that matter to the user, and each also gets a sentence.
 
 import dataclasses
 import logging
-import time
 
 from everstep.core.member.follower import Follower
 from everstep.core.member.learners import Setback
@@ -22,6 +21,7 @@ from everstep.core.member.news import (
     SteppedAside,
 )
 from everstep.core.member.replica import Replica
+from everstep.core.pause import Pause, afterword, how_others_went_on
 from everstep.core.types import Cause, Log, Quorum
 from everstep.logs import JobLog
 
@@ -37,9 +37,8 @@ class _OpenRound:
     """A failure round under way, kept for the log line at its end."""
 
     notice: RoundOpened
-    # This member's quorum and `time.monotonic()` when the Notice came.
+    # This member's quorum when the Notice came.
     quorum: Quorum
-    opened_at: float
 
 
 class NewsLog:
@@ -49,6 +48,8 @@ class NewsLog:
         self._log = log
         self._has_agent = has_agent
         self._open_round: _OpenRound | None = None
+        # The groups whose failure is logged, but not yet the pause that it has caused.
+        self._gone: list[str] = []
 
     def write(self, record: Log, replica: Replica | Follower) -> None:
         """Log the record at debug level. If it matters to the user, also log it as a sentence."""
@@ -101,7 +102,7 @@ class NewsLog:
         if self._has_agent or quorum is None:
             return
         if isinstance(record, RoundOpened):
-            self._open_round = _OpenRound(record, quorum, time.monotonic())
+            self._open_round = _OpenRound(record, quorum)
             return
         opening = self._open_round
         if opening is None:
@@ -111,6 +112,12 @@ class NewsLog:
         gone = ", ".join(member.replica_id for member in before if not quorum.is_member(member))
         if gone:
             how = _VERB_FOR_CAUSE.get(opening.notice.cause, "died")
-            took_ms = (time.monotonic() - opening.opened_at) * 1000
-            text = "group %s %s (%s); others went on after %.0f ms, 0 steps lost"
-            self._log.info(text, gone, how, opening.notice.detail, took_ms)
+            others = how_others_went_on(pause_s=None)
+            self._log.info("group %s %s (%s); %s", gone, how, opening.notice.detail, others)
+            self._gone.append(gone)
+
+    def write_pause(self, pause: Pause) -> None:
+        """Log how long the failures that were logged last have held this group up."""
+        if self._gone:
+            self._log.info("%s", afterword(", ".join(self._gone), pause.seconds))
+            self._gone.clear()

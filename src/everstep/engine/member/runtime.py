@@ -63,6 +63,7 @@ from everstep.core.messages import (
     Tell,
     ToMember,
 )
+from everstep.core.pause import Pause
 from everstep.core.recovery import RecoveryPlan, RecoveryReport
 from everstep.core.types import (
     DETAIL_CHARS_MAX,
@@ -381,6 +382,13 @@ class MemberRuntime:
         """Have the heartbeats carry this report on a fetch."""
         self._run(lambda now: self.replica.show_recovery(report, now))
 
+    def show_pause(self, pause: Pause) -> None:
+        """Tell people how long a failure has held this group up."""
+        if self.group_rank == 0:
+            with self.changed:
+                self._news_log.write_pause(pause)
+            self._run(self.replica.show_pause)
+
     def feed(self, event: ReplicaEvent) -> None:
         """Give the machine an event, and perform what it returns. This takes the lock."""
         assert self._driver is not None
@@ -484,6 +492,7 @@ class MemberRuntime:
         try:
             yield
         except StepInterrupted as error:
+            self.timekeeper.note_failure()
             peer = error.peer if isinstance(error, PeerLost) else None
             is_of_build = isinstance(error, BuildFailed)
             self.feed(CollectiveFailed(quorum_id, peer, first_line(error), is_of_build=is_of_build))

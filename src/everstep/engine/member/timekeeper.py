@@ -58,6 +58,10 @@ class Timekeeper:
         """
         self._replica.book(move, time.monotonic())
 
+    def note_failure(self) -> None:
+        """Note that a collective has failed, so that the wait for it does not count as training."""
+        self.stopwatch.note_failure(time.monotonic())
+
     def wait_for_reduction(self) -> None:
         """Note that the thread, already marked as WAITING, now waits in a reduction."""
         self._phases.enter(REDUCTION)

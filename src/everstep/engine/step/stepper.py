@@ -41,6 +41,7 @@ from everstep.core.member.moves import (
 )
 from everstep.core.member.replica_events import Applied, ReadyToJoin, Returned, UnitReduced
 from everstep.core.messages import Activity
+from everstep.core.pause import Pause
 from everstep.core.types import MemberId, Quorum, QuorumId
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.joining.recovering import Recovery
@@ -144,6 +145,7 @@ class Stepper:
         self.postpones_checkpoint = False
         # The most recently logged reason for the current wait. It is kept so as not to repeat it.
         self._logged_wait = ""
+        self._shown_pause: Pause | None = None
 
     # ---- what the Engine and the ScriptLoop call
 
@@ -657,6 +659,10 @@ class Stepper:
         self._begun = None
         self._attempt = AttemptRecord()
         self._timekeeper.step_ended()
+        pause = self._timekeeper.stopwatch.pause
+        if pause is not None and pause is not self._shown_pause:
+            self._shown_pause = pause
+            self._runtime.show_pause(pause)
         return StepResult(
             committed=outcome.committed,
             # `outcome.step` is -1 if this group has lost its state. Use the attempt's step then.

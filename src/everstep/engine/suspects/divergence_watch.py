@@ -16,7 +16,7 @@ from everstep.engine.suspects.probes import AttemptProbes, are_finite, totals_by
 
 _DIVERGED = (
     "the job has diverged at step %d: the gradients of %s were not finite, and now the weights are "
-    "not. Go back with `everstep rollback`, and skip such steps with es.Optimizer(..., "
+    "not. Go back with `everstep rollback STEP`, and skip such steps with es.Optimizer(..., "
     "skip_nonfinite=True) (`everstep help bad-data`)"
 )
 

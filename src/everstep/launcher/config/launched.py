@@ -47,18 +47,21 @@ def launched(settings: JobSettings, group: str) -> Launched:
     have a gap, into which options such as `--lighthouse` are inserted later. An example is
     `("cd /x && everstep run ", " --rdzv-id j train.py")`. `advice` joins texts, and keeps any gap.
     """
+    script = script_line(settings)
+    enter = f"{shell_command('cd', os.getcwd())} && "
+    run = shell_command("everstep", "run", *_given_options(settings, without=()))
+    node_command = f"{enter}{run} {script}"
+    command = advice(node_command)
     # The node's own command would start all of its groups again. If it has several, each needs a
     # command of its own.
     if len(settings.replica_groups) > 1:
-        run = _for_one_group(settings, group)
-    else:
-        run = advice(shell_command("everstep", "run", *_given_options(settings, without=())))
-    command = advice(shell_command("cd", os.getcwd()), " && ", run, " ", script_line(settings))
+        command = advice(enter, _for_one_group(settings, group), " ", script)
     return Launched(
-        script=script_line(settings),
+        script=script,
         command=command,
         started_at=_STARTED_AT,
         limits=_limits(settings),
+        node_command=node_command,
     )
 
 

@@ -109,6 +109,7 @@ def lighthouse_settings(settings: JobSettings) -> LighthouseSettings:
         bind=settings.endpoints.lighthouse_bind,
         port=settings.endpoints.lighthouse_port,
         token=settings.token,
+        shown_token_file=str(settings.token_file.absolute()) if settings.token_file else "",
         jobs=(settings.job_id,),
         # If the token is this user's default one, the user's processes on this machine may read
         # over HTTP without it.

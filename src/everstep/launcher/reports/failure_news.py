@@ -10,7 +10,7 @@ import logging
 import socket
 
 from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
-from everstep.core.restarts.restart_events import ReportFailure
+from everstep.core.restarts.restart_events import ReportFailure, Tally
 from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.workers.report import Failure, last_words
 
@@ -35,7 +35,7 @@ class FailureNews:
         self._logged_failure = ""
 
     def make_report(
-        self, failure: ReportFailure, first: Failure | None, restarts_used: int
+        self, failure: ReportFailure, first: Failure | None, tally: Tally
     ) -> WorkersFailed:
         """Return the message for the lighthouse.
 
@@ -51,8 +51,9 @@ class FailureNews:
             cause=failure.why,
             host=socket.gethostname(),
             is_restarted=failure.is_restarted,
-            restarts=restarts_used,
-            restarts_max=self._settings.node.max_restarts,
+            restarts=tally.restarts,
+            restarts_max=tally.restarts_max,
+            step=tally.step,
             log=first.files.log if first is not None else "",
             last_words=last_words(first) if first is not None else "",
         )

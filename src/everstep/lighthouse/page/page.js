@@ -145,12 +145,11 @@ function restartButton(group, summary) {
 
 function trouble(group, summary) {
   const why = group.why ? `: ${group.why}` : "";
-  const next = (location.host && group.next_around_lighthouse?.join(`--lighthouse ${location.host}`)) || group.next;
   const mayNeedRestart = ["failed", "stalled", "waiting", "restarting"].includes(group.state);
   return h("div", { class: `trouble ${toneOf(group.state)}` },
     h("p", {}, h("b", {}, `${titleOf(group.name)}: ${group.state}`),
       withCodeSpans(` for ${duration(summary.at - group.since)}${why}`)),
-    next && h("p", { class: "dim" }, "Next: ", withCodeSpans(next)),
+    group.next && h("p", { class: "dim" }, "Next: ", withCodeSpans(group.next)),
     h("p", {}, detailsButton(group, summary), " ", mayNeedRestart && restartButton(group, summary)),
     group.stacks && h("pre", { tabindex: 0 }, group.stacks));
 }

@@ -23,7 +23,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote, urlsplit
 
-from everstep.core.commands import option_words
+from everstep.core.commands import everstep_command, option_words
 from everstep.core.status import explanation
 from everstep.core.status.alarms import Alarm
 from everstep.link.websocket.dial import LinkTarget, describe_error
@@ -262,7 +262,13 @@ def _run_command(command: str, text: str) -> None:
 def explained(summary: Mapping[str, Any], target: LinkTarget) -> str:
     """Return what `everstep why` says of the job, and the address of its page."""
     text = explanation.of_job(summary, option_words(**target.options))
-    return f"{text}\n\n{page_line(target)}"
+    text += f"\n\n{page_line(target)}"
+    if summary.get("ending"):
+        report = everstep_command("report", "report.html", job=summary["job"])
+        text += (
+            f"\nIf the lighthouse has ended with the job, `{report}` on its node saves the page."
+        )
+    return text
 
 
 def page_line(target: LinkTarget) -> str:
@@ -272,5 +278,5 @@ def page_line(target: LinkTarget) -> str:
     if is_loopback(urlsplit(url).hostname or ""):
         line += f" on {socket.gethostname()}"
     if target.credentials.token is not None:
-        line += " (`everstep page` prints it with its key)"
+        line += f" (`{target.command('page')}` prints it with its key)"
     return line

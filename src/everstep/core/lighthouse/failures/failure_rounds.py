@@ -437,5 +437,5 @@ class FailureRounds:
     def _grant(self, survivors: tuple[MemberId, ...], now: float) -> list[Effect]:
         """Close the round with a Grant, and make the proposal that the round has held up."""
         self._granted_at = now
-        out = close_round(self._state, survivors, now, is_stopped=self._proposer.is_stopped)
+        out = close_round(self._state, survivors, is_stopped=self._proposer.is_stopped)
         return out + self._proposer.switch_joiners() + self._proposer.propose(now)

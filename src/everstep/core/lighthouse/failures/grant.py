@@ -16,11 +16,12 @@ from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.suspects import note_suspect
 from everstep.core.lighthouse.state.suspicions import OpenRound
 from everstep.core.messages import Effect, Grant, Send
+from everstep.core.pause import how_others_went_on
 from everstep.core.types import Cause, Log, MemberId, OrderedSet, Quorum
 
 
 def close_round(
-    state: JobState, survivors: tuple[MemberId, ...], now: float, *, is_stopped: bool
+    state: JobState, survivors: tuple[MemberId, ...], *, is_stopped: bool
 ) -> list[Effect]:
     """Make the survivors the next quorum, and send them the decision."""
     assert state.suspicions.round is not None
@@ -41,7 +42,7 @@ def close_round(
     left_out = [m for m in old_and_proposed if m not in kept]
     new = state.quorums.go_on_with({m.id: m for m in old.members if m.id in kept})
     # For each suspect, the cause for which it was suspected.
-    causes = state.suspicions.close_round(left_out, now)
+    causes = state.suspicions.close_round(left_out)
     # A group that has rejoined after a failure must not train past the job's end. Once all older
     # members have finished the training, the Grant names it as relieved: it votes on no further
     # step (ending.py).
@@ -74,7 +75,7 @@ def close_round(
         round_id=round_.id,
         step=resolution.step,
         action=resolution.action.name.lower(),
-        evidence=state.suspicions.how_others_went_on,
+        evidence=how_others_went_on(pause_s=None),
     )
     out.append(changed)
     return out

@@ -6,6 +6,7 @@ from two sides, in either order:
 - What happened: the group's agent reports the failure, with WorkersFailed (via agents.py). If the
   whole node has died, no agent is left to report, and this file makes the report itself.
 - How the others went on: that is known when a Grant leaves the group out (via fencing.py).
+  incident_lines.py adds how long they have stood still.
 
 lighthouse.py calls `announce_failures` at each tick, which also publishes the failure as an event.
 """
@@ -14,18 +15,20 @@ import collections
 from typing import NamedTuple
 
 from everstep.core.events import EventKind, JobEvent, Publish
+from everstep.core.lighthouse.failures.incident_lines import IncidentLines, Line
 from everstep.core.lighthouse.state.lighthouse_state import JobState
+from everstep.core.lighthouse.state.operator_advice import awaited_groups
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.worker_book import WorkerBook
-from everstep.core.messages import Effect, SendToNodes
+from everstep.core.messages import Effect
 from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
-from everstep.core.types import MemberId
+from everstep.core.status.pace import Pace
+from everstep.core.types import FailureRound, MemberId
 
 # The texts of an event are cut to these lengths.
 GROUP_OR_HOST_CHARS_MAX = 200
 TEXT_CHARS_MAX = 1000
 LAST_WORDS_CHARS_MAX = 4000
-NOBODY_LEFT = "no other group is left, so the job goes on from its newest checkpoint"
 # At most this many reports of failures wait for the decision of a round.
 PENDING_FAILURES_MAX = 100
 
@@ -33,7 +36,8 @@ PENDING_FAILURES_MAX = 100
 class _Aftermath(NamedTuple):
     """What is noted of a group that a Grant leaves out, until its agent reports the failure."""
 
-    how_others_went_on: str = ""
+    # The round of that Grant.
+    round: FailureRound | None = None
     # The link of the group's agent. If it closes before the agent has reported the failure, the
     # whole node counts as lost.
     agent_link: int | None = None
@@ -50,7 +54,7 @@ class Incidents:
         self._pending_failures: collections.deque[WorkersFailed] = collections.deque(
             maxlen=PENDING_FAILURES_MAX
         )
-        self._incidents_sent = 0
+        self.lines = IncidentLines(state, book)
         # The key is the failed group's name.
         self._aftermaths: dict[str, _Aftermath] = {}
 
@@ -63,7 +67,7 @@ class Incidents:
     def note_how_others_went_on(self, member: MemberId) -> None:
         """Note how the others went on, now that a Grant has left this member out.
 
-        The text is kept until the member's agent reports the failure. If the whole node has died,
+        The round is kept until the member's agent reports the failure. If the whole node has died,
         that report never comes, so this method makes the report itself.
         """
         group = member.replica_id
@@ -73,7 +77,7 @@ class Incidents:
             return
         agent_of = self._book.agent_of
         link = next((agent_of[name] for name in worker_names if name in agent_of), None)
-        self._aftermaths[group] = _Aftermath(self._state.suspicions.how_others_went_on, link)
+        self._aftermaths[group] = _Aftermath(self._state.suspicions.granted_round, link)
         # No connected agent runs these workers, and no agent has reported their end.
         is_agent_missing = link is None and not self._book.why_ended(worker_names)
         if is_agent_missing and self._missing_agent_means_dead_node(member):
@@ -119,10 +123,10 @@ class Incidents:
 
     # ---- the announcement
 
-    def announce_failures(self) -> list[Effect]:
+    def announce_failures(self, pace: Pace, now: float) -> list[Effect]:
         """Tell every agent of each failure, once it is known whether the others go on or wait."""
         if not self._pending_failures or not self._is_outcome_known():
-            return []
+            return self.lines.send_due(now)
         round_ = self._state.suspicions.round
         out: list[Effect] = []
         has_job_stepped = any(map(has_stepped, self._roster.peers()))
@@ -131,28 +135,37 @@ class Incidents:
         }
         failed_groups = {failed.group for failed in self._pending_failures}
         is_anybody_left = bool(connected - failed_groups)
-        # The book's `workers_of` has one key for each connected agent: that agent's link.
-        agent_links = tuple(self._book.workers_of.keys())
+        # Groups that only wait to join cannot carry the job on.
+        holders = {name for name, peer in self._roster.groups.items() if peer.holds_state}
+        is_history_lost = self._state.quorums.current is None and not holders - failed_groups
+        unheard = {
+            m.replica_id for m in self._state.return_deadlines if self._state.quorums.is_current(m)
+        }
+        may_return = {*unheard, *awaited_groups(self._state, now)} - failed_groups
         for failed in self._pending_failures:
-            about_others = self._aftermaths.pop(failed.group, _Aftermath()).how_others_went_on
+            survived_round = self._aftermaths.pop(failed.group, _Aftermath()).round
+            about_others = ""
             is_other_group_connected = bool(connected - {failed.group})
             # A round that is still open has turned out undecidable (see `_is_outcome_known`).
             if round_ is not None and is_other_group_connected:
+                survived_round = None
                 about_others = f"others wait: {round_.why_undecided}"
-            elif not is_anybody_left:
-                about_others = NOBODY_LEFT if has_job_stepped else ""
-            text = "; ".join(filter(None, (failed.what, about_others, failed.then)))
-            self._incidents_sent += 1
+            elif not is_anybody_left or is_history_lost:
+                survived_round = None
+                has_trained = has_job_stepped or failed.step > 0
+                if (
+                    failed.group
+                    and has_trained
+                    and not self._state.quorums.ended
+                    and not may_return
+                ):
+                    about_others = _without_survivors(failed, pace)
             # The agent sets `failed.ends_with` if a restart would fail in the same way. The whole
             # job then ends with that exit code, unless it has made a step already.
             ends_with = 0 if has_job_stepped else failed.ends_with
-            incident = Incident(
-                text,
-                ends_with,
-                self._incidents_sent,
-                others_train=has_job_stepped and is_anybody_left,
-            )
-            out.append(SendToNodes(incident, agent_links))
+            incident = Incident("", ends_with, others_train=has_job_stepped and is_anybody_left)
+            self.lines.add(Line(failed, incident, now, survived_round, about_others))
+            out += self.lines.send_due(now)
             out.append(_event_of(failed))
         self._pending_failures.clear()
         return out
@@ -179,6 +192,18 @@ class Incidents:
         )
 
 
+def _without_survivors(failed: WorkersFailed, pace: Pace) -> str:
+    """Say what becomes of the training when the last group that had its state has died."""
+    who = "the job" if failed.is_restarted else "a new start"
+    if pace.saves.saved_at is not None:
+        return f"no other group is left, so {who} goes on from the newest checkpoint"
+    # The group may have saved after its last heartbeat, or without Everstep.
+    return (
+        f"no other group is left and no checkpoint is known, so {who} begins again at step 0 "
+        "unless it finds one"
+    )
+
+
 def has_stepped(peer: Peer) -> bool:
     """Return whether the process is past the step that it started from."""
     return max(peer.heartbeat.step, peer.hello.report.step) > peer.hello.start_step
@@ -195,6 +220,7 @@ def _event_of(failed: WorkersFailed) -> Publish:
         is_restarted=failed.is_restarted,
         restarts=failed.restarts,
         restarts_max=failed.restarts_max,
+        step=failed.step or None,
         log=failed.log[:TEXT_CHARS_MAX],
         stacks=failed.last_words[-LAST_WORDS_CHARS_MAX:],
     )

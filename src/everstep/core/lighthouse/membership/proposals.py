@@ -169,6 +169,8 @@ class Proposer:
                 announcements.append(
                     of_member(EventKind.MEMBER_LEFT, member, quorum=old, evidence=why)
                 )
+            if (peer := self._roster.of(member)) is not None:
+                peer.left_history = state.quorums.history
             state.end_membership(member)
             state.evict(member)
             state.holders.note_gone(member.replica_id)

@@ -50,3 +50,10 @@ class JobConfig:
     # The shorter timeout for a member that others report as gone. It must be at least the longest
     # pause between a member's tries to reconnect.
     gone_return_timeout_s: float = 2.5
+    # The file that has the job's token, for the commands that people are told to run.
+    token_file: str = ""
+
+    @property
+    def options(self) -> dict[str, object]:
+        """The options with which a command reaches this lighthouse."""
+        return {"lighthouse": self.address, "token_file": self.token_file}

@@ -203,7 +203,7 @@ def _describe_rival(config: JobConfig, rival: Rival) -> str:
 
 
 def _command(config: JobConfig, name: str, *arguments: str) -> str:
-    return everstep_command(name, *arguments, job=config.job_id, lighthouse=config.address)
+    return everstep_command(name, *arguments, job=config.job_id, **config.options)
 
 
 def _listed(names: Sequence[str]) -> str:

@@ -51,6 +51,8 @@ class Peer(msgspec.Struct):
     kept_out_for: str = ""
     # The job trained on while this joiner was kept out, so the joiner's checkpoint may be outdated.
     may_be_outdated: bool = False
+    # The history whose quorum this process has left at a step boundary, if it has.
+    left_history: str | None = None
 
     @property
     def address(self) -> Member:

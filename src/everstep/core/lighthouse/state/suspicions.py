@@ -7,6 +7,7 @@ import msgspec
 from everstep.core.lighthouse.state.failed_builds import FailedBuild
 from everstep.core.lighthouse.state.progress import Stuck
 from everstep.core.types import (
+    NO_ROUND,
     BoundedDict,
     Cause,
     FailureRound,
@@ -88,8 +89,8 @@ class Suspicions:
         self.stuck: dict[MemberId, Stuck] = BoundedDict(STUCK_KEPT_MAX)
         # The latest Grant has evicted these suspects, and their agents may have to kill them.
         self._left_out: dict[MemberId, Cause] = {}
-        # A phrase for logs about the latest Grant: "others went on after 40 ms, 0 steps lost".
-        self.how_others_went_on = ""
+        # The round that the latest Grant has closed.
+        self.granted_round = NO_ROUND
 
     # ---- one member
 
@@ -130,12 +131,10 @@ class Suspicions:
         )
         return self.round
 
-    def close_round(self, left_out: Iterable[MemberId], now: float) -> dict[MemberId, Cause]:
+    def close_round(self, left_out: Iterable[MemberId]) -> dict[MemberId, Cause]:
         """Close the round for a Grant without `left_out`. Returns the suspects and their causes."""
         assert self.round is not None
-        took_ms = (now - self.round.opened_at) * 1000
-        # No step is lost, because a Grant never takes a committed step back.
-        self.how_others_went_on = f"others went on after {took_ms:.0f} ms, 0 steps lost"
+        self.granted_round = self.round.id
         causes = dict(self.suspects)
         self._left_out.update((member, causes[member]) for member in left_out if member in causes)
         self.forget_round()

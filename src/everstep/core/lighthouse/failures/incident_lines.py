@@ -1,0 +1,108 @@
+"""Sends the incidents' lines to the agents, each with the pause that the survivors have measured.
+
+A survivor knows its pause only when it trains again (core/pause.py). With short steps that is so
+within a moment, and the line waits for it. Otherwise the line goes out without the pause, and a
+second line adds it.
+"""
+
+import collections
+from typing import NamedTuple
+
+import msgspec
+
+from everstep.core.lighthouse.state.lighthouse_state import JobState
+from everstep.core.lighthouse.state.worker_book import WorkerBook
+from everstep.core.messages import Effect, SendToNodes
+from everstep.core.pause import Pause, afterword, how_others_went_on
+from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
+from everstep.core.types import NO_ROUND, BoundedDict, FailureRound
+
+# A line waits this long for the pause. That is a reader's patience, whatever the length of a step.
+HOLD_S = 2.0
+# The pauses of this many rounds are kept, and at most this many lines wait for an afterword.
+KEPT_MAX = 200
+
+
+class Line(NamedTuple):
+    """An incident whose text is not complete yet."""
+
+    failed: WorkersFailed
+    incident: Incident
+    made_at: float
+    # The round after which the others have gone on. Without one, `about_others` says what they do.
+    round: FailureRound | None
+    about_others: str = ""
+
+
+class IncidentLines:
+    """Keeps the lines in order. It needs no deadline, since the survivors' heartbeats drive it."""
+
+    def __init__(self, state: JobState, book: WorkerBook) -> None:
+        self._state = state
+        self._book = book
+        self._held: collections.deque[Line] = collections.deque()
+        self._sent_without_pause: collections.deque[Line] = collections.deque(maxlen=KEPT_MAX)
+        # The seconds for which each round has held up the first survivor to report it.
+        self.pauses: dict[FailureRound, float] = BoundedDict(KEPT_MAX)
+        self._measured_round = NO_ROUND
+        self._sent = 0
+
+    def add(self, line: Line) -> None:
+        self._held.append(line)
+
+    def heard(self, pause: Pause | None, now: float) -> list[Effect]:
+        """Note the pause in a heartbeat, and send the lines that are due."""
+        granted = self._state.suspicions.granted_round
+        if pause is None or not self._measured_round < pause.last_round <= granted:
+            return self.send_due(now)
+        last = self._measured_round = pause.last_round
+        for number in range(max(1, last.n - KEPT_MAX + 1), last.n + 1):
+            round_id = FailureRound(last.epoch, number)
+            if pause.covers(round_id) and round_id not in self.pauses:
+                self.pauses[round_id] = pause.seconds
+        out: list[Effect] = []
+        for line in list(self._sent_without_pause):
+            if line.round is not None and line.round in self.pauses:
+                self._sent_without_pause.remove(line)
+                text = afterword(line.failed.group, self.pauses[line.round])
+                out.append(self._send(Incident(text)))
+        return out + self.send_due(now)
+
+    def send_due(self, now: float) -> list[Effect]:
+        """Send the held lines. The newest one decides, since it must not overtake the others."""
+        out: list[Effect] = []
+        while self._held:
+            is_overdue = now >= self._held[0].made_at + HOLD_S
+            if not is_overdue and self._may_wait(self._held[-1]):
+                break
+            out.append(self._send_line(self._held.popleft()))
+        return out
+
+    def _may_wait(self, line: Line) -> bool:
+        """Return whether the line lacks a pause that a survivor is about to report."""
+        # An agent that gives its group up may end at once, and would never log the line.
+        is_given_up = bool(line.failed.then) and not line.failed.is_restarted
+        if line.round is None or line.round in self.pauses or is_given_up:
+            return False
+        return self._is_pause_expected()
+
+    def _is_pause_expected(self) -> bool:
+        survivor = next(self._state.connected_holders(), None)
+        return survivor is not None and survivor.hello.tells_pauses
+
+    def _send_line(self, line: Line) -> Effect:
+        about_others = line.about_others
+        # The survivors may have died too while the line was held.
+        has_gone_on = line.round in self.pauses or any(self._state.connected_holders())
+        if line.round is not None and has_gone_on:
+            about_others = how_others_went_on(self.pauses.get(line.round))
+            if line.round not in self.pauses and self._is_pause_expected():
+                self._sent_without_pause.append(line)
+        text = "; ".join(filter(None, (line.failed.what, about_others, line.failed.then)))
+        return self._send(msgspec.structs.replace(line.incident, text=text))
+
+    def _send(self, incident: Incident) -> Effect:
+        self._sent += 1
+        # The book's `workers_of` has one key for each connected agent: that agent's link.
+        agent_links = tuple(self._book.workers_of.keys())
+        return SendToNodes(msgspec.structs.replace(incident, number=self._sent), agent_links)
