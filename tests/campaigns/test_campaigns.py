@@ -2,11 +2,13 @@
 
 import json
 import os
+import re
 from pathlib import Path
 
 import pytest
 
 from everstep.campaign.judge import checks
+from everstep.campaign.judge.figures import SAYS_TRUE
 from everstep.campaign.sandbox import why_not
 from everstep.campaign.schedule import KINDS, NAN_KINDS
 
@@ -45,6 +47,7 @@ def test_a_short_campaign_passes_every_check(spawn, tmp_path, seed):
     campaign = spawn([str(LANGUAGE_MODEL), *options.split()])
     assert campaign.wait(DEADLINE_S) == 0, campaign.output()
     assert claims(results, False) == claims(results, None) == set()
+    assert re.fullmatch(r"\d\d in the log, 5 in the status", details(results)[SAYS_TRUE])
     kinds = [cost["kind"] for cost in run_of(results)["costs"]]
     assert (len(kinds), set(kinds)) == (15, set(KINDS) - set(NAN_KINDS))
 

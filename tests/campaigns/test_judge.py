@@ -9,12 +9,15 @@ import pytest
 
 import everstep.campaign.judge
 from everstep.campaign.judge import checks
+from everstep.campaign.judge.figures import SAYS_TRUE
 from everstep.campaign.judge.history import batches_of, history_of
 from everstep.campaign.judge.records import (
     Abort,
     Batch,
     Failure,
     LeftOut,
+    Logged,
+    Shown,
     Skip,
     Spoilt,
     Step,
@@ -325,3 +328,42 @@ def test_contenders_are_compared_on_the_failures_that_all_have_met(run):
     assert "| the same 1 failures" in tables(verdicts)
     marks = ElementTree.fromstring(picture(verdicts)).findall(".//{*}g/{*}circle")
     assert len(marks) == 2 * 2  # contenders and panels
+
+
+@pytest.mark.parametrize(("pause", "is_true"), [("4.0 s", True), ("11 ms", False), ("9 s", False)])
+def test_the_pause_in_the_log_must_be_the_one_that_the_others_had(run, pause, is_true):
+    run.fail("node", "c", whole_after_s=7.0)
+    run.step("w5", "w6", "ab", seconds=5.0)
+    run.write(Logged(run.now, "a", f"group 2 died; others went on after {pause}, 0 steps lost"))
+    run.train(7, 8, "ab")
+    run.train(9, 12)
+    assert set(run.broken) == (set() if is_true else {SAYS_TRUE})
+
+
+@pytest.mark.parametrize("step", [3, 5])
+def test_the_log_must_name_the_step_from_which_the_job_went_on(run, step):
+    run.fail("everything", "abc")
+    run.train(4, 6)
+    run.write(Logged(run.now, "a", f"the job goes on at step {step}, from saved"))
+    assert set(run.broken) == (set() if step == 3 else {SAYS_TRUE})
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {},
+        {"step": 20},
+        {"goodput": 0.43},
+        {"goodput": 1.0},
+        {"restarts": {"c": 3}},
+        {"restarts": {"c": 0}},
+    ],
+    ids=str,
+)
+def test_the_status_must_have_the_step_the_goodput_and_the_restarts(run, wrong):
+    run.fail("process", "c", whole_after_s=21.0)
+    run.train(6, 25, "ab")
+    run.train(26, 30)
+    true = {"step": 30, "goodput": 0.78, "wall_s": 30.0, "restarts": {"a": 0, "c": 1}}
+    run.write(Shown(run.now, run.now, **true | wrong))
+    assert set(run.broken) == ({SAYS_TRUE} if wrong else set())

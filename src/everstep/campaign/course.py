@@ -134,6 +134,8 @@ def _strike_all(job: Job, strikes: Strikes, results: Results) -> None:
     # Let the job train on after the last failure too, and then measure its memory once more.
     job.until_steps(CALM_STEPS_MIN)
     job.record_usage()
+    if job.contender.status:
+        job.record_status()
     # The replay goes only as far as the last saved weights. So that it covers the whole run, one
     # worker is ordered to save its weights after each step from now on.
     job.send_order(job.worker_pid(job.nodes[0], local_rank=0), "keep")

@@ -7,13 +7,24 @@ orders.
 import collections
 import contextlib
 import itertools
+import json
 import statistics
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from everstep.campaign.judge.records import Event, Step, Trouble, Usage, line_of, parse
+from everstep.campaign.judge.figures import has_figure
+from everstep.campaign.judge.records import (
+    Event,
+    Logged,
+    Shown,
+    Step,
+    Trouble,
+    Usage,
+    line_of,
+    parse,
+)
 from everstep.campaign.machines import Machines, usage_of
 from everstep.campaign.plan import Contender, Plan
 from everstep.campaign.suspects import BAD_SAMPLE_FILE
@@ -66,7 +77,7 @@ class Job:
         # that only runs along to catch up records steps too, but those are left out here.
         self._last_step_of: dict[tuple[str, int], Step] = {}
         self._recent_steps: collections.deque[_JobStep] = collections.deque(maxlen=RECENT_STEPS)
-        # How many bytes of each worker's file of steps have been read.
+        # How many bytes of each log, and of each worker's file of steps, have been read.
         self._read_offsets: dict[Path, int] = {}
 
     # ---- acting
@@ -124,6 +135,26 @@ class Job:
                 with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                     self.record(Usage(node, pid, role, *usage_of(pid)))
 
+    def record_status(self) -> None:
+        """Record the figures of the job's status, and keep the whole of it in a file."""
+        file = self._folder / "status.json"
+        log = self.machines.log("status")
+        asked_at = time.monotonic()
+        with file.open("wb") as stdout, log.open("wb") as stderr:
+            command = self.contender.status
+            asking = self.machines.run(self.nodes[0], command, stdout=stdout, stderr=stderr)
+        self.until(lambda: asking.poll() is not None, "the job's status")
+        if asking.returncode:
+            # Some options of the launcher hide the job from a command without options.
+            return
+        summary = json.loads(file.read_bytes())["summary"]
+        restarts: collections.Counter[str] = collections.Counter()
+        for group in summary["groups"]:
+            if group["name"] and group["host"] in self.nodes:
+                restarts[group["host"]] += group["restarts"]
+        figures = {name: summary[name] for name in ("step", "goodput", "wall_s")}
+        self.record(Shown(asked_at, time.monotonic(), restarts=dict(restarts), **figures))
+
     # ---- asking
 
     def worker_pid(self, node: str, local_rank: int) -> int:
@@ -147,6 +178,7 @@ class Job:
                 raise Stalled(f"timed out after {self.plan.patience_s:g} s waiting for {what}")
             time.sleep(POLL_S)
             self._read_steps()
+            self._read_logs()
             self._restart_ended()
 
     def pause(self, seconds: float) -> None:
@@ -175,17 +207,28 @@ class Job:
 
         self.until(lambda: all(map(has_trained, workers)), "all workers to train")
 
+    def _new_lines(self, file: Path) -> bytes:
+        """Return the complete lines that this file has gained since the last call."""
+        offset = self._read_offsets.get(file, 0)
+        if file.stat().st_size <= offset:
+            return b""
+        with file.open("rb") as stream:
+            stream.seek(offset)
+            text = stream.read()
+        text = text[: text.rfind(b"\n") + 1]
+        self._read_offsets[file] = offset + len(text)
+        return text
+
+    def _read_logs(self) -> None:
+        for node in self.nodes:
+            text = self._new_lines(self.machines.log(node)).decode(errors="replace")
+            for line in filter(has_figure, text.splitlines()):
+                self.record(Logged(time.monotonic(), node, line))
+
     def _read_steps(self) -> None:
         steps = []
         for file in (self._folder / "steps").iterdir():
-            offset = self._read_offsets.get(file, 0)
-            if file.stat().st_size > offset:
-                with file.open("rb") as stream:
-                    stream.seek(offset)
-                    text = stream.read()
-                # An unfinished last line is read again the next time.
-                self._read_offsets[file] = offset + text.rfind(b"\n") + 1
-                steps += _contributed_steps(text)
+            steps += _contributed_steps(self._new_lines(file))
         for step in sorted(steps, key=lambda it: it.at):
             if step.is_ruined:
                 raise Ruined

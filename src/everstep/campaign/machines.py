@@ -10,6 +10,7 @@ import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import BinaryIO
 
 from everstep.campaign.network import Hosts
 
@@ -47,21 +48,27 @@ class Machines:
         self.network.__exit__()
 
     def start(self, name: str, command: Sequence[str]) -> None:
+        with self.log(name).open("ab") as log:
+            self.programs[name] = self.run(name, command, stdout=log, stderr=log)
+
+    def run(
+        self, name: str, command: Sequence[str], *, stdout: BinaryIO, stderr: BinaryIO
+    ) -> "subprocess.Popen[bytes]":
+        """Start a process on this machine, beside its program."""
         # The campaign has a /run of its own (sandbox.py). It is in memory, and the path is short
         # enough for a Unix socket.
         tmp_folder = Path("/run", self._folder.name, name)
         tmp_folder.mkdir(parents=True, exist_ok=True)
         enter = ["nsenter", f"--net={self.network.file(name)}", "unshare", "--mount", "--uts"]
         boot = ["sh", "-c", _BOOT, "sh", name, str(self._folder / "hosts")]
-        with self.log(name).open("ab") as log:
-            self.programs[name] = subprocess.Popen(
-                [*enter, *boot, *command],
-                env={**self._environ, "TMPDIR": str(tmp_folder)},
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+        return subprocess.Popen(
+            [*enter, *boot, *command],
+            env={**self._environ, "TMPDIR": str(tmp_folder)},
+            stdin=subprocess.DEVNULL,
+            stdout=stdout,
+            stderr=stderr,
+            start_new_session=True,
+        )
 
     def log(self, name: str) -> Path:
         return self._folder / "logs" / f"{name}.log"

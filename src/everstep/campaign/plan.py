@@ -36,6 +36,8 @@ class Contender:
     restarts_all: bool = False
     # If this is set, the campaign acts as a watchdog: it kills a worker that has hung this long.
     watchdog_s: float | None = None
+    # This command line prints the job's status on any node, as `everstep status --json` does.
+    status: tuple[str, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -120,4 +122,5 @@ class Plan:
             rendezvous = ["--rdzv-backend", "c10d", "--rdzv-endpoint", f"{','.join(nodes)}:{PORT}"]
             return [*run, *size, *rendezvous, *self.script]
 
-        return Contender("Everstep", command)
+        status = (sys.executable, "-m", "everstep.cli", "status", "--json")
+        return Contender("Everstep", command, status=status)

@@ -60,7 +60,7 @@ RESULTS = (EQUAL_WEIGHTS, SAMPLES_ONCE, REPLAYS)
 
 def recovers(records: Records) -> Finding:
     if records.troubles:
-        return Finding(RECOVERS, False, _summarize([trouble.what for trouble in records.troubles]))
+        return Finding(RECOVERS, False, summarize([trouble.what for trouble in records.troubles]))
     return Finding(RECOVERS, True, f"from {len(records.failures)} failures")
 
 
@@ -81,7 +81,7 @@ def keeps_steps(history: History, records: Records, costs: list[Cost]) -> Findin
     if unexplained := steps_lost(history.heads) - lost:
         faults.append(f"{unexplained} steps were lost before the first failure")
     if faults:
-        return Finding(KEEPS_STEPS, False, _summarize(faults))
+        return Finding(KEEPS_STEPS, False, summarize(faults))
     without_survivor = sum(failure.is_total for failure in records.failures)
     count = len(records.failures)
     detail = f"a node survived in {count - without_survivor} of {count} failures"
@@ -103,7 +103,7 @@ def equal_weights(parts: list[History]) -> Finding:
             if commit.has_unknown_origin
         ]
     if faults:
-        return Finding(EQUAL_WEIGHTS, False, _summarize(faults))
+        return Finding(EQUAL_WEIGHTS, False, summarize(faults))
     return Finding(EQUAL_WEIGHTS, True, f"after each of {len(parts[0].main_line)} steps")
 
 
@@ -162,7 +162,7 @@ def skips_bad_samples(records: Records) -> Finding:
         if bad.isdisjoint(skip.samples)
     ]
     if faults:
-        return Finding(SKIPS_BAD, False, _summarize(faults))
+        return Finding(SKIPS_BAD, False, summarize(faults))
     if "" in bad:
         return Finding(SKIPS_BAD, None, _NEEDS_SOURCE)
     if any(step.is_ruined for step in records.steps):
@@ -189,7 +189,7 @@ def leaves_out_bad_gpus(records: Records) -> Finding:
         if member not in bad
     ]
     if faults:
-        return Finding(LEAVES_OUT_BAD, False, _summarize(faults))
+        return Finding(LEAVES_OUT_BAD, False, summarize(faults))
     if any(step.is_ruined for step in records.steps):
         return Finding(LEAVES_OUT_BAD, None, _IS_RUINED)
     return Finding(LEAVES_OUT_BAD, True, f"{len(node_of)} left out for {len(bad)} bad GPUs")
@@ -203,7 +203,7 @@ def replays(errors: dict[int, float]) -> Finding:
     wrong = [number for number, error in errors.items() if not error <= REPLAY_ERROR_MAX]
     if wrong:
         faults = [f"off by {errors[number]:.1e} at step {number}" for number in wrong]
-        return Finding(REPLAYS, False, _summarize(faults))
+        return Finding(REPLAYS, False, summarize(faults))
     worst = f"off by at most {max(errors.values()):.1e} of their movement"
     return Finding(REPLAYS, True, f"{worst} in {len(errors)} comparisons, up to step {max(errors)}")
 
@@ -251,7 +251,7 @@ def no_leak(usages: list[Usage]) -> Finding:
         if descriptors > GROWTH_MAX * max(it.descriptors for it in baselines) + DESCRIPTORS_SLACK:
             faults.append(f"{who} grew from {first.descriptors} to {descriptors} descriptors")
     if faults:
-        return Finding(NO_LEAK, False, _summarize(faults))
+        return Finding(NO_LEAK, False, summarize(faults))
     if not usages:
         return Finding(NO_LEAK, None, "no process has been measured yet")
     peaks = [
@@ -262,7 +262,7 @@ def no_leak(usages: list[Usage]) -> Finding:
     return Finding(NO_LEAK, True, "at most: " + ", ".join(peaks))
 
 
-def _summarize(faults: list[str]) -> str:
+def summarize(faults: list[str]) -> str:
     hidden = len(faults) - FAULTS_SHOWN
     more = f"; and {hidden} more" if hidden > 0 else ""
     return "; ".join(faults[:FAULTS_SHOWN]) + more

@@ -2,6 +2,7 @@
 
     steps/NODE-PID.jsonl   each worker's batches, steps and aborted steps, and who was blamed
     events.jsonl           what the campaign did and saw
+    status.json            the job's own status after the last failure
     weights/DIGEST         the weights after some steps, and the optimizer's state (snapshots.py)
 
 A *digest* is a short hash of a worker's weights. All times are seconds on the monotonic clock,
@@ -130,8 +131,29 @@ class Trouble(msgspec.Struct, tag=True):
     what: str
 
 
+class Logged(msgspec.Struct, tag=True):
+    """A line of a node's log that gives a figure. `at` is when the campaign has read it."""
+
+    at: float
+    node: str
+    line: str
+
+
+class Shown(msgspec.Struct, tag=True):
+    """What `everstep status` has shown, at some time from `asked_at` until `at`."""
+
+    asked_at: float
+    at: float
+    step: int
+    goodput: float | None
+    # The goodput is a share of this time.
+    wall_s: float
+    # By node. A node that runs several groups has their sum.
+    restarts: dict[str, int]
+
+
 WorkerRecord = Batch | Step | Abort | Spoilt | Skip | LeftOut
-Event = Failure | Usage | Trouble
+Event = Failure | Usage | Trouble | Logged | Shown
 
 
 @dataclasses.dataclass
@@ -147,6 +169,8 @@ class Records:
     failures: list[Failure] = dataclasses.field(default_factory=list)
     usages: list[Usage] = dataclasses.field(default_factory=list)
     troubles: list[Trouble] = dataclasses.field(default_factory=list)
+    logged: list[Logged] = dataclasses.field(default_factory=list)
+    shown: list[Shown] = dataclasses.field(default_factory=list)
 
 
 def line_of(record: WorkerRecord | Event) -> bytes:
@@ -178,4 +202,6 @@ def read(folder: Path) -> Records:
         failures=[record for record in found if isinstance(record, Failure)],
         usages=[record for record in found if isinstance(record, Usage)],
         troubles=[record for record in found if isinstance(record, Trouble)],
+        logged=[record for record in found if isinstance(record, Logged)],
+        shown=[record for record in found if isinstance(record, Shown)],
     )

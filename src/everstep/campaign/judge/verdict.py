@@ -10,6 +10,7 @@ from pathlib import Path
 
 from . import checks
 from .costs import Cost, costs_of, usual_contributors, usual_step_s
+from .figures import says_true
 from .history import batches_of, history_of
 from .recipe import Recipe
 from .records import read
@@ -85,6 +86,8 @@ def judge(folder: Path, retraining: Retraining) -> Verdict:
         checks.learns(retraining.losses, retraining.undisturbed),
         checks.no_leak(records.usages),
     ]
+    if records.logged or records.shown:
+        findings.append(says_true(history, records))
     if records.spoilt:
         findings += [checks.skips_bad_samples(records), checks.leaves_out_bad_gpus(records)]
     workers = usual_contributors(history)
