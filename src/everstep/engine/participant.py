@@ -19,6 +19,7 @@ from everstep.errors import ConfigError
 from everstep.settings.config import ManagerSettings, manager_settings
 
 _NOT_STARTED = "the Manager is not started: use `with es.Manager() as manager:`, or call start()"
+_HAS_ENDED = "the Manager has ended: move this into its `with` block, or before shutdown()"
 
 
 class Participant:
@@ -45,7 +46,7 @@ class Participant:
     def session(self) -> Session:
         """The running Session. Raises ConfigError if there is none."""
         if self._latest is None or not self.is_running:
-            raise ConfigError(_NOT_STARTED)
+            raise ConfigError(_HAS_ENDED if self.has_ended else _NOT_STARTED)
         return self._latest
 
     def session_begins(self, session: Session) -> None:
@@ -85,6 +86,11 @@ class Participant:
             self.times.step_committed(groups / max(groups, self.announced_groups), groups)
 
     # ---- this process's progress
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the Manager has run and left the job. Its modules then act as plain ones."""
+        return not self.is_running and self._latest is not None
 
     @property
     def has_ever_begun(self) -> bool:

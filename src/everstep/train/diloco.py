@@ -178,6 +178,8 @@ class DiLoCo:
 
         On the first call, also make the copies within this group equal.
         """
+        if self._engine.participant.has_ended:
+            return
         self._engine.loop.start_step()
         if self._has_looked_for_copies:
             return

@@ -175,6 +175,8 @@ class Reducer:
 
     def before_forward(self) -> None:
         """Begin the step. A joiner must fetch the state now, before anything is computed."""
+        if self._engine.participant.has_ended:
+            return
         self._check_sharding_once()
         if self.differing:
             # The job's weights did not fit the module. The script may have changed the module since
@@ -384,6 +386,8 @@ class Reducer:
 
         If reentrant activation checkpoints share a layer, its hook runs several times in one pass.
         """
+        if self._engine.participant.has_ended:
+            return
         copied = self._copied_gradients
         if copied is not None and not copied.knows_of_views:
             copied.allow_views(self._viewable(parameter))

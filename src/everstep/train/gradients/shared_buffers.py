@@ -169,6 +169,8 @@ class SharedBuffers:
 
     @property
     def _is_training_pass(self) -> bool:
+        if self._engine.participant.has_ended:
+            return False
         return self._module.training and torch.is_grad_enabled()
 
     @property
