@@ -3,6 +3,7 @@ image: ""
 imagePullSecrets: []
 
 # The script and its arguments. It starts in /job, which is the volume.
+# Each word is an item. Put numbers in quotes: Helm makes 1.1 of 1.10.
 command: [/app/train.py]
 # More options of `everstep run`, such as --health-check=...
 options: []
@@ -16,6 +17,7 @@ nodesPerGroup: 1
 # A pod has so many GPUs, and a worker for each. With 0 it has one worker on the CPU.
 gpusPerNode: 8
 # A pod's other requests and limits, such as {requests: {cpu: 64, memory: 512Gi}}.
+# A `nvidia.com/gpu` among them wins over `gpusPerNode`. A smaller one also means fewer workers.
 resources: {}
 nodeSelector: {}
 tolerations: []

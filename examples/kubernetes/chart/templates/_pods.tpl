@@ -62,3 +62,21 @@ affinity:
 {{- define "everstep.word" -}}
 {{ if kindIs "string" . }}{{ quote . }}{{ else }}{{ toJson . | quote }}{{ end }}
 {{- end }}
+
+{{/* The GPUs of a group's pod. A number in `resources` wins over `gpusPerNode`. */}}
+{{- define "everstep.gpus" -}}
+{{- if hasKey .Values.resources "nvidia.com/gpu" }}
+{{- fail "`nvidia.com/gpu` has no effect directly under `resources`: set `gpusPerNode`" }}
+{{- end }}
+{{- $gpus := .Values.gpusPerNode }}
+{{- range list .Values.resources.requests .Values.resources.limits }}
+{{- $given := index (default dict .) "nvidia.com/gpu" }}
+{{- if not (kindIs "invalid" $given) }}{{ $gpus = $given }}{{ end }}
+{{- end }}
+{{- int $gpus }}
+{{- end }}
+
+{{/* A pod may hold more GPUs than it has workers, but not fewer. */}}
+{{- define "everstep.workers" -}}
+{{ max 1 (min .Values.gpusPerNode (include "everstep.gpus" .)) }}
+{{- end }}

@@ -1,6 +1,7 @@
 {{- $resources := deepCopy .Values.resources }}
-{{- if .Values.gpusPerNode }}
-{{- $resources = merge $resources (dict "limits" (dict "nvidia.com/gpu" (int .Values.gpusPerNode))) }}
+{{- $gpus := int (include "everstep.gpus" .) }}
+{{- if $gpus }}
+{{- $resources = merge $resources (dict "limits" (dict "nvidia.com/gpu" $gpus)) }}
 {{- end }}
 {{- if and .Values.cordonNodes .Values.serviceAccountName }}
 {{- fail "`cordonNodes` needs the chart's own account: leave `serviceAccountName` empty" }}
@@ -59,7 +60,7 @@ spec:
           command: [everstep, run]
           args:
             - --nnodes={{ int .Values.nodesPerGroup }}
-            - --nproc-per-node={{ max 1 .Values.gpusPerNode }}
+            - --nproc-per-node={{ include "everstep.workers" . }}
             - --max-restarts=auto
             - --term-timeout={{ sub .Values.terminationSeconds 10 }}
             - --cordon-nodes={{ int .Values.cordonNodes }}
@@ -67,6 +68,9 @@ spec:
             - --rdzv-conf=connect_timeout=600
             - --local-addr=$(POD_IP)
             {{- range concat .Values.options .Values.command }}
+            {{- if kindIs "float64" . }}
+            # Warning: Helm has read this as a number. Put it in quotes to keep its spelling.
+            {{- end }}
             - {{ include "everstep.word" . }}
             {{- end }}
           env:

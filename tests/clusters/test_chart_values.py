@@ -1,0 +1,43 @@
+"""What Helm makes of the chart's values. No cluster is asked."""
+
+import subprocess
+
+import pytest
+import yaml
+
+from tests.clusters.control_plane import TOOLS
+from tests.clusters.test_chart import CHART
+
+pytestmark = pytest.mark.extra
+
+
+def rendered(values, *verb):
+    command = [TOOLS / "helm", *verb, "demo", CHART, "--values=-", "--set=image=a,tokenSecret=b"]
+    return subprocess.run(
+        command, input=values, stdout=subprocess.PIPE, text=True, check=True
+    ).stdout
+
+
+@pytest.mark.parametrize(
+    ("values", "gpus", "workers"),
+    [
+        ("{}", 8, 8),
+        ("gpusPerNode: 0", 0, 1),
+        ("resources: {limits: {nvidia.com/gpu: 4}}", 4, 4),
+        ("resources: {requests: {nvidia.com/gpu: '4'}}", 4, 4),
+        ("resources: {limits: {nvidia.com/gpu: 0}}", 0, 1),
+        ("gpusPerNode: 2\nresources: {limits: {nvidia.com/gpu: 8}}", 8, 2),
+    ],
+)
+def test_a_pod_has_no_more_workers_than_gpus(values, gpus, workers):
+    documents = yaml.safe_load_all(rendered(values, "template"))
+    job = next(each for each in documents if each["kind"] == "Job")
+    (agent,) = job["spec"]["template"]["spec"]["containers"]
+    assert agent["resources"].get("limits", {}).get("nvidia.com/gpu", 0) == gpus
+    assert f"--nproc-per-node={workers}" in agent["args"]
+
+
+def test_an_argument_that_helm_has_read_as_a_number_is_warned_of():
+    dry_run = ("install", "--dry-run=client")
+    assert "passes them on as: 1.1\n" in rendered("command: [a.py, 1.10, '2.10']", *dry_run)
+    assert "Warning" not in rendered("command: [a.py, '1.10']", *dry_run)
