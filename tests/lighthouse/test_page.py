@@ -69,6 +69,13 @@ async def show_report(page: Page, running: Lighthouse) -> None:
     await page.read_until('raise ValueError("<b>corrupt</b> record 1234")')
 
 
+async def read_axes(page: Page) -> None:
+    await page.read_until("Speed in steps/", "a failure")
+    levels = await page.evaluate("document.querySelector('.y-axis').innerText")
+    assert float(levels.split()[0]) > float(levels.split()[-1]) == 0
+    assert ":" in await page.evaluate("document.querySelector('.x-axis').innerText")
+
+
 def test_the_page_alone_says_why_a_group_does_not_train(tmp_path: Path, spawn: Spawner) -> None:
     with Lighthouse.in_thread(LighthouseSettings(port=0)) as running:
         where = [
@@ -119,7 +126,7 @@ def test_the_page_alone_says_why_a_group_does_not_train(tmp_path: Path, spawn: S
             assert await page.evaluate("document.querySelector('h1').className") == "busy"  # amber
             assert f"--lighthouse {running.address} --rdzv-id 'night run'" in text
             assert f"train.py {tmp_path}" in text.partition("Next:")[2]
-            await page.read_until("Speed", "a failure")
+            await read_axes(page)
             for number, width in enumerate((360, 800, 1200)):
                 (tmp_path / f"{width}.png").write_bytes(
                     await page.look(width=width, height=1100, dark=number == 1)

@@ -215,32 +215,50 @@ function timeline(summary) {
       h("span", {}, h("svg", { viewBox: "0 0 1 1" }, h("rect", { class: name, width: 1, height: 1 })), text)))];
 }
 
-// Draw a curve. `points` are pairs [seconds ago, number], oldest first, and `marks` are pairs [seconds ago, text].
-// The y axis begins at `bottom`, or without one at the lowest number.
-function chart(title, points, format, bottom, marks = []) {
+// Return three to six round numbers at equal distances, the highest first, that enclose `low` and `high`.
+function ticks(low, high) {
+  const isFlat = high - low <= 1e-6 * Math.abs(high);
+  const range = isFlat ? Math.abs(high) || 1 : high - low;
+  const power = 10 ** Math.floor(Math.log10(range / 4));
+  const distance = power * ([1, 2, 5].find((factor) => factor * power >= range / 4) ?? 10);
+  const first = Math.floor(low / distance);
+  const last = Math.max(Math.ceil(high / distance), first + 2);
+  return Array.from({ length: last - first + 1 }, (_, i) => Number(((last - i) * distance).toPrecision(10)));
+}
+
+// Draw a curve. `points` are pairs [seconds before `now`, number], oldest first, and `marks` are such pairs with a text.
+// The y axis begins at `bottom`, or without one near the lowest number.
+function chart(title, points, now, bottom, marks = []) {
   if (points.length < 3) return [];
   const [oldest, numbers] = [points[0][0], points.map(([, number]) => number)];
-  const [low, high] = [bottom ?? Math.min(...numbers), Math.max(...numbers)];
-  // The picture is 1000 wide and 100 high. The curve keeps a margin above and below.
+  const levels = ticks(bottom ?? Math.min(...numbers), Math.max(...numbers));
+  const [low, high] = [levels.at(-1), levels[0]];
+  // The picture is 1000 wide and 100 high. It is stretched to fit, so the labels are HTML beside it.
   const x = (ago) => (1000 * (1 - ago / oldest)).toFixed(1);
-  const y = (number) => (98 - 94 * ((number - low) / (high - low || 1))).toFixed(1);
+  const y = (number) => (100 * (high - number) / (high - low)).toFixed(1);
   const path = points.map(([ago, number], i) => `${i ? "L" : "M"}${x(ago)} ${y(number)}`);
+  const times = [oldest, oldest / 2, 0];
+  const grid = [...levels.map((level) => `M0 ${y(level)}H1000`), ...times.map((ago) => `M${x(ago)} 0V100`)];
   const shown = marks.filter(([ago]) => ago <= oldest);
   return h("div", { class: "chart" },
-    h("h2", {}, title),
-    h("p", {}, h("span", {}, `${format(low)} to ${format(high)}`)),
+    h("h2", {}, title, shown.length > 0 && h("small", { class: "bad" }, "┆ a failure")),
+    h("div", { class: "y-axis" }, levels.map((level) => h("span", {}, String(level)))),
     h("svg", { viewBox: "0 0 1000 100", preserveAspectRatio: "none", role: "img", "aria-label": `${title} over time` },
+      h("path", { class: "grid", d: grid.join("") }),
       h("path", { d: path.join("") }),
       shown.map(([ago, text]) => h("path", { class: "mark", d: `M${x(ago)} 0V100` }, h("title", {}, text)))),
-    h("p", {}, h("span", {}, `${duration(oldest)} ago`),
-      shown.length > 0 && h("span", { class: "bad" }, "┆ a failure"),
-      h("span", {}, "now")));
+    h("div", { class: "x-axis" }, times.map((ago) => h("span", {}, clock(now - ago, now)))));
 }
 
 function charts(summary) {
   const losses = summary.history.filter(([, , loss]) => typeof loss === "number").map(([ago, , loss]) => [ago, loss]);
   const failures = summary.incidents.map(({ at, text }) => [Math.max(0, summary.at - at), text]);
-  return h("div", { class: "charts" }, chart("Speed", summary.history, speed, 0, failures), chart("Loss", losses, short));
+  // Slow steps are counted by the minute or the hour, so that the axis has no tiny fractions.
+  const fastest = Math.max(...summary.history.map(([, rate]) => rate));
+  const [size, unit] = UNITS.findLast(([size]) => fastest * size >= 1) ?? [1, "s"];
+  const speeds = summary.history.map(([ago, rate]) => [ago, rate * size]);
+  return h("div", { class: "charts" },
+    chart(`Speed in steps/${unit}`, speeds, summary.at, 0, failures), chart("Loss", losses, summary.at));
 }
 
 function incidents(summary) {
