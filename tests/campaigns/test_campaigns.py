@@ -123,3 +123,13 @@ def test_a_script_that_does_not_start_ends_the_campaign_with_its_error(spawn, tm
     campaign = spawn([*CAMPAIGN, "--results", str(tmp_path / "results"), f"{tmp_path}/train.py"])
     assert campaign.wait(DEADLINE_S) == 1
     assert "no_such_module" in campaign.output()
+
+
+def test_it_names_the_folder_that_it_covers_and_one_that_it_does_not(spawn, tmp_path):
+    options = f"--failures 0 --results {tmp_path}/results --checkpoints {tmp_path}/covered"
+    script = f"{ROOT}/examples/train.py --steps 1000000 --checkpoints {tmp_path}/real"
+    campaign = spawn([*CAMPAIGN, *options.split(), *script.split()])
+    campaign.wait(DEADLINE_S)
+    before, _, after = campaign.stdout_path.read_text().partition("Everstep starts")
+    assert f"Checkpoints in {tmp_path}/covered go to an empty disk" in before
+    assert f"The script writes real checkpoints to {tmp_path}/real." in after

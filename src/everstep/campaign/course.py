@@ -45,6 +45,7 @@ def run(plan: Plan, environ: Mapping[str, str], baselines: Sequence[Contender] =
     plan.check()
     # This starts the whole program again within the sandbox, and returns only in that new process.
     sandbox.enter(environ)
+    _print(plan.about_checkpoints)
     _check_replay_file(plan)
     results = Results(plan)
     try:
@@ -85,6 +86,7 @@ def _put_through_failures(
         job.start(*job.nodes)
         try:
             job.until_all_train()
+            _name_real_folders(plan, folder)
             _strike_all(job, Strikes(job, storage), results)
         except Finished:
             job.record(Trouble(time.monotonic(), "the script ended early; give it more steps"))
@@ -115,6 +117,14 @@ def _prepare(plan: Plan, folder: Path, environ: Mapping[str, str]) -> dict[str, 
         "PYTHONPATH": os.pathsep.join(search_path),
         "EVERSTEP_TOKEN": secrets.token_hex(16),
     }
+
+
+def _name_real_folders(plan: Plan, folder: Path) -> None:
+    """Name the folders that the script's Checkpointers have opened outside the campaign's disk."""
+    with contextlib.suppress(FileNotFoundError):
+        for opened in sorted(set((folder / probe.OPENED_FOLDERS).read_text().splitlines())):
+            if not plan.covers(opened):
+                _print(f"The script writes real checkpoints to {opened}.")
 
 
 def _strike_all(job: Job, strikes: Strikes, results: Results) -> None:

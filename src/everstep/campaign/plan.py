@@ -98,6 +98,26 @@ class Plan:
                     )
 
     @property
+    def about_checkpoints(self) -> str:
+        """What the user must know about the checkpoints before the script starts."""
+        if self.checkpoints is None:
+            return (
+                f"The script runs in {Path.cwd()}, and will resume from and write to its real "
+                "checkpoint folder. To protect that folder, press Ctrl-C and give --checkpoints "
+                "FOLDER before the script's name."
+            )
+        return (
+            f"Checkpoints in {self.checkpoints.resolve()} go to an empty disk in memory. What that "
+            "folder holds now is neither read nor changed."
+        )
+
+    def covers(self, folder: str) -> bool:
+        """Return whether this folder is on the campaign's own disk."""
+        if self.checkpoints is None:
+            return False
+        return Path(folder).resolve().is_relative_to(self.checkpoints.resolve())
+
+    @property
     def schedule(self) -> list[Planned]:
         possible = [
             kind for kind in KINDS if self.checkpoints is not None or kind not in CHECKPOINT_KINDS

@@ -43,6 +43,8 @@ if TYPE_CHECKING:
 # The weights are saved once in this many steps. judge/replay.py repeats the job's steps in plain
 # PyTorch, and compares its own weights with these.
 SAVE_WEIGHTS_EVERY = 50
+# This file in the run's folder gets a line whenever a Checkpointer opens its folder.
+OPENED_FOLDERS = "checkpoint-folders"
 SITECUSTOMIZE = """\
 import importlib.machinery, os, sys
 from everstep.campaign import probe
@@ -97,6 +99,9 @@ def install(folder: str, *, keeps_weights: bool) -> None:
     sys.meta_path.insert(0, _AfterImport("torch", _probe.watch_torch))
     sys.meta_path.insert(0, _AfterImport("everstep.engine.engine", _probe.watch_votes))
     sys.meta_path.insert(0, _AfterImport("everstep.engine.suspects.inquest", _probe.watch_blame))
+    sys.meta_path.insert(
+        0, _AfterImport("everstep.train.checkpoints.storage", _probe.watch_storage)
+    )
 
 
 class Probe:
@@ -155,6 +160,18 @@ class Probe:
             return result
 
         engine.Engine.decide = watched_decide
+
+    def watch_storage(self, storage: Any) -> None:
+        """Note where the script's checkpoints go, which only the script knows."""
+        open_storage = storage.Storage.open
+
+        @functools.wraps(open_storage)
+        def watched_open(instance: Any) -> None:
+            open_storage(instance)
+            with (self._folder / OPENED_FOLDERS).open("a") as file:
+                file.write(f"{instance.url}\n")
+
+        storage.Storage.open = watched_open
 
     def watch_blame(self, inquest: Any) -> None:
         # A bad GPU stays with one life of a group, even if the process goes on to another.
