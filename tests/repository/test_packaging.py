@@ -45,7 +45,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_the_runtime_dependencies_are_these(project: dict[str, Any]) -> None:
     names = {_name(requirement) for requirement in project["dependencies"]}
-    assert names == {"torch", "aiohttp", "msgspec", "xxhash", "pyyaml", "fsspec", "tomli"}
+    assert names == {"torch", "numpy", "aiohttp", "msgspec", "xxhash", "pyyaml", "fsspec", "tomli"}
 
 
 def test_uvloop_is_an_extra_and_code_may_import_only_what_is_declared(
@@ -54,6 +54,8 @@ def test_uvloop_is_an_extra_and_code_may_import_only_what_is_declared(
     extras = project["optional-dependencies"]
     assert [_name(requirement) for requirement in extras["uvloop"]] == ["uvloop"]
     names = {_name(requirement) for requirement in project["dependencies"]}
+    # numpy is installed only because torch warns without it.
+    names.remove("numpy")
     assert {IMPORTED_AS.get(name, name) for name in names} | {"uvloop"} == DEPENDENCIES
 
 

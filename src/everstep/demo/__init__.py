@@ -108,7 +108,7 @@ def digest_of(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> int:
     for state in optimizer.state_dict()["state"].values():
         tensors.extend(state.values())
     for tensor in tensors:
-        # This avoids `.numpy()`, since neither torch nor Everstep requires numpy.
+        # This avoids `.numpy()`, since torch and Everstep work without numpy.
         digest.update(bytes(tensor.reshape(-1).view(torch.uint8).tolist()))
     # Drop one bit, so that the hash and its negative fit into a tensor of int64.
     return digest.intdigest() >> 1
