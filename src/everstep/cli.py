@@ -82,6 +82,7 @@ def main(arguments: list[str] | None = None) -> None:
             raise ConfigError(
                 f"{arguments[0]} is not a command: to run a script, use `{suggestion}`"
             )
+        _refuse_mistyped_command(arguments)
         args, unknown = _parser().parse_known_args(arguments or ["--help"])
         if unknown:
             _refuse_unknown(arguments[0], unknown)
@@ -106,11 +107,12 @@ def _run(arguments: list[str]) -> int:
     from everstep.launcher.config.settings import settings_of
     from everstep.logs import configure_logging
 
+    # Reading the options may warn.
+    configure_logging("text")
     if arguments[0] == "config":
         options.show(arguments[2:], os.environ)
         return 0
     settings = settings_of(arguments[1:], os.environ)
-    configure_logging("text")
     options.apply_log_options(settings.options)
     # Importing the agent is slow, so it comes after parsing, where `--help` has already exited.
     from everstep.launcher import run
@@ -158,8 +160,8 @@ def lighthouse(args: Namespace) -> None:
     from everstep.lighthouse.app import serve
     from everstep.logs import configure_logging
 
-    settings = lighthouse_settings(args, os.environ)
     configure_logging(args.log_format)
+    settings = lighthouse_settings(args, os.environ)
     if args.former_limit is not None:
         say_outdated("--crash-loop-limit", NO_CRASH_LOOPS)
     serve(settings, lambda ready: print_line(f"everstep lighthouse listening on {ready.address}"))
@@ -333,6 +335,20 @@ COMMANDS = {
         help_,
     )
 }
+
+
+def _refuse_mistyped_command(arguments: list[str]) -> None:
+    """Exit with a suggestion if the command is unknown. Without one, argparse lists them all."""
+    known = [name for names in HEADINGS.values() for name in names]
+    before = "everstep"
+    if arguments[:1] == ["config"]:
+        known = ["show", "explain"]
+        before = "everstep config"
+        arguments = arguments[1:]
+    if not arguments or arguments[0].startswith("-") or arguments[0] in (*known, *FORMER_COMMANDS):
+        return
+    if nearest := difflib.get_close_matches(arguments[0].lower(), known, n=1):
+        _parser().error(f"{arguments[0]!r} is not a command; did you mean `{before} {nearest[0]}`?")
 
 
 def _refuse_unknown(command_name: str, unknown: list[str]) -> NoReturn:

@@ -8,7 +8,7 @@ logging set-up of its own can call `configure_logging`.
 import json
 import logging
 import sys
-from collections.abc import Callable, MutableMapping
+from collections.abc import Callable
 from typing import Any, Literal
 
 from everstep.errors import ConfigError
@@ -28,9 +28,9 @@ class JobLog(logging.LoggerAdapter):  # type: ignore[type-arg]
         super().__init__(logger, {})
         self._get_context = get_context
 
-    def process(
-        self, msg: object, kwargs: MutableMapping[str, Any]
-    ) -> tuple[str, MutableMapping[str, Any]]:
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        if not self.isEnabledFor(level):
+            return
         job_id, group, rank, step = self._get_context()
         context = {"job_id": job_id, "replica_id": group, "group_rank": rank, "step": step}
         extra = kwargs.get("extra") or {}
@@ -40,7 +40,13 @@ class JobLog(logging.LoggerAdapter):  # type: ignore[type-arg]
             "everstep": context | extra.get("everstep", {}),
             "everstep_text": str(msg),
         }
-        return f"[{job_id} {group}/{rank} - step {step}] {msg}", kwargs
+        prefix = f"[{job_id} {group}/{rank} - step {step}]"
+        if args:
+            # Only a message with arguments is a format, in which a name's % must be doubled.
+            prefix = prefix.replace("%", "%%")
+        # The record should name the caller's line, and not this one.
+        kwargs["stacklevel"] = kwargs.get("stacklevel", 1) + 1
+        self.logger.log(level, f"{prefix} {msg}", *args, **kwargs)
 
 
 class JsonFormatter(logging.Formatter):

@@ -1,6 +1,8 @@
 import pytest
 
 from everstep.commands.status import view
+from everstep.core.events import EventKind, JobEvent
+from everstep.link import subscribe
 
 
 def group(name: str, **fields: object) -> dict[str, object]:
@@ -75,3 +77,15 @@ def test_top_shows_the_group_in_trouble_and_fits_into_the_terminal(size: tuple[i
     assert lines[5].endswith((" bad…", " record,…", "train.py:48ValueError:…"))  # cut between words
     assert len(lines) <= height
     assert max(map(len, lines)) <= width
+
+
+def test_a_scripts_text_reaches_no_terminal_with_escape_sequences_or_line_breaks() -> None:
+    text = "bad\x1b[2J\x9b\r\nrecord"
+    summary = SUMMARY | {
+        "groups": [group("0", failure=text)],
+        "incidents": [{"at": 0, "text": text}],
+    }
+    event = JobEvent(kind=EventKind.GROUP_FAILED, evidence=text)
+    lines = [*view(summary, 200, 50), subscribe.line(event)]
+    assert sum("record" in line for line in lines) == 3
+    assert all(line.isprintable() for line in lines)

@@ -226,7 +226,7 @@ def test_no_lighthouse_is_said_within_the_connect_timeout() -> None:
 
 
 def test_a_subscription_without_a_lighthouse_is_a_config_error() -> None:
-    with pytest.raises(ConfigError, match="which lighthouse"):
+    with pytest.raises(ConfigError, match="no job of yours runs here"):
         es.subscribe_events()
 
 

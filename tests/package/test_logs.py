@@ -62,3 +62,11 @@ def test_an_exception_is_part_of_the_json_line() -> None:
 def test_an_unknown_format_is_refused() -> None:
     with pytest.raises(ConfigError, match="use text or json"):
         configure_logging("xml")  # type: ignore[arg-type]
+
+
+def test_a_percent_sign_in_a_name_is_logged_as_it_is(caplog: pytest.LogCaptureFixture) -> None:
+    log = JobLog(logging.getLogger("names"), lambda: ("top 5%", "%s", 0, 1))
+    log.warning("%d left", 3)
+    log.warning("none left")
+    assert caplog.messages == [f"[top 5% %s/0 - step 1] {count} left" for count in (3, "none")]
+    assert caplog.records[0].pathname == __file__

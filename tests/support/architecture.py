@@ -230,6 +230,8 @@ WALL_CLOCK_FILES = frozenset(
         *("train/checkpoints/ownership", "train/checkpoints/saving"),
         # pthread_mutex_timedlock takes no other clock, and glibc 2.28 has no pthread_mutex_clocklock.
         "monitor/life_mutex",
+        # The header Retry-After may have a date.
+        "link/api/notify",
     ]
 )
 

@@ -4,6 +4,7 @@ import contextlib
 import http.server
 import json
 import threading
+import time
 from collections.abc import Iterator
 
 SECRET = "T0KEN-of-the-hook"
@@ -17,6 +18,9 @@ class Webhook(http.server.ThreadingHTTPServer):
         self.url = f"http://127.0.0.1:{self.server_port}/hooks/{SECRET}"
         self.posts: list[dict] = []
         self.statuses = list(statuses)
+        self.retry_after = ""
+        # When each post came, on the monotonic clock.
+        self.times: list[float] = []
         self.may_answer = threading.Event()
         if not hangs:
             self.may_answer.set()
@@ -30,10 +34,13 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         self.server.posts.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+        self.server.times.append(time.monotonic())
         self.server.may_answer.wait()
         with contextlib.suppress(OSError):
             self.send_response(self.server.statuses.pop(0) if self.server.statuses else 200)
             self.send_header("Location", self.server.url)
+            if self.server.retry_after:
+                self.send_header("Retry-After", self.server.retry_after)
             self.end_headers()
 
     def log_message(self, *_: object) -> None:

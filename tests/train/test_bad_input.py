@@ -1,6 +1,7 @@
 """What a script gets wrong is said at once, with what to write instead."""
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -35,6 +36,9 @@ sgd = torch.optim.SGD(net.parameters(), lr=0.1)
         (lambda _: es.Manager(init_sync=0), "init_sync=0"),
         (lambda m: m.allreduce(torch.ones(2, dtype=torch.int64)), "use op='sum'"),
         (lambda m: m.allreduce(torch.ones(2), "mean"), "op='mean' is no reduction"),
+        (lambda m: es.ShardedLoader(m, "data-{000..099}.tar", list), "one text.*give a list"),
+        (lambda m: es.ShardedLoader(m, Path("data"), list), "Path: give a list"),
+        (lambda m: es.ShardedLoader(m, {"a.tar"}, list), "set: give a list"),
     ],
 )
 def test_a_wrong_argument_is_named(call: Callable[[Any], object], named: str) -> None:
@@ -54,3 +58,15 @@ def test_an_empty_option_is_no_value(spawn: Spawner, arguments: list[str]) -> No
     started = spawn(["-m", "everstep.cli", *arguments])
     assert started.wait() == 90
     assert "is empty" in started.output()
+
+
+def test_text_that_was_probably_meant_otherwise_is_warned_of(caplog, tmp_path) -> None:
+    es.ShardedLoader(es.Manager(), "abc", list)
+    es.DistributedSampler(es.Manager(), "data/train.txt", batch_size=1)
+    es.Checkpointer(es.Manager(), tmp_path / "$SCRATCH")
+    for warning in ("letters is a shard", "letter is a sample", "nothing has replaced $SCRATCH"):
+        assert warning in caplog.text
+
+
+def test_one_name_in_place_of_a_list_is_one_name() -> None:
+    assert es.LighthouseSettings(jobs="night").jobs == ("night",)

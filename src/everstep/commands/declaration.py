@@ -70,7 +70,7 @@ def nonempty_path(text: str) -> Path:
         raise ConfigError(
             "an option for a file or folder is empty: give its path, or leave the option out"
         )
-    return Path(spelling.path(text))
+    return Path(spelling.PATH.parse(text, "an option for a file or folder"))
 
 
 def print_line(text: str) -> None:

@@ -94,9 +94,9 @@ def lighthouse_settings(args: Namespace, environ: Mapping[str, str]) -> "Lightho
     given |= _where_to_listen(args.bind, args.port)
     if args.notify is None:
         from_environment = environ.get(receiver.VARIABLE, "")
-        given["notify"] = receiver.receiver(from_environment, receiver.VARIABLE)
+        given["notify"] = receiver.receiver(from_environment, receiver.VARIABLE, environ)
     else:
-        given["notify"] = receiver.receiver(args.notify, "--notify")
+        given["notify"] = receiver.receiver(args.notify, "--notify", environ)
     fields = {
         name: value
         for name, value in given.items()

@@ -91,6 +91,7 @@ def new_history(args: Namespace) -> None:
 )
 def nodes(args: Namespace) -> None:
     """List a job's excluded nodes, or admit one again."""
+    from everstep.core.status.explanation import one_line
     from everstep.link.operate import job_status
 
     if args.order:
@@ -101,7 +102,7 @@ def nodes(args: Namespace) -> None:
     target = target_of(args)
     excluded = job_status(target)["excluded_nodes"]
     for node, reason in excluded.items():
-        print_line(f"{node}  excluded  ({reason})")
+        print_line(one_line(f"{node}  excluded  ({reason})"))
     if not excluded:
         print_line("no node is excluded")
         return

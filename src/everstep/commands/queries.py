@@ -10,7 +10,9 @@ at once. cli.py lists the commands.
 import contextlib
 import shutil
 import sys
+import time
 from argparse import Namespace
+from pathlib import Path
 
 from everstep.commands.declaration import command, nonempty_path, option, print_line
 from everstep.commands.job_options import (
@@ -25,6 +27,7 @@ from everstep.core.commands import option_words
 from everstep.errors import ConfigError
 from everstep.settings import addresses, spelling
 
+NAMES_OF_STDOUT = ("/dev/stdout", "/dev/fd/1", "/proc/self/fd/1")
 JSON = option("--json", action="store_true", help="Print all details as JSON.")
 
 
@@ -117,7 +120,7 @@ def jobs(args: Namespace) -> None:
 
 @command(*JOB_OPTIONS)
 def top(args: Namespace) -> None:
-    """Show a live view of a job, until Ctrl-C."""
+    """Show a live view of a job, until q or Ctrl-C."""
     from everstep.commands import status as status_view
 
     status_view.top(target_of(args))
@@ -146,7 +149,15 @@ def why(args: Namespace) -> None:
         print_line(status_view.why(summary, args.group, target))
 
 
-@command(option("file", type=nonempty_path, help="Where to write it."), *JOB_OPTIONS)
+@command(
+    option(
+        "file",
+        nargs="?",
+        type=nonempty_path,
+        help="Where to write it. Default: everstep-report-DATE-TIME.html.",
+    ),
+    *JOB_OPTIONS,
+)
 def report(args: Namespace) -> None:
     """Save a job's web page as one HTML file."""
     from everstep.link.discovery import local_lighthouses
@@ -156,10 +167,13 @@ def report(args: Namespace) -> None:
     job = named_job(args.job)
     is_live = _has_lighthouse(args, job)
     text = job_report(target_of(args)) if is_live else local_lighthouses.kept_report(job)
+    file = args.file or Path(time.strftime("everstep-report-%Y%m%d-%H%M%S.html"))
     try:
-        args.file.write_text(text, encoding="utf-8")
+        file.write_text(text, encoding="utf-8")
     except OSError as error:
-        raise ConfigError(f"cannot write {args.file}: {error.strerror}") from error
+        raise ConfigError(f"cannot write {file}: {error.strerror}") from error
+    if str(file) not in NAMES_OF_STDOUT:
+        print_line(f"the report is in {file.absolute()}")
 
 
 @command(

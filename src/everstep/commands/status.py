@@ -11,6 +11,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from everstep.commands.keyboard import single_keys
 from everstep.core.commands import option_words
 from everstep.core.status import explanation
 from everstep.core.status.advice import as_entries, how_to_start_again
@@ -176,7 +177,7 @@ def jobs_table(summaries: Sequence[Summary], width: int) -> str:
         )
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
-    return "\n".join(_truncate(explanation.one_line(line), width) for line in lines)
+    return "\n".join(_truncate(line, width) for line in lines)
 
 
 def day_and_time(at: float) -> str:
@@ -189,7 +190,7 @@ def clock(at: float) -> str:
 
 
 def top(target: LinkTarget) -> None:
-    """Show the summary on the whole terminal, and refresh it once a second until Ctrl-C.
+    """Show the summary on the whole terminal, and refresh it once a second until q or Ctrl-C.
 
     If the first request fails, its error is raised. If the lighthouse becomes unreachable later,
     the last summary stays on the screen until the lighthouse is back.
@@ -198,19 +199,25 @@ def top(target: LinkTarget) -> None:
     note = ""
     sys.stdout.write(ENTER_ALTERNATE_SCREEN)
     try:
-        while True:
-            width, height = shutil.get_terminal_size()
-            screen = f"{CLEAR_REST_OF_LINE}\n".join(view(summary, width, height, note))
-            sys.stdout.write(TO_TOP_LEFT + screen + CLEAR_REST_OF_SCREEN)
-            sys.stdout.flush()
-            time.sleep(INTERVAL_S)
-            try:
-                summary = job_status(target)["summary"]
-                note = ""
-            except LighthouseUnreachable as error:
-                note = f"{error}; this is how it was at {clock(summary['at'])}"
+        with single_keys() as wait_for_keys:
+            while True:
+                _draw(summary, note)
+                if b"q" in wait_for_keys(INTERVAL_S).lower():
+                    return
+                try:
+                    summary = job_status(target)["summary"]
+                    note = ""
+                except LighthouseUnreachable as error:
+                    note = f"{error}; this is how it was at {clock(summary['at'])}"
     finally:
         sys.stdout.write(LEAVE_ALTERNATE_SCREEN)
+
+
+def _draw(summary: Summary, note: str) -> None:
+    width, height = shutil.get_terminal_size()
+    screen = f"{CLEAR_REST_OF_LINE}\n".join(view(summary, width, height, note))
+    sys.stdout.write(TO_TOP_LEFT + screen + CLEAR_REST_OF_SCREEN)
+    sys.stdout.flush()
 
 
 def view(summary: Summary, width: int, height: int, note: str = "") -> list[str]:
@@ -230,7 +237,8 @@ def view(summary: Summary, width: int, height: int, note: str = "") -> list[str]
 
 
 def _truncate(line: str, width: int) -> str:
-    """Return the line, cut between two words if it is wider than `width`."""
+    """Return the line without control characters, cut between two words to fit `width`."""
+    line = explanation.one_line(line)
     if len(line) <= width:
         return line
     cut = line[: width - 1]

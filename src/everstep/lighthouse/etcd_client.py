@@ -59,6 +59,7 @@ class Etcd:
             raise ConfigError(
                 f"--state: give etcd://HOST:PORT/PREFIX without a user: {NO_LOGIN_ADVICE}"
             )
+        addresses.warn_of_missing_ports(self.where, DEFAULT_PORT, "--state")
         members = [_host_and_port(member) for member in self.where.split(",")]
         self._members = [member for member in members if member is not None]
         unknown_options = set(options) - {"ca", "cert", "key"}

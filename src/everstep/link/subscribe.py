@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from everstep.core.events import EventKind, JobEvent
+from everstep.core.status.explanation import one_line
 from everstep.errors import ConfigError
 from everstep.link import local_jobs
 from everstep.link.api.subscription import Subscription
@@ -114,11 +115,10 @@ def target(
             token = local_lighthouses.own_token().encode()
         job = local.job_id if job == "default" else job
     if url is None:
-        hint = "`everstep why` shows how the last one ended"
         which = f"named {given_job}" if given_job else "of yours"
         raise ConfigError(
-            f"which lighthouse? No job {which} runs here ({hint}): "
-            "set EVERSTEP_LIGHTHOUSE, or give host:port"
+            f"no job {which} runs here. `everstep jobs` lists those that have ended. For a job "
+            "on another machine, give --lighthouse HOST:PORT or set EVERSTEP_LIGHTHOUSE"
         )
     # A job with failover leaves its nodes' addresses in a file on this machine.
     known = known_nodes.last_seen_at(url, job) if is_lighthouse_given else None
@@ -158,6 +158,6 @@ def line(event: JobEvent) -> str:
     for name, value in msgspec.to_builtins(event).items():
         if name not in NOT_SHOWN:
             label = "group" if name == "replica_id" else name.replace("_", " ")
-            shown = ", ".join(value) if isinstance(value, list | tuple) else value
+            shown = ", ".join(map(str, value)) if isinstance(value, list | tuple) else value
             words.append(f"{label} {shown}")
-    return "  ".join([when, event.kind.value, *words])
+    return one_line("  ".join([when, event.kind.value, *words]))

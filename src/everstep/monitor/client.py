@@ -24,6 +24,7 @@ from everstep.errors import EverstepError
 from everstep.monitor.agent_pipe import send_request, send_timeouts
 from everstep.monitor.beats import Beats, attach, here, warn_once
 from everstep.monitor.events import WorkloadControlRequest
+from everstep.settings.checks import one_or_several
 
 STATE_VERSION = 1
 
@@ -180,7 +181,7 @@ class RankMonitorClient:
         `skip_if_not_ready` and the result are as in `calculate_and_set_hb_timeouts`.
         """
         used = [key for key in self._beats.observed() if is_section(key)]
-        keys = sorted(used if selected_sections is None else selected_sections)
+        keys = sorted(used if selected_sections is None else one_or_several(selected_sections))
         if calc_out_of_section:
             keys.append(OUTSIDE)
         return self._calculate(keys, skip_if_not_ready)

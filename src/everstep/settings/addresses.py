@@ -8,12 +8,14 @@ accepts as a host only a proper name or a complete IP address.
 
 import contextlib
 import ipaddress
+import logging
 import re
 import socket
 import unicodedata
 from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 
+from everstep.settings.redaction import redacted
 from everstep.settings.spelling import SHOWN_CHARS_MAX, Kind, ValueErrorWithHint, count, unquoted
 
 THIS_MACHINE = "127.0.0.1"
@@ -28,6 +30,8 @@ CONTAINER_NAME_CHARS = 12
 WORDS_FOR_NOTHING = ("none", "null", "nil", "undefined", "false", "off")
 # The resolver reads text of this form as an IPv4 address, whose parts may be octal or hexadecimal.
 NUMBERS_WITH_DOTS = re.compile(r"(\d+|0x[\da-f]*)(\.(\d+|0x[\da-f]*))*\.?", re.IGNORECASE)
+
+log = logging.getLogger("everstep")
 
 
 class Address(NamedTuple):
@@ -95,6 +99,29 @@ def lighthouse_urls(text: str, default_port: int) -> list[str]:
     return list(dict.fromkeys(_lighthouse_url(entry, default_port) for entry in entries))
 
 
+def warn_of_missing_ports(text: str, default_port: int, where: str) -> None:
+    """Warn of a list like `a,b,c:29400`, in which `a` and `b` get `default_port`.
+
+    --rdzv-endpoint gives all three the last port. Other lists cannot follow it, because they may
+    name servers on different ports, and leave out the usual one.
+    """
+    parsed = []
+    for entry in unquoted(text).split(","):
+        # A URL is no HOST:PORT, and has its scheme's port.
+        with contextlib.suppress(ValueError):
+            parsed.append(address(entry))
+    without_port = [each.host for each in parsed if each.port is None]
+    ports = [each.port for each in parsed if each.port is not None]
+    if without_port and ports and ports[-1] != default_port:
+        log.warning(
+            "%s: the port of %s is %d, and not %d. Write a port after each host",
+            where,
+            " and ".join(without_port),
+            default_port,
+            ports[-1],
+        )
+
+
 def as_page(url: str) -> Page | None:
     """Return the lighthouse and the job if the URL has the form of a job's web page.
 
@@ -111,7 +138,7 @@ def shortest(url: str) -> str:
 
 def without_secrets(text: str) -> str:
     """Return the address for a message: truncated, and without a password or a `#key=` value."""
-    return re.sub(r"(?<=#key=)[^,]*|(?<=://)[^/@]*(?=@)", "...", text)[:SHOWN_CHARS_MAX]
+    return re.sub(r"(?<=#key=)[^,]*|(?<=://)[^/@]*(?=@)", "...", redacted(text))[:SHOWN_CHARS_MAX]
 
 
 def _lighthouse_url(text: str, default_port: int) -> str:

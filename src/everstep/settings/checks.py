@@ -5,9 +5,13 @@ raises a ConfigError that has this name, the value, and what is allowed.
 """
 
 import math
+from collections.abc import Iterable
+from typing import TypeVar, cast
 
 from everstep.core.types import JOB_ID_CHARS_MAX
 from everstep.errors import ConfigError
+
+T = TypeVar("T")
 
 
 def check_duration(name: str, value: object) -> None:
@@ -37,3 +41,10 @@ def check_name(name: str, value: str, chars_max: int) -> None:
             f"{name}={value[:chars_max]!r} must have 1 to {chars_max} printable characters, and "
             "must not begin or end with a space"
         )
+
+
+def one_or_several(names: Iterable[T]) -> tuple[T, ...]:
+    """Return the names as a tuple. One text is one name, and not a name for each letter."""
+    if isinstance(names, str) and names:
+        return (cast(T, names),)
+    return tuple(names)

@@ -26,11 +26,12 @@ from everstep.settings.checks import (
     check_flag,
     check_job_id,
     check_name,
+    one_or_several,
 )
 from everstep.settings.hosts import LIGHTHOUSE_PORT, is_loopback, lighthouse_url
 from everstep.settings.nccl_variables import NCCL_VARIABLES, missing_nccl_defaults
 from everstep.settings.networks import NETWORK_VARIABLES
-from everstep.settings.receiver import Receiver
+from everstep.settings.receiver import Receiver, receiver
 from everstep.settings.tokens import check_token, read_token_file, token_in
 from everstep.settings.worker_environment import Grouping, grouping
 
@@ -231,6 +232,10 @@ class LighthouseSettings:
         if not spelling.unquoted(self.bind):
             raise ConfigError("bind is empty: give an address, such as 127.0.0.1 or 0.0.0.0")
         object.__setattr__(self, "bind", addresses.HOST.parse(self.bind, "bind"))
+        object.__setattr__(self, "jobs", one_or_several(self.jobs))
+        notify: object = self.notify
+        if isinstance(notify, str):
+            object.__setattr__(self, "notify", receiver(notify, "notify", os.environ))
         for name in ("state_dir", "tls_cert", "tls_key"):
             if getattr(self, name) is not None:
                 object.__setattr__(self, name, path_of(getattr(self, name)))

@@ -9,7 +9,7 @@ import socket
 from urllib.parse import urlsplit
 
 from everstep.errors import ConfigError
-from everstep.settings import addresses, spelling
+from everstep.settings import addresses, placeholders, spelling
 
 LIGHTHOUSE_PORT = 29520
 
@@ -21,12 +21,16 @@ def lighthouse_url(address: str, name: str = "lighthouse") -> str:
     begins with `name`.
     """
     try:
-        return ",".join(addresses.lighthouse_urls(str(address), LIGHTHOUSE_PORT))
+        urls = addresses.lighthouse_urls(str(address), LIGHTHOUSE_PORT)
     except ValueError as error:
         is_explained = isinstance(error, spelling.ValueErrorWithHint)
         advice = error if is_explained else "give host:port or http://host:port"
         shown = addresses.without_secrets(str(address))
+        if placeholder := placeholders.first_in(shown):
+            advice = spelling.not_replaced(placeholder)
         raise ConfigError(f"{name}={shown!r} is no address of a lighthouse; {advice}") from None
+    addresses.warn_of_missing_ports(str(address), LIGHTHOUSE_PORT, name)
+    return ",".join(urls)
 
 
 def first_address(urls: str) -> tuple[str, int]:

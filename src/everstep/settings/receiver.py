@@ -5,19 +5,21 @@ The text is a secret, since whoever has a webhook's URL can post there. No messa
 
 import dataclasses
 import hashlib
+import logging
 import re
+from collections.abc import Mapping
 from urllib.parse import urlsplit
 
 from everstep.errors import ConfigError
-from everstep.settings import spelling
+from everstep.settings import placeholders, shell_commands, spelling
 
 VARIABLE = "EVERSTEP_NOTIFY"
 HIDDEN = "(secret)"
 _SCHEME = re.compile(r"([a-zA-Z][a-zA-Z0-9+.-]*)://")
 _URL_WITHOUT_SCHEME = re.compile(r"[\w-]+(\.[\w-]+)+(:\d+)?/\S*|[\w.-]+:\d+(/\S*)?")
 _MAIL_ADDRESS = re.compile(r"(mailto:)?[\w.+-]+@[\w.-]+")
-# This maps each pair of typographic quotes to the straight pair that a shell understands.
-_STRAIGHT_QUOTES = {"\u201c\u201d": '""', "\u2018\u2019": "''"}
+
+log = logging.getLogger("everstep")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -33,50 +35,59 @@ class Receiver:
         return hashlib.sha256((self.url or self.command).encode(errors="replace")).hexdigest()[:16]
 
 
-def receiver(text: str, where: str = "--notify") -> Receiver | None:
-    """Parse the text. Return None if it is empty or "off", and raise ConfigError if invalid."""
-    target = spelling.unquoted(text)
-    if target.lower() in ("", spelling.OFF, "none", "null"):
+def receiver(
+    text: str, where: str = "--notify", environ: Mapping[str, str] | None = None
+) -> Receiver | None:
+    """Parse the text. Return None if it names no receiver, and raise ConfigError if it is invalid.
+
+    The variables of `environ` are replaced in a URL. A command leaves that to its shell.
+    """
+    target = spelling.unquoted(placeholders.expanded(text, environ or {}))
+    if target.lower() in (*shell_commands.WORDS_FOR_OFF, *shell_commands.WORDS_FOR_UNSET):
         return None
-    scheme = _SCHEME.match(target)
+    if target.lower() in shell_commands.WORDS_FOR_ON:
+        log.warning(
+            "%s is %s, which tells nobody: give a webhook's URL or a command", where, target
+        )
+        return None
+    # Chat and mail programs put a URL into angle brackets.
+    url = target[1:-1] if target.startswith("<") and target.endswith(">") else target
+    scheme = _SCHEME.match(url)
     if scheme is not None:
-        _check_url(target, scheme[1].lower(), where)
-        return Receiver(url=target)
-    if _URL_WITHOUT_SCHEME.fullmatch(target):
+        _check_url(url, scheme[1].lower(), where)
+        if placeholders.VARIABLE.search(url):
+            log.warning("%s has a variable that is not set, so the URL keeps its letters", where)
+        if re.search(r"[,;]https?://", url):
+            log.warning("%s is taken as one URL: for several receivers, give a command", where)
+        return Receiver(url=url)
+    # A variable may hold a program's path that looks like one of the next two.
+    written = spelling.unquoted(text)
+    if _URL_WITHOUT_SCHEME.fullmatch(written):
         raise ConfigError(
             f"{where} looks like a URL without its scheme: begin it with https://, or with ./ if "
             "it is the path of a program"
         )
-    if _MAIL_ADDRESS.fullmatch(target):
+    if _MAIL_ADDRESS.fullmatch(written):
         raise ConfigError(
             f"{where} is a mail address: give a command that sends the mail, such as "
             "'mail -s everstep ADDRESS'"
         )
-    return Receiver(command=_command(text))
+    command = shell_commands.command(text)
+    _warn_unless_runnable(placeholders.expanded(command, environ or {}), where)
+    return Receiver(command=command)
 
 
-def _command(text: str) -> str:
-    """Return the shell command, without the quotes that an env file may have left around it.
-
-    Quotes that the shell may need stay:
-
-        "mail -s job me"          loses its quotes
-        "/opt/my tools/notify"    keeps them, since its first word is a path
-        "notify" "my job"         keeps them, since they are not one pair
-
-    If the text begins and ends with typographic quotes, those count as straight ones.
-    """
-    trimmed = spelling.trimmed(text)
-    ends = trimmed[0] + trimmed[-1]
-    if ends in _STRAIGHT_QUOTES:
-        trimmed = trimmed.translate(str.maketrans(ends, _STRAIGHT_QUOTES[ends]))
-    unquoted = spelling.unquoted(trimmed)
-    if unquoted == trimmed:
-        return trimmed
-    quote = trimmed[0]
-    has_one_pair_of_quotes = trimmed.count(quote) == 2
-    begins_with_path = "/" in unquoted.partition(" ")[0]
-    return unquoted if has_one_pair_of_quotes and not begins_with_path else trimmed
+def _warn_unless_runnable(command: str, where: str) -> None:
+    placeholder = placeholders.first_in(command)
+    # The shell itself fills in a command such as $(which mail).
+    is_for_shell = re.match(r"`|\$\([a-z]", command) is not None
+    if placeholder and command.startswith(placeholder) and not is_for_shell:
+        log.warning("%s begins with a variable that is not set, so nobody may be told", where)
+    elif shell_commands.lacks_program(command):
+        log.warning(
+            "%s is neither an https:// URL nor a program on this machine, so nobody may be told",
+            where,
+        )
 
 
 def _check_url(url: str, scheme: str, where: str) -> None:

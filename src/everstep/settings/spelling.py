@@ -15,9 +15,10 @@ import math
 import os
 import re
 from collections.abc import Callable, Mapping
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from everstep.errors import ConfigError
+from everstep.settings import placeholders
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -61,15 +62,26 @@ class Kind(Generic[T_co]):
 
     `expected` completes the sentence "it must be ...". The functions raise ValueError for what they
     cannot read. A kind without `read_list` or `read_table` takes no list or table from a file.
+
+    Some kinds accept almost any text. `doubt` looks at the parsed value, and returns a warning if
+    the user has probably meant something else. Such a value still counts, since jobs may rely on
+    it.
     """
 
     expected: str
     read: Callable[[str], T_co]
     read_list: Callable[[tuple[str, ...]], T_co] | None = None
     read_table: Callable[[Mapping[str, str]], T_co] | None = None
+    doubt: Callable[[Any], str] | None = None
 
     def parse(self, written: Written, where: str) -> T_co:
         """Parse the value, or raise ConfigError. `where` names its source in the message."""
+        value = self._read_any(written, where)
+        if self.doubt is not None and (warning := self.doubt(value)):
+            log.warning("%s: %s", where, warning)
+        return value
+
+    def _read_any(self, written: Written, where: str) -> T_co:
         try:
             if isinstance(written, str):
                 return self.read(written)
@@ -81,6 +93,8 @@ class Kind(Generic[T_co]):
             advice = ""
         except ValueError as error:
             advice = f"; {error}" if isinstance(error, ValueErrorWithHint) else ""
+        if placeholder := placeholders.first_in(str(written)):
+            advice = f"; {not_replaced(placeholder)}"
         raise ConfigError(f"{where}={written!r:.{SHOWN_CHARS_MAX}} must be {self.expected}{advice}")
 
 
@@ -163,6 +177,42 @@ def choice(*choices: str) -> Kind[str]:
         return by_key[key(text)]
 
     return Kind(f"one of {', '.join(choices)}", read)
+
+
+# ---- text that was probably meant otherwise
+
+
+def not_replaced(placeholder: str) -> str:
+    """Return the advice for a placeholder that is left in a value."""
+    return f"nothing has replaced {placeholder}: write its value, or check that it is set"
+
+
+def _doubt_about_name(text: str) -> str:
+    if placeholder := placeholders.first_in(text):
+        return (
+            f"{placeholder} is not replaced in a name, so the name is {text!r}. Give it on the "
+            "command line, where your shell replaces variables"
+        )
+    return _doubt_about_comment(text)
+
+
+def doubt_about_path(text: str) -> str:
+    """Return a warning if this local path looks like a variable, a URL or a switch, or else ""."""
+    taken = f"{text!r} is taken as the name of a local file or folder"
+    if placeholder := placeholders.first_in(text):
+        if os.path.lexists(text):
+            return f"{taken}, which exists. If {placeholder} is a variable, write its value"
+        return f"{taken}, since {not_replaced(placeholder)}"
+    if scheme := re.match(r"\w{2,}:/", text):
+        return f"what begins with {scheme[0]} is taken as a local path here, and not as a URL"
+    if text.lower() in (*FLAG_WORDS, "none", "null"):
+        return f"{taken}. Give a path, or leave it out"
+    return _doubt_about_comment(text)
+
+
+def _doubt_about_comment(text: str) -> str:
+    # Docker's --env-file keeps a comment that follows a value.
+    return f"the comment in {text!r} is part of the value" if " # " in text else ""
 
 
 # ---- numbers
@@ -284,10 +334,10 @@ def listed(expected: str, read: Callable[[str], T]) -> Kind[T]:
 # The first four kinds differ in what they change. VERBATIM changes nothing. NAME strips blanks,
 # BARE also strips quotes, and WORD also turns the text into lower case.
 VERBATIM = Kind("one text", str)
-NAME = Kind("one text", name)
+NAME = Kind("one text", name, doubt=_doubt_about_name)
 BARE = Kind("one text", unquoted)
 WORD = Kind("one word", word)
-PATH = Kind("a path", path)
+PATH = Kind("a path", path, doubt=doubt_about_path)
 FLAG = Kind("1 or 0", flag)
 COUNT = Kind("a whole number, 0 or more", count)
 NUMBER = Kind("a number, 0 or more", number)

@@ -29,6 +29,7 @@ from everstep.engine.state.live_state import Checkpoints, Election, Reading
 from everstep.errors import ConfigError
 from everstep.monitor import saves
 from everstep.settings.checks import check_count
+from everstep.settings.spelling import doubt_about_path
 from everstep.train.checkpoints import doubts, files, resuming
 from everstep.train.checkpoints.agent_reports import report_last_save
 from everstep.train.checkpoints.background import BackgroundSave
@@ -119,6 +120,8 @@ class Checkpointer(Checkpoints):
         if retry_s != 0:
             _check_duration("retry_s", retry_s, TIMEOUT_MAX_S)
         self._engine = engine
+        if "://" not in str(folder) and (doubt := doubt_about_path(str(folder))):
+            log.warning("the Checkpointer's folder: %s", doubt)
         self._storage = Storage(folder, retry_s)
         every_s = None if every_minutes is None else 60 * every_minutes
         self._schedule = Schedule(every_steps=every_steps, every_s=every_s, keep_every=keep_every)

@@ -15,6 +15,7 @@ The *loop's epoch* is the one that the script is in, and its loop over batches e
 
 import collections
 import logging
+import re
 from collections.abc import Generator, Iterator, Sized
 from typing import Any
 
@@ -117,6 +118,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             check_count("global_batch_size", global_batch_size, 1, 1 << 40)
         if len(dataset) == 0:
             raise ConfigError("the dataset is empty")
+        # A long text may really be the dataset of a model of characters.
+        if isinstance(dataset, str) and re.fullmatch(r"\S{1,255}", dataset):
+            log.warning("the dataset is one word, so each letter is a sample: give a Dataset")
         if shard is not None:
             if len(shard) != 2:
                 raise ConfigError(f"shard={shard!r} must be a pair, such as (0, 2)")

@@ -9,6 +9,7 @@ data/__init__.py explains slots, paths and batch sets.
 
 import collections
 import functools
+import logging
 import operator
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Generic, TypeVar
@@ -30,6 +31,8 @@ from everstep.train.data.skipped import SkippedBatch
 from everstep.train.manager import Manager, engine_of
 
 Shard = TypeVar("Shard")
+
+log = logging.getLogger("everstep")
 
 
 class ShardedLoader(Generic[Shard]):
@@ -76,8 +79,7 @@ class ShardedLoader(Generic[Shard]):
         name: str | None = None,
     ) -> None:
         engine = engine_of(manager, "ShardedLoader")
-        if not len(shards):
-            raise ConfigError("the list of shards is empty")
+        _check_shards(shards)
         if not callable(open_shard):
             raise ConfigError(
                 f"open_shard must be a function of a shard, not a {type(open_shard).__name__}"
@@ -466,3 +468,21 @@ class ShardedLoader(Generic[Shard]):
         self._path = None
         self._reduced = [0, 0]
         self._unreduced_batches = 0
+
+
+def _check_shards(shards: Any) -> None:
+    """Raise ConfigError unless the shards are a sequence, and not a path or a pattern."""
+    remedy = (
+        'give a list, such as sorted(glob.glob("data-*.tar")) or '
+        '[f"data-{n:03}.tar" for n in range(100)]'
+    )
+    if not hasattr(shards, "__len__") or not hasattr(shards, "__getitem__"):
+        raise ConfigError(f"shards is a {type(shards).__name__}: {remedy}")
+    if not len(shards):
+        raise ConfigError("the list of shards is empty")
+    if isinstance(shards, str):
+        mistake = f"shards is one text, so each of its letters is a shard: {remedy}"
+        # A script may really call its shards "abc".
+        if any(sign in shards for sign in "./*{,"):
+            raise ConfigError(mistake)
+        log.warning(mistake)

@@ -154,7 +154,7 @@ def test_what_would_be_misread_is_refused(tmp_path: Path, text: str, advice: str
 
 @pytest.mark.parametrize(
     ("written", "command"),
-    [("OFF", "off"), ('"off"', "off"), ("null", ""), ("false", "false"), ("'a b' 'c'",) * 2],
+    [("OFF", "off"), ('"off"', "off"), ("null", ""), ("false", "off"), ("'a b' 'c'",) * 2],
 )
 def test_a_health_check_is_a_command_unless_it_is_switched_off(written: str, command: str) -> None:
     assert values("x.py", {"EVERSTEP_HEALTH_CHECK": written}).health_check == command

@@ -73,6 +73,29 @@ def test_a_receiver_that_is_away_for_a_moment_gets_it_again():
     assert len(hook.posts) == 2
 
 
+def test_the_last_notification_waits_as_long_as_the_receiver_asks():
+    with webhook(429) as hook:
+        hook.retry_after = "2"
+        send(Receiver(url=hook.url))
+    refused_at, accepted_at = hook.times
+    assert accepted_at >= refused_at + 2
+
+
+@pytest.mark.parametrize("retry_after", ["3600", "Fri, 01 Jan 2100 00:00:00 GMT"])
+def test_a_pause_beyond_the_exit_is_not_waited_for(retry_after, caplog):
+    with webhook(429) as hook:
+        hook.retry_after = retry_after
+        send(Receiver(url=hook.url))
+    assert len(hook.posts) == 1
+    assert "answers HTTP 429" in caplog.text
+
+
+def test_a_password_in_the_message_of_an_exception_is_not_sent():
+    with webhook() as hook:
+        deliver(Receiver(url=hook.url), Notification(ALARM, f"OSError: db://me:{SECRET}@host"))
+    assert "OSError: db://me:SECRET@host" in hook.posts[0]["text"]
+
+
 @pytest.mark.parametrize("status", [302, 404])
 def test_a_refusal_is_logged_without_the_url_and_no_redirect_is_followed(status, caplog):
     with webhook(status) as hook:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from everstep.compat.releases import say_outdated
 from everstep.errors import ConfigError
 from everstep.launcher.config import option_kinds
-from everstep.launcher.config.option_declaration import Option, RawOption
+from everstep.launcher.config.option_declaration import Option, RawOption, Unquoted
 from everstep.settings import spelling
 
 NO_TEMPLATE = Option(
@@ -84,4 +84,4 @@ def _as_text(value: object) -> object:
         return [_as_text(item) for item in value]
     if isinstance(value, datetime.date | datetime.time):
         return value.isoformat()
-    return str(value).lower() if isinstance(value, bool) else str(value)
+    return Unquoted(str(value).lower()) if isinstance(value, bool) else str(value)

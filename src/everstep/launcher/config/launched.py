@@ -1,7 +1,6 @@
 """Describes how a group was started, so that the lighthouse can show a command to restart it."""
 
 import os
-import re
 import time
 from collections.abc import Mapping
 
@@ -13,6 +12,7 @@ from everstep.launcher.config.option_kinds import FILTERS, SETTINGS
 from everstep.launcher.config.option_table import LIGHTHOUSE_LIMITS, OPTIONS
 from everstep.launcher.config.options import ParsedOptions
 from everstep.launcher.config.settings import JobSettings
+from everstep.settings.redaction import redacted_words
 
 # These options say where a node meets the others, and which groups it runs. The command that starts
 # only one of the node's groups does not copy them (`_for_one_group`).
@@ -31,11 +31,6 @@ _PLACEMENT_OPTIONS = (
     "replica_group_id",
     "nproc_per_node",
     "config",
-)
-# If the name of a script's option matches this, its value is hidden.
-_SECRET_NAME = re.compile(
-    r"-*((.*[-_.])?((hf|hub|auth|access|api)[-_]token|secret|password|(api|secret)[-_]?key)|token)",
-    re.IGNORECASE,
 )
 _STARTED_AT = time.time()
 
@@ -74,17 +69,7 @@ def _limits(settings: JobSettings) -> tuple[tuple[str, float], ...]:
 
 def script_line(settings: JobSettings) -> str:
     """Return the script and its arguments, with SECRET in place of values that look secret."""
-    words = [settings.options.script]
-    for argument in settings.options.script_args:
-        name, equals, _ = argument.partition("=")
-        previous = words[-1]
-        if previous.startswith("-") and _SECRET_NAME.fullmatch(previous):
-            words.append("SECRET")
-        elif equals and _SECRET_NAME.fullmatch(name):
-            words.append(f"{name}=SECRET")
-        else:
-            words.append(argument)
-    return shell_command(*words)
+    return shell_command(*redacted_words([settings.options.script, *settings.options.script_args]))
 
 
 def _for_one_group(settings: JobSettings, group: str) -> Advice:
@@ -135,7 +120,7 @@ def _given_options(settings: JobSettings, without: tuple[str, ...]) -> list[str]
             words.append(f"{option.flag}={text}")
         else:
             words += [option.flag, text]
-    return words
+    return redacted_words(words)
 
 
 def _as_text(options: ParsedOptions, option: Option) -> str | None:

@@ -121,6 +121,15 @@ def switch(purpose: str) -> bool:
     return option(FLAG, purpose, default="0")
 
 
+class Unquoted(str):
+    """A value that has no quotes in the file.
+
+    All values are read as text. This type tells YAML's null, a bare `null`, from the text "null".
+    """
+
+    __slots__ = ()
+
+
 class RawOption(NamedTuple):
     """A value as it was written. Its origin is COMMAND_LINE, or names a variable or a file."""
 

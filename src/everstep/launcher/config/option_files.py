@@ -11,6 +11,7 @@ from typing import Any
 from everstep.errors import ConfigError
 from everstep.launcher.config import option_kinds
 from everstep.launcher.config.former_options import FORMER_OPTIONS, toml_table
+from everstep.launcher.config.option_declaration import Unquoted
 from everstep.launcher.config.option_table import BY_NAME, SCRIPT, SCRIPT_ARGS
 from everstep.settings import spelling
 from everstep.settings.rendezvous_conf import check_key
@@ -27,11 +28,8 @@ NULL_WORDS = ("null", "Null", "NULL", "~")
 log = logging.getLogger("everstep.launcher")
 
 
-class Unquoted(str):
-    """A value that has no quotes in the file.
-
-    All values are read as text. This type tells YAML's null, a bare `null`, from the text "null".
-    """
+class LoneKey(str):
+    """A key that stands alone within YAML's braces, without quotes and without a value."""
 
     __slots__ = ()
 
@@ -125,24 +123,29 @@ def _table_values(
     return found
 
 
-def _one_value(name: str, value: object, where: str) -> Written | None:
-    """Return the file's value for the option `name`, or None if the file says that it is not set.
-
-    Raises ConfigError for a list or a table that the option cannot take.
-    """
+def kind_of(name: str) -> spelling.Kind[object]:
+    """Return the kind of a key that a config file may have."""
     other_kinds: dict[str, spelling.Kind[object]] = {
         SCRIPT: spelling.PATH,
         SCRIPT_ARGS: option_kinds.SCRIPT_ARGUMENTS,
     }
     other_kinds |= {option.name: option.kind for option in FORMER_OPTIONS}
-    kind = BY_NAME[name].kind if name in BY_NAME else other_kinds[name]
+    return BY_NAME[name].kind if name in BY_NAME else other_kinds[name]
+
+
+def _one_value(name: str, value: object, where: str) -> Written | None:
+    """Return the file's value for the option `name`, or None if the file says that it is not set.
+
+    Raises ConfigError for a list or a table that the option cannot take.
+    """
+    kind = kind_of(name)
     if _is_null(value):
         # For a time limit, null means "no limit" and not "unset", as in NVIDIA's launcher.
         return "null" if kind is spelling.LIMIT else None
     if kind is option_kinds.HEALTH_CHECK and isinstance(value, Unquoted):
         # YAML 1.1 takes `off` for a boolean, so a program that rewrites the file makes it `false`.
         # That must not be run as the shell command `false`, which would exclude every node.
-        return OFF if value.lower() == "false" else str(value)
+        return OFF if value == option_kinds.ALWAYS_FAILS else str(value)
     if isinstance(value, str):
         return str(value)
     if isinstance(value, list) and kind.read_list is not None and _are_texts(value):
@@ -152,6 +155,8 @@ def _one_value(name: str, value: object, where: str) -> Written | None:
     if name in BY_NAME and not BY_NAME[name].has_effect:
         # This option is accepted but ignored, so a placeholder can stand for its value.
         return "(a list or table)"
+    if name in BY_NAME and BY_NAME[name].is_secret:
+        raise ConfigError(f"{where} must be one text, not a list or a table")
     shape = "list" if isinstance(value, list) else "table"
     if _are_texts(value.values() if isinstance(value, dict) else value):
         raise ConfigError(f"{where} is {value!r}; give {kind.expected}")
@@ -166,6 +171,11 @@ def _entries_as_text(table: Mapping[str, str], has_limits: bool, where: str) -> 
     """
     found = {}
     for key, value in table.items():
+        # Without a blank after the colon, YAML reads {step:10} as the key `step:10` with no value.
+        pair = re.fullmatch(r"([^:=]+)[:=]([^:=]+)", key)
+        if pair and isinstance(key, LoneKey):
+            key = pair[1].strip()
+            value = Unquoted(pair[2].strip())
         # This catches a decimal comma: YAML reads {step: 1,5} as the two keys `step` and `5`.
         if key[:1].isdecimal() and not value:
             raise ConfigError(f"{where}: {key} has no value; write a fraction as 1.5, not as 1,5")
@@ -217,7 +227,13 @@ def _parse_yaml(text: str, where: str) -> object:
                 if key in seen:
                     log.warning("%s has %s twice; the last one counts", where, key)
                 seen.add(key)
-            return super().construct_mapping(node, deep)
+            table = super().construct_mapping(node, deep)
+            if not node.flow_style:
+                return table
+            return {
+                LoneKey(key) if isinstance(key, Unquoted) and value == "" else key: value
+                for key, value in table.items()
+            }
 
     text = PASTED_SYNTAX.sub(lambda blanks: blanks[0].replace(NO_BREAK_SPACE, " "), text)
     try:
@@ -228,7 +244,11 @@ def _parse_yaml(text: str, where: str) -> object:
             # without the blanks at the ends of lines.
             found = yaml.load(re.sub(r"[^\S\r\n]+(?=[\r\n]|\Z)", "", text), Loader=Loader)
     except (yaml.YAMLError, RecursionError, ValueError) as error:
-        reason = " ".join(str(error).replace('in "<unicode string>", ', "in ").split())
+        # PyYAML quotes the file in indented lines, which may have a part of a secret.
+        reason = re.sub(r":\n {4}.*\n +\^", "", str(error))
+        reason = " ".join(reason.replace('in "<unicode string>", ', "in ").split())
+        if re.search(r"[\[{][^\n\]}]*\$\{", text):
+            reason += "; within brackets or braces, put quotes around ${NAME}"
         if re.search(r"(?m)^ *\t", text):
             reason += "; indent with blanks, not with tabs"
         raise ConfigError(f"{where} is no YAML: {reason}") from error

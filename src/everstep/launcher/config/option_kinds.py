@@ -6,6 +6,7 @@ general Kinds such as COUNT and SECONDS.
 """
 
 import collections
+import itertools
 import logging
 import re
 import shlex
@@ -13,13 +14,16 @@ import signal
 from collections.abc import Mapping
 from typing import Final, Literal
 
-from everstep.settings import addresses, spelling
+from everstep.settings import addresses, shell_commands, spelling
 from everstep.settings.spelling import NO_BREAK_SPACE, OFF, Kind, ValueErrorWithHint
 
 AUTO: Final = "auto"
 NODES_MAX = 100_000
 # In a mask of streams, stdout is 1 and stderr is 2.
 STREAM_MASK_MAX = 3
+# `--health-check false` runs this program, to try an exclusion. In a variable, or without quotes in
+# a file, the word means "off".
+ALWAYS_FAILS = "false"
 
 # This matches a quoted text, a continued line, an escaped character or a comment, as in a shell.
 # YAML may have folded a continued line's break into a space, which gives `--lr 1 \ --epochs 2`. So
@@ -28,6 +32,7 @@ SHELL_PARTS = re.compile(
     r"""'[^']*'|"(?:\\.|[^"\\])*"|"""
     r"(?P<continued>\\\n|(?<= )\\ (?= *-))|\\.|(?P<comment>(?<!\S)#.*)"
 )
+OPTION_NAME = r"--?[A-Za-z][\w.-]*"
 
 log = logging.getLogger("everstep.launcher")
 
@@ -93,6 +98,13 @@ def _settings(table: Mapping[str, str]) -> Mapping[str, str]:
     return {spelling.key(name): value for name, value in table.items()}
 
 
+def _doubt_about_settings(settings: Mapping[str, str]) -> str:
+    for name, value in settings.items():
+        if re.search(r"[\s;][\w-]+ *=", value):
+            return f"all of {value!r} is the value of {name}. Put commas between the settings"
+    return ""
+
+
 def _sections(text: str) -> Mapping[str, float | None]:
     """Parse NAME:LIMIT pairs, the time limits of the script's sections."""
     # Refuse an item like `load:1:30`. It may mean 90 s for "load", or 30 s for "load:1".
@@ -107,6 +119,20 @@ def _sections(text: str) -> Mapping[str, float | None]:
 
 def _limits_by_section(table: Mapping[str, str]) -> Mapping[str, float | None]:
     return {name.strip(): spelling.limit(limit) for name, limit in table.items()}
+
+
+def _doubt_about_sections(limits: Mapping[str, float | None]) -> str:
+    """Find a limit that has become part of a name. A section may have any name, even `load:1`."""
+    for name, limit in limits.items():
+        has_other_section = re.search(r"[:=]\s*(\d[\w.]*|null|none)[^\w.:]+\w", name, re.I)
+        has_own_limit = limit is None and re.search(r"[\s:=]\d", name)
+        has_stray_marks = re.search(r"^[-{\['\"]|[:=]$", name)
+        if has_other_section or has_own_limit or has_stray_marks:
+            return (
+                f"{name!r} is taken as the name of one section. Write limits as "
+                "NAME:SECONDS,NAME:SECONDS"
+            )
+    return ""
 
 
 def _optional_host(text: str) -> str:
@@ -128,19 +154,39 @@ def _folder_or_url(text: str) -> str:
 
 
 def _health_check(text: str) -> str:
-    """Parse `--health-check`: a command, which is returned unchanged, or a word in its place.
+    """Parse `--health-check`: a command, or a word in its place.
 
-    A word like "none" gives "": no command runs, but the agent still makes its own quick checks of
-    the machine (node_health.py). A word like "off" gives OFF, which turns those checks off too.
+    A word like "none" or "on" gives "": no command runs, but the agent still makes its own quick
+    checks of the machine (node_health.py). A word like "off" gives OFF, which turns those off too.
     """
-    cleaned = spelling.word(text)
-    if cleaned in (OFF, "no", "0", "disabled"):
+    if text == ALWAYS_FAILS:
+        return text
+    # An env file may leave a comment behind the word.
+    cleaned = spelling.word(text.partition(" #")[0] if "\n" not in text.strip() else text)
+    if cleaned in shell_commands.WORDS_FOR_OFF:
         return OFF
+    if cleaned in (*shell_commands.WORDS_FOR_ON, *shell_commands.WORDS_FOR_UNSET, "quick"):
+        return ""
+    if re.match(r"https?://", cleaned):
+        raise ValueErrorWithHint("to ask a URL, write `curl --fail URL`")
+    if re.fullmatch(r"[\d.]+ ?(s|m|min|h)?", cleaned):
+        raise ValueErrorWithHint("it has no interval: it runs at the start and after each failure")
     program = cleaned.partition(" ")[0]
     if NO_BREAK_SPACE in program:
         # The shell would find no such program, and the node would be left out of the job.
         raise ValueErrorWithHint("it has a no-break space; replace that with an ordinary space")
-    return "" if cleaned in ("", "null", "none") else text
+    # The shell needs the quotes of "$CHECK" if that path has a blank.
+    is_quoted_variable = re.fullmatch(r'"\$\S+"', text) is not None
+    return text if is_quoted_variable else shell_commands.command(text)
+
+
+def _doubt_about_health_check(command: str) -> str:
+    if command == ALWAYS_FAILS:
+        return "the program `false` excludes this node. To turn the checks off, write off"
+    # This is no refusal: a node that lacks the program may lack a mount, and should be excluded.
+    if command not in ("", OFF) and shell_commands.lacks_program(command):
+        return "its first word is no program on this machine. Give a command, on or off"
+    return ""
 
 
 def _split_at_commas(text: str) -> tuple[str, ...]:
@@ -171,6 +217,32 @@ def _script_arguments(text: str) -> tuple[str, ...]:
         ) from None
 
 
+def warn_of_script_arguments(arguments: tuple[str, ...], where: str, *, is_from_file: bool) -> None:
+    """Warn of arguments that a shell would have split or expanded. The script gets them unchanged.
+
+    The warnings leave the values out, which may be secret.
+    """
+    for previous, argument in itertools.pairwise(("", *arguments)):
+        # In `--compiler-flags "-O3 -g"`, somebody has typed the quotes on purpose.
+        is_quoted_value = not is_from_file and re.fullmatch(OPTION_NAME, previous)
+        joined = re.match(rf"({OPTION_NAME})(\s+\S|=\S*\s+--\w)", argument)
+        if joined and not is_quoted_value:
+            log.warning(
+                "%s: the script gets `%s ...` as one argument. Make each word an item of the list",
+                where,
+                joined[1],
+            )
+        # Names in lower case are left to the agent, as ${local_rank} is, or to Hydra.
+        variable = re.search(r"(?<!\$)\$[{(]?([A-Z][A-Z\d_]+)\b", argument)
+        if variable and is_from_file:
+            log.warning(
+                "%s: the script gets $%s as these letters. To have it replaced, give the script "
+                "and its arguments on the command line",
+                where,
+                variable[1],
+            )
+
+
 def _is_list_with_commas(text: str) -> bool:
     """Return whether commas separate the arguments, as in `--lr,3e-4`.
 
@@ -195,13 +267,23 @@ STREAMS = Kind(
 SIGNAL = Kind("a signal, such as SIGTERM", _signal)
 SIGNALS = spelling.listed("signals that can be handled: SIGTERM,SIGUSR1", _signals)
 SETTINGS = Kind(
-    "KEY=VALUE,KEY=VALUE", lambda text: _settings(spelling.pairs(text, "=")), read_table=_settings
+    "KEY=VALUE,KEY=VALUE",
+    lambda text: _settings(spelling.pairs(text, "=")),
+    read_table=_settings,
+    doubt=_doubt_about_settings,
 )
-SECTIONS = Kind("a list, name:seconds,name:null", _sections, read_table=_limits_by_section)
+SECTIONS = Kind(
+    "a list, name:seconds,name:null",
+    _sections,
+    read_table=_limits_by_section,
+    doubt=_doubt_about_sections,
+)
 LIGHTHOUSES = spelling.listed("HOST:PORT", spelling.unquoted)
 OPTIONAL_HOST = Kind(addresses.HOST.expected, _optional_host)
 FOLDER_OR_URL = Kind("a folder, or a URL such as s3://bucket/folder", _folder_or_url)
-HEALTH_CHECK = Kind("a command, or off", _health_check)
+HEALTH_CHECK = Kind("a command, or off", _health_check, doubt=_doubt_about_health_check)
+# Unlike other paths, the script may well be called `true`.
+SCRIPT_PATH = Kind(spelling.PATH.expected, spelling.path)
 FILTERS: Kind[tuple[str, ...]] = Kind("a list", _split_at_commas, read_list=tuple)
 SCRIPT_ARGUMENTS: Kind[tuple[str, ...]] = Kind(
     "a list, or words as in a shell", _script_arguments, read_list=tuple

@@ -8,15 +8,17 @@ needed.
 import enum
 import json
 import logging
+import re
 import sys
 from collections.abc import Mapping, Sequence
 
 from everstep.core.commands import shell_command
 from everstep.errors import ConfigError
-from everstep.launcher.config import command_line, option_files
+from everstep.launcher.config import command_line, option_files, option_kinds
+from everstep.launcher.config.file_variables import with_variables
 from everstep.launcher.config.former_options import FORMER_OPTIONS, with_current_names
 from everstep.launcher.config.option_declaration import Option, RawOption
-from everstep.launcher.config.option_kinds import AUTO, FILTERS, SCRIPT_ARGUMENTS, SETTINGS
+from everstep.launcher.config.option_kinds import AUTO, FILTERS, SCRIPT_ARGUMENTS
 from everstep.launcher.config.option_table import (
     BY_NAME,
     OPTIONS,
@@ -26,6 +28,7 @@ from everstep.launcher.config.option_table import (
     FtLauncherOptions,
     TorchrunOptions,
 )
+from everstep.launcher.config.understood import understood
 from everstep.settings import receiver, spelling
 from everstep.settings.spelling import Written
 from everstep.settings.worker_environment import without_job
@@ -51,7 +54,7 @@ class ParsedOptions(TorchrunOptions, EverstepOptions, FtLauncherOptions):
         script = given.get(SCRIPT, RawOption("", "default"))
         arguments = given.get(SCRIPT_ARGS, RawOption((), "default"))
         # The script is "" if none was given.
-        self.script = spelling.PATH.parse(script.value, f"{SCRIPT} ({script.origin})")
+        self.script = option_kinds.SCRIPT_PATH.parse(script.value, f"{SCRIPT} ({script.origin})")
         self.script_args = SCRIPT_ARGUMENTS.parse(
             arguments.value, f"{SCRIPT_ARGS} ({arguments.origin})"
         )
@@ -117,7 +120,7 @@ def read(
     in_files: dict[str, RawOption] = {}
     if "config" in in_line_or_environment:
         path = spelling.PATH.parse(in_line_or_environment["config"].value, "--config")
-        in_files = _with_origin(option_files.config_file(path), path)
+        in_files = _of_file(option_files.config_file(path), path, environ)
     # The file of `--ft-cfg-path` is read second, because the file of `--config` may give its path.
     # Where both files set an option, the second one wins.
     given = in_files | in_line_or_environment
@@ -125,9 +128,10 @@ def read(
         path = spelling.PATH.parse(given["ft_cfg_path"].value, "--ft-cfg-path")
         raw_flag = given.get("ignore_missing_fault_tol_cfg", RawOption("0", "default")).value
         may_lack_section = spelling.FLAG.parse(raw_flag, "--ignore-missing-fault-tol-cfg")
-        in_files |= _with_origin(option_files.ft_file(path, may_lack_section), path)
+        in_files |= _of_file(option_files.ft_file(path, may_lack_section), path, environ)
     options = ParsedOptions(with_current_names(in_files | in_line_or_environment))
     _check_that_nodes_can_meet(options, environ)
+    _check_script(options)
     return options
 
 
@@ -135,12 +139,37 @@ def _with_origin(written: Mapping[str, Written], origin: str) -> dict[str, RawOp
     return {name: RawOption(value, origin) for name, value in written.items()}
 
 
-def _in_environment(environ: Mapping[str, str]) -> dict[str, RawOption]:
+def _of_file(
+    written: Mapping[str, Written], path: str, environ: Mapping[str, str]
+) -> dict[str, RawOption]:
     return {
+        name: RawOption(with_variables(value, option_files.kind_of(name), environ), path)
+        for name, value in written.items()
+    }
+
+
+def _in_environment(environ: Mapping[str, str]) -> dict[str, RawOption]:
+    found = {
         option.name: RawOption(environ[option.variable], option.variable)
         for option in (*OPTIONS, *FORMER_OPTIONS)
         if option.variable and spelling.variable(environ, option.variable)
     }
+    check = found.get("health_check")
+    if check is not None and check.value == option_kinds.ALWAYS_FAILS:
+        found["health_check"] = check._replace(value=spelling.OFF)
+    return found
+
+
+def _check_script(options: ParsedOptions) -> None:
+    """Look for words that a list in YAML has joined, in a config file or in a pod's `args`."""
+    # argparse takes any word with a blank for the script.
+    if joined := re.match(r"(--[\w-]+)\s", options.script):
+        raise ConfigError(f"{joined[1]} and its value are one argument: write {joined[1]}=VALUE")
+    option_kinds.warn_of_script_arguments(
+        options.script_args,
+        f"{SCRIPT_ARGS} ({options.origin(SCRIPT_ARGS)})",
+        is_from_file=not options.is_on_command_line(SCRIPT_ARGS),
+    )
 
 
 def _check_that_nodes_can_meet(options: ParsedOptions, environ: Mapping[str, str]) -> None:
@@ -168,16 +197,23 @@ def show(arguments: Sequence[str], environ: Mapping[str, str]) -> None:
     options = read(arguments, without_job(environ), command_line.SHOW_COMMAND)
     # `--json` and `--origin` belong to this command alone, so `options` does not have them.
     switches = command_line.parse(arguments, command_line.SHOW_COMMAND)
+    notified = receiver.receiver(options.notify or "", options.named("notify"), environ)
     if "json" in switches:
         _show_as_json(options, with_origin="origin" in switches)
         return
     width = max(len(option.flag) for option in OPTIONS)
+    texts = {option.name: _as_text(options, option) for option in OPTIONS if not option.is_secret}
+    texts["notify"] = spelling.OFF if options.notify else ""
+    if notified is not None:
+        texts["notify"] = f"{receiver.HIDDEN} {'URL' if notified.url else 'command'}"
+    if options.health_check == "":
+        texts["health_check"] = "on"
+    if any(re.search(r"[\s:,]", name) for name in options.ft_rank_section_timeouts):
+        # Only quotes show where such a name ends.
+        texts["ft_rank_section_timeouts"] = json.dumps(options.ft_rank_section_timeouts)
     for option in OPTIONS:
-        written, origin = options.raw(option.name)
-        shown = _shown(getattr(options, option.name), written)
-        if option.is_secret and shown:
-            shown = receiver.HIDDEN
-        sys.stdout.write(f"{option.flag:{width}}  {shown}  ({origin})\n")
+        origin = options.origin(option.name)
+        sys.stdout.write(f"{option.flag:{width}}  {texts[option.name]}  ({origin})\n")
     script = shell_command(options.script, *options.script_args) if options.script else ""
     sys.stdout.write(f"{SCRIPT:{width}}  {script}\n")
 
@@ -208,24 +244,11 @@ def _as_json(options: ParsedOptions, option: Option) -> object:
         return value
     if option.kind in (spelling.ITEMS, FILTERS):
         return value
-    written = options.raw(option.name).value
-    if isinstance(written, Mapping):
-        sign = "=" if option.kind is SETTINGS else ":"
-        return ",".join(f"{key}{sign}{text}" for key, text in written.items())
-    return _shown(value, written)
+    return _as_text(options, option)
 
 
-def _shown(value: object, written: Written) -> str:
-    """Format a simple value as it was parsed, and any other as the user wrote it."""
-    if isinstance(value, bool):
-        return str(int(value))
-    if isinstance(value, float):
-        return f"{value:.12g}"
-    if type(value) in (str, int):
-        return str(value)
-    if isinstance(written, Mapping):
-        return "{" + ", ".join(f"{key}: {text}" for key, text in written.items()) + "}"
-    return spelling.unquoted(written) if isinstance(written, str) else ",".join(written)
+def _as_text(options: ParsedOptions, option: Option) -> str:
+    return understood(option.kind, getattr(options, option.name), options.raw(option.name).value)
 
 
 def apply_log_options(options: ParsedOptions) -> None:

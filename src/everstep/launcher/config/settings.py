@@ -215,7 +215,7 @@ def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
         shutdown_timeout_s=SHUTDOWN_TIMEOUT_S if shutdown_timeout_s is None else shutdown_timeout_s,
         is_shutdown_timeout_given=shutdown_timeout_s is not None,
         monitor=monitor_settings(options),
-        notify=receiver.receiver(options.notify or "", options.named("notify")),
+        notify=receiver.receiver(options.notify or "", options.named("notify"), machine.environ),
     )
 
 

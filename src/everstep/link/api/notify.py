@@ -7,9 +7,11 @@ Characters that a chat would read as a mention, a link or the end of that block 
 
 import base64
 import contextlib
+import email.utils
 import http.client
 import json
 import logging
+import math
 import os
 import queue
 import re
@@ -17,6 +19,7 @@ import signal
 import socket
 import subprocess
 import threading
+import time
 import urllib.error
 import urllib.request
 from collections.abc import Mapping
@@ -29,10 +32,15 @@ from everstep.core.status.alarms import Alarm
 from everstep.link.websocket.dial import LinkTarget, describe_error
 from everstep.settings.hosts import is_loopback
 from everstep.settings.receiver import Receiver
+from everstep.settings.redaction import redacted
 
 SEND_TIMEOUT_S = 20.0
 # A notification that has failed is sent again after these pauses.
 RETRY_PAUSES_S = (2.0, 30.0, 300.0)
+# These pauses apply instead when the process is about to exit. They fit into SEND_TIMEOUT_S.
+CLOSING_PAUSES_S = (1.0, 3.0, 6.0)
+# A receiver may ask for a longer pause, up to this. Later notifications wait meanwhile.
+RETRY_AFTER_MAX_S = 600.0
 # While this many notifications wait to be sent, further ones are dropped.
 QUEUED_MAX = 20
 # A body is shortened to this length, because Slack cuts long messages.
@@ -60,10 +68,12 @@ class Notification(NamedTuple):
 class NotDelivered(Exception):
     """A delivery has failed. The error message never shows the receiver's URL or command."""
 
-    def __init__(self, reason: str, *, is_retryable: bool) -> None:
+    def __init__(self, reason: str, *, is_retryable: bool, retry_after_s: float = 0.0) -> None:
         super().__init__(reason)
         # True if a retry may succeed, and would not deliver the notification twice.
         self.is_retryable = is_retryable
+        # The pause that the receiver has asked for.
+        self.retry_after_s = retry_after_s
 
 
 class Sender:
@@ -74,6 +84,8 @@ class Sender:
         # A None in the queue ends the thread.
         self._queue: queue.Queue[Notification | None] = queue.Queue()
         self._is_closing = threading.Event()
+        # No retry begins after this time on the monotonic clock.
+        self._closes_at = math.inf
         self._thread = threading.Thread(target=self._run, name="everstep-notify", daemon=True)
 
     def start(self) -> None:
@@ -88,6 +100,7 @@ class Sender:
 
     def end(self) -> None:
         """Have the thread end after the notifications that are left. This never blocks."""
+        self._closes_at = min(self._closes_at, time.monotonic() + SEND_TIMEOUT_S)
         self._is_closing.set()
         self._queue.put(None)
 
@@ -104,25 +117,37 @@ class Sender:
 
     def _deliver_with_retries(self, notification: Notification) -> None:
         title = notification.alarm.title
-        for retries_done, pause_s in enumerate((*RETRY_PAUSES_S, None)):
-            is_last_try = pause_s is None
-            # A Sender that is closing has time for only one retry.
-            may_retry = not is_last_try and (retries_done == 0 or not self._is_closing.is_set())
+        for retries_done in range(len(RETRY_PAUSES_S) + 1):
             try:
                 deliver(self._receiver, notification)
             except NotDelivered as error:
-                if error.is_retryable and may_retry:
-                    # The pause ends at once if the Sender is closing.
-                    self._is_closing.wait(pause_s)
+                if error.is_retryable and self._wait_for_retry(retries_done, error.retry_after_s):
                     continue
                 log.warning("not notified that %s: the receiver of --notify %s", title, error)
             else:
                 log.info("notified that %s", title)
             return
 
+    def _wait_for_retry(self, retries_done: int, retry_after_s: float) -> bool:
+        """Wait until the next try is due. Return False if no try or no time is left."""
+        if retries_done == len(RETRY_PAUSES_S):
+            return False
+        failed_at = time.monotonic()
+        if not self._is_closing.wait(max(RETRY_PAUSES_S[retries_done], retry_after_s)):
+            return True
+        due_at = failed_at + max(CLOSING_PAUSES_S[retries_done], retry_after_s)
+        # The last notification tells how the job has ended, so earlier ones leave it the time.
+        is_last = all(later is None for later in self._queue.queue.copy())
+        if due_at >= self._closes_at or (retries_done > 0 and not is_last):
+            return False
+        time.sleep(max(0.0, due_at - time.monotonic()))
+        return True
+
 
 def deliver(receiver: Receiver, notification: Notification) -> None:
     """Try once to deliver a notification. Raises NotDelivered if that fails."""
+    # The message of a script's exception may have a password too.
+    notification = notification._replace(body=redacted(notification.body))
     if receiver.url:
         _post(receiver.url, payload(receiver.url, notification))
     else:
@@ -216,7 +241,11 @@ def _post(url: str, content: dict[str, Any]) -> None:
     except urllib.error.HTTPError as error:
         error.close()
         is_temporary = error.code >= 500 or error.code == http.client.TOO_MANY_REQUESTS
-        raise NotDelivered(f"answers HTTP {error.code}", is_retryable=is_temporary) from None
+        raise NotDelivered(
+            f"answers HTTP {error.code}",
+            is_retryable=is_temporary,
+            retry_after_s=_retry_after_s(error.headers.get("Retry-After", "")),
+        ) from None
     except urllib.error.URLError as error:
         reason = (
             describe_error(error.reason) if isinstance(error.reason, OSError) else "no connection"
@@ -227,6 +256,18 @@ def _post(url: str, content: dict[str, Any]) -> None:
         raise NotDelivered(
             f"gives no answer ({type(error).__name__})", is_retryable=False
         ) from None
+
+
+def _retry_after_s(header: str) -> float:
+    """Read the header Retry-After, which has seconds or a date. Anything else asks for no pause."""
+    try:
+        if re.fullmatch(r"[\d.\s]+", header):
+            seconds = float(header)
+        else:
+            seconds = email.utils.parsedate_to_datetime(header).timestamp() - time.time()
+    except (ValueError, OverflowError):
+        return 0.0
+    return min(max(0.0, seconds), RETRY_AFTER_MAX_S)
 
 
 # ---- a command

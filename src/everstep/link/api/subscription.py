@@ -35,6 +35,7 @@ from everstep.link.api.http_requests import check_that_a_lighthouse_answers, con
 from everstep.link.websocket.dial import CONNECT_TIMEOUT_S, LinkTarget, describe_error
 from everstep.net import fork_guard
 from everstep.net.tcp_options import set_tcp_options
+from everstep.settings.checks import one_or_several
 
 EVENTS_PATH = "/api/v1/events"
 # One line must hold the `resync` event of a very large job.
@@ -73,7 +74,7 @@ class Subscription:
         self._urls = collections.deque(target.urls)  # the first is tried next
         # If `follow` is False, the subscription ends instead of waiting for new events.
         self._follow = follow
-        self._kinds = frozenset(kinds) if kinds is not None else None
+        self._kinds = frozenset(one_or_several(kinds)) if kinds is not None else None
         self._cursor = after
         # A None in the queue marks the end of the subscription.
         self._queue: queue.Queue[JobEvent | None] = queue.Queue(QUEUE_MAX)

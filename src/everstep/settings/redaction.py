@@ -1,0 +1,58 @@
+"""Puts the word SECRET in place of passwords and tokens, in text that leaves this machine.
+
+A secret is recognized by its name, or by its place in a URL. Commands with hidden values are shown
+for people to paste, so harmless names such as `--eos-token` and `--text-key` must not match.
+"""
+
+import re
+from collections.abc import Iterable
+
+SECRET = "SECRET"
+
+_SERVICES = "hf|hub|huggingface|wandb|comet|neptune|mlflow|openai|aws|gh|github|gitlab|slack"
+_PURPOSES = "auth|access|api|secret|private|account|session|security|refresh|bearer|sas"
+_ENDING = (
+    rf"(?:(?:{_SERVICES}|{_PURPOSES})[-_.]?(?:token|key)"
+    r"|secret|password|passwd|passphrase|pwd|db[-_.]pass|webhook(?:[-_]url)?)"
+)
+_NAME = re.compile(rf"[-+]*(?:[\w.-]*{_ENDING}|token|pass)", re.IGNORECASE)
+# Each pattern's first group stays, and the rest of its match is the secret.
+_WITHIN_TEXT = tuple(
+    re.compile(pattern, re.IGNORECASE)
+    for pattern in (
+        # People leave `@` and `/` in a URL's password unescaped. `host:80/a@b` has no password.
+        r"(://[^\s:/\[]*:)(?!\d+/)(?:(?!://)\S)+(?=@)",
+        # A token may stand in the place of the user.
+        r"(https?://)[^\s:/@]+(?=(?::SECRET|:)?@)",
+        r"([?&#](?:key|sig|auth|[\w-]*(?:token|signature|credential))=)[^\s&,'\"`]+",
+        r"(hooks\.slack\.com/|discord(?:app)?\.com/api/webhooks/|\.webhook\.office\.com/)[^\s'\"`]+",
+        # These are for connection strings, commands within an argument, JSON and HTTP headers.
+        rf"((?:{_ENDING}|(?<![\w-])(?:--)?token)=['\"]?)[^\s&;'\"`]+",
+        rf"((?<![\w-])--(?:[\w.-]*{_ENDING}|token) +['\"]?)[^\s'\"`-][^\s'\"`]*",
+        rf"((?:{_ENDING}|['\"]token)['\"]: *['\"])[^'\"\n]+",
+        r"(authorization['\"]?[:=] *['\"]?\w+ |x-api-key: *)[^\s'\"`]+",
+    )
+)
+
+
+def redacted(text: str) -> str:
+    """Hide the secrets in any text, such as the message of a script's exception."""
+    for pattern in _WITHIN_TEXT:
+        text = pattern.sub(rf"\g<1>{SECRET}", text)
+    return text
+
+
+def redacted_words(words: Iterable[str]) -> list[str]:
+    """Hide the secrets among the words of a command line."""
+    shown = []
+    previous = ""
+    for word in words:
+        name, equals, _ = word.partition("=")
+        if previous.startswith("-") and _NAME.fullmatch(previous) and not word.startswith("--"):
+            shown.append(SECRET)
+        elif equals and _NAME.fullmatch(name):
+            shown.append(f"{name}={SECRET}")
+        else:
+            shown.append(redacted(word))
+        previous = word
+    return shown
