@@ -7,7 +7,6 @@ have without the death. Without `everstep run` the script trains alone, on the s
 """
 
 import argparse
-import logging
 import sysconfig
 from pathlib import Path
 
@@ -49,7 +48,7 @@ def main() -> None:
     parser.add_argument("--files", type=int, default=100, help="of Python's standard library")
     parser.add_argument("--lr", type=float, default=3e-3)
     args = parser.parse_args()
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
+    es.configure_logging()
 
     library = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
     files = [path for path in library if path.stat().st_size > CONTEXT][: args.files]

@@ -10,7 +10,7 @@ import argparse
 import atexit
 import functools
 import importlib.util
-import logging
+import sys
 
 import torch
 from torch import nn
@@ -113,7 +113,9 @@ def validate(manager: es.Manager, model: nn.Module, loader: DataLoader) -> float
 
 def main() -> None:
     args = parse_arguments()
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
+    # A log file gets a line for each checkpoint, too. On a terminal those would be too many.
+    if not sys.stderr.isatty():
+        es.configure_logging()
     training_set = make_dataset(8192, seed=1)
     validation_loader = DataLoader(make_dataset(1024, seed=2), batch_size=128)
     progress = Progress(args.steps if args.epochs is None else None)

@@ -103,6 +103,8 @@ def _load(home: str) -> ModuleType:
     was_enabled = gc.isenabled()
     gc.disable()
     try:
+        # This import gives Everstep's warnings their format.
+        importlib.import_module("everstep.logs")
         return importlib.import_module(home)
     finally:
         if was_enabled:

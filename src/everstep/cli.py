@@ -103,12 +103,18 @@ def main(arguments: list[str] | None = None) -> None:
 
 def _run(arguments: list[str]) -> int:
     """Carry out `everstep run` or `everstep config show`, and return the exit code."""
+    import logging
+
+    from everstep import logs
     from everstep.launcher.config import options
     from everstep.launcher.config.settings import settings_of
-    from everstep.logs import configure_logging
+    from everstep.launcher.workers.terminal import TerminalHandler
 
     # Reading the options may warn.
-    configure_logging("text")
+    if os.isatty(logs.STDERR_FD):
+        logs.log_to(TerminalHandler(logs.STDERR_FD))
+    else:
+        logs.configure_logging("text")
     if arguments[0] == "config":
         options.show(arguments[2:], os.environ)
         return 0
@@ -117,7 +123,11 @@ def _run(arguments: list[str]) -> int:
     # Importing the agent is slow, so it comes after parsing, where `--help` has already exited.
     from everstep.launcher import run
 
-    return run.run(settings)
+    try:
+        return run.run(settings)
+    except EverstepError as error:
+        logs.write_line(logging.ERROR, str(error))
+        return error.exit_code
 
 
 def _explain(arguments: list[str]) -> int:

@@ -1,25 +1,33 @@
 """Formats Everstep's log lines, as text or as one JSON object a line.
 
-A worker's lines name its job, its group and its step. The library logs to the logger `everstep`
-and to its children, such as `everstep.link`, and configures none of them. A script that has no
-logging set-up of its own can call `configure_logging`.
+A line of text has the time, the level and the message. A worker's lines name its group too. The
+library logs to the logger `everstep` and to its children, such as `everstep.link`, and configures
+none of them. So a script's own logging set-up decides what is shown, and how. Without one, warnings
+and announcements are shown in Everstep's format, and `configure_logging` shows more.
 """
 
+import contextlib
 import json
 import logging
+import os
 import sys
 from collections.abc import Callable
 from typing import Any, Literal
 
 from everstep.errors import ConfigError
+from everstep.settings.worker_environment import group_and_rank
 
 LogFormat = Literal["text", "json"]
 TEXT_FORMAT = "%(asctime)s %(levelname)s %(message)s"
+# On a terminal each line begins with this, which erases a progress bar and resets its colour. By it
+# the agent also tells these lines from a script's (launcher/workers/terminal.py).
+LINE_START = "\r\x1b[0m\x1b[K"
+STDERR_FD = 2
 
 
 # Before Python 3.11, LoggerAdapter is generic only in the type stubs.
 class JobLog(logging.LoggerAdapter):  # type: ignore[type-arg]
-    """Puts `[job group/rank - step n]` before every line, and keeps those values for JSON."""
+    """Puts `[group g, rank r, step n]` before every line, and keeps those values for JSON."""
 
     def __init__(
         self, logger: logging.Logger, get_context: Callable[[], tuple[str, str, int, int]]
@@ -31,22 +39,96 @@ class JobLog(logging.LoggerAdapter):  # type: ignore[type-arg]
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
         if not self.isEnabledFor(level):
             return
-        job_id, group, rank, step = self._get_context()
-        context = {"job_id": job_id, "replica_id": group, "group_rank": rank, "step": step}
-        extra = kwargs.get("extra") or {}
-        # `logging` turns these two keys into attributes of the record, which JsonFormatter reads:
-        # the fields for the JSON object, and the message without the prefix.
-        kwargs["extra"] = {
-            "everstep": context | extra.get("everstep", {}),
-            "everstep_text": str(msg),
-        }
-        prefix = f"[{job_id} {group}/{rank} - step {step}]"
+        prefix, kwargs["extra"] = self.describe(str(msg), kwargs.get("extra") or {})
         if args:
             # Only a message with arguments is a format, in which a name's % must be doubled.
             prefix = prefix.replace("%", "%%")
         # The record should name the caller's line, and not this one.
         kwargs["stacklevel"] = kwargs.get("stacklevel", 1) + 1
         self.logger.log(level, f"{prefix} {msg}", *args, **kwargs)
+
+    def describe(self, text: str, extra: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+        """Return the prefix of a message, and the `extra` of its record."""
+        job_id, group, rank, step = self._get_context()
+        context = {"job_id": job_id, "replica_id": group, "group_rank": rank, "step": step}
+        # `logging` turns these two keys into attributes of the record, which JsonFormatter reads:
+        # the fields for the JSON object, and the message without the prefix.
+        attributes = {"everstep": context | extra.get("everstep", {}), "everstep_text": text}
+        return f"[{_place(group, rank)}, step {step}]", attributes
+
+
+def _place(group: str, rank: int) -> str:
+    """Name a worker. Rank 0 speaks for its group."""
+    return f"group {group}, rank {rank}" if rank else f"group {group}"
+
+
+class TextFormatter(logging.Formatter):
+    """Writes a record with its time, its level and, in a worker of an agent, its group."""
+
+    def __init__(self) -> None:
+        super().__init__(TEXT_FORMAT)
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
+        group, rank = group_and_rank()
+        is_from_job_log = hasattr(record, "everstep_text")
+        place = f"[{_place(group, rank)}] " if group and not is_from_job_log else ""
+        return TEXT_FORMAT % (vars(record) | {"message": place + record.message})
+
+
+class _StderrFormatter(TextFormatter):
+    """Formats Everstep's records for stderr, and leaves those of other libraries bare."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        if str(record.name).partition(".")[0] != "everstep":
+            return logging.Formatter().format(record)
+        return for_stream(super().format(record), is_terminal=_is_stderr_a_terminal())
+
+
+def _is_stderr_a_terminal() -> bool:
+    # A script may have replaced `sys.stderr` with an object that copies it to a file.
+    return sys.stderr is sys.__stderr__ and os.isatty(STDERR_FD)
+
+
+def for_stream(text: str, *, is_terminal: bool) -> str:
+    """Return the text of a record such that it does not land behind a progress bar."""
+    return LINE_START + text.replace("\n", "\n" + LINE_START) if is_terminal else text
+
+
+def write_line(level: int, text: str, fd: int = STDERR_FD) -> None:
+    """Write a line in the log's format, however logging is set up.
+
+    This takes no lock, so a signal handler or a stuck process may call it.
+    """
+    record = logging.LogRecord("everstep", level, "", 0, text, None, None)
+    line = for_stream(TextFormatter().format(record), is_terminal=os.isatty(fd)) + "\n"
+    data = line.encode(errors="backslashreplace")
+    # The disk may be full, or the reader may have gone.
+    with contextlib.suppress(OSError):
+        while data:
+            data = data[os.write(fd, data) :]
+
+
+def announce(log: logging.Logger | JobLog, text: str, *values: object) -> None:
+    """Log good news that every user should see, such as the return of a group.
+
+    The level is INFO, but Python's default level, WARNING, does not hide the line. A level that the
+    script has given to the logger `everstep` does.
+    """
+    logger: logging.Logger = log.logger if isinstance(log, JobLog) else log
+    is_silenced = logging.getLogger("everstep").level > logging.INFO
+    if is_silenced or not logger.isEnabledFor(logging.WARNING):
+        return
+    if values:
+        text %= values
+    extra = None
+    if isinstance(log, JobLog):
+        prefix, extra = log.describe(text, {})
+        text = f"{prefix} {text}"
+    record = logger.makeRecord(logger.name, logging.INFO, __file__, 0, text, (), None, extra=extra)
+    if logger.hasHandlers():
+        logger.handle(record)
+    elif logging.lastResort is not None and logger.filter(record):
+        logging.lastResort.handle(record)
 
 
 class JsonFormatter(logging.Formatter):
@@ -82,9 +164,12 @@ def configure_logging(log_format: LogFormat = "text", level: int | str = logging
     if log_format not in ("text", "json"):
         raise ConfigError(f"log format {log_format!r} is unknown; use text or json")
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(
-        JsonFormatter() if log_format == "json" else logging.Formatter(TEXT_FORMAT)
-    )
+    handler.setFormatter(JsonFormatter() if log_format == "json" else _StderrFormatter())
+    log_to(handler, level)
+
+
+def log_to(handler: logging.Handler, level: int | str = logging.INFO) -> None:
+    """Send Everstep's records to this handler, in place of that of an earlier call."""
     handler.set_name("everstep")
     logger = logging.getLogger("everstep")
     for old in list(logger.handlers):
@@ -93,3 +178,9 @@ def configure_logging(log_format: LogFormat = "text", level: int | str = logging
     logger.addHandler(handler)
     logger.setLevel(level)
     logger.propagate = False
+
+
+# Python gives a record to `lastResort` if the script has set up no handler. A handler of our own
+# would not do, since scripts look at a logger's handlers to see whether it is set up.
+if logging.lastResort is not None and logging.lastResort.formatter is None:
+    logging.lastResort.setFormatter(_StderrFormatter())

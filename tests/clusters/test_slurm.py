@@ -93,7 +93,7 @@ def test_an_agent_that_is_killed_starts_again_on_its_node(slurm: Slurm) -> None:
     job.expect(EPOCH)
     (agent,) = slurm.processes("n2", "everstep run")
     os.kill(agent, signal.SIGKILL)
-    job.expect(r"^n2 .*recovered step=")
+    job.expect(r"^n2 .*copied the state")
     job.expect(EPOCH)
 
 
@@ -123,7 +123,7 @@ def test_a_spare_node_takes_the_place_of_one_whose_groups_lie_within_it(slurm: S
     job.expect(EPOCH, START_S)
     slurm.fail("n2")
     job.expect(r"^n[13] .* it goes to group [23]$")
-    job.expect(r"^n[13] .*recovered step=", START_S)
+    job.expect(r"^n[13] .*copied the state", START_S)
     job.expect(EPOCH)
 
 

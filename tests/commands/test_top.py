@@ -1,10 +1,6 @@
 """`everstep top` in a real terminal: tmux, in the sizes that people have."""
 
-import contextlib
-import shutil
-import subprocess
 import sys
-from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -12,32 +8,12 @@ import pytest
 from everstep.core.messages import Switch
 from tests.lighthouse.test_app import expect, lighthouse
 from tests.link.parties import Member
+from tests.support.tmux import tmux
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.extra
 
 START_S = 30.0
-
-Tmux = Callable[..., str]
-
-
-@contextlib.contextmanager
-def tmux(folder: Path) -> Iterator[Tmux]:
-    """A server of its own, which runs tmux's commands; it ends with the block."""
-    program = shutil.which("tmux")
-    assert program is not None, "this test needs a terminal: apt-get install tmux"
-
-    def run(*command: str) -> str:
-        common = [program, "-S", str(folder / "socket"), "-f", "/dev/null"]
-        return subprocess.run(
-            [*common, *command], check=True, capture_output=True, text=True, timeout=START_S
-        ).stdout
-
-    run("new-session", "-d", "-x", "80", "-y", "24", "env -u COLUMNS -u LINES sh")
-    try:
-        yield run
-    finally:
-        run("kill-server")
 
 
 def test_top_fits_into_the_terminal_follows_its_size_and_the_job_and_leaves_nothing_behind(

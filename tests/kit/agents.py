@@ -13,6 +13,7 @@ from everstep.core.restarts.restart_policy import BudgetPolicy
 from everstep.errors import ConfigError
 from everstep.launcher.config.settings import settings_of
 from everstep.launcher.run import run
+from everstep.logs import write_line
 from tests.support.processes import Spawned, Spawner
 
 ROOT = Path(__file__).parent.parent.parent
@@ -25,7 +26,7 @@ def main() -> int:
     try:
         code = run(settings, budget=BudgetPolicy(pause_s=0.001, pause_max_s=0.1))
     except ConfigError as error:
-        sys.stderr.write(f"everstep: {error}\n")
+        write_line(logging.ERROR, str(error))
         return 90
     assert "torch" not in sys.modules, "the agent has imported torch"
     return code

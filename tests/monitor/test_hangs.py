@@ -63,7 +63,7 @@ train()
     assert 0.6 <= agent.age_s(event) < LATE_S
     assert "in train" in event.stacks[0]
     log = (tmp_path / "log").read_text()
-    assert "everstep: rank 0 hangs at <string>:9: section 'outer' open for" in log
+    assert "WARNING rank 0 hangs at <string>:9: section 'outer' open for" in log
     assert "in train" in log
 
 
@@ -116,7 +116,7 @@ def test_a_hang_before_the_first_beat_is_counted_from_the_spawn(spawn: Spawner, 
     assert (event.clock.mechanism.value, event.clock.limit_s) == ("initial", initial_s)
     assert initial_s <= agent.age_s(event) < LATE_S
     assert ("in wait" in event.stacks[0]) is (place == "import")
-    assert ("no stacks" in event.report()) is (place == "silence")
+    assert ("no stacks" in "".join(event.report())) is (place == "silence")
 
 
 def test_a_c_call_that_holds_the_gil_shows_its_stack_and_is_ended(spawn: Spawner) -> None:

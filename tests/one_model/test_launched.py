@@ -182,7 +182,8 @@ def test_an_exception_before_the_first_step_is_shown_once(spawn, tmp_path):
     assert agent.wait() == ExitCode.DO_NOT_RESTART
     log, _, report = stderr_of(agent).partition("FAILED")
     assert log.count("Traceback") == 1
-    assert log.count("died (ValueError: no such data") == 1
+    restarts = [line for line in log.splitlines() if "; restart " in line]
+    assert sum("died (ValueError: no such data" in line for line in restarts) == 1
     assert "ValueError: no such data" in report.splitlines()[-1]
 
 

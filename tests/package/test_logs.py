@@ -3,6 +3,7 @@
 import io
 import json
 import logging
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -22,12 +23,12 @@ def stream() -> Iterator[tuple[JobLog, io.StringIO, logging.Handler]]:
     logger.removeHandler(handler)
 
 
-def test_a_line_begins_with_job_group_rank_and_step(
+def test_a_line_begins_with_group_rank_and_step(
     stream: tuple[JobLog, io.StringIO, logging.Handler],
 ) -> None:
     log, written, _ = stream
     log.info("granted quorum=%s", "1.2")
-    assert written.getvalue() == "[llama 3/1 - step 120] granted quorum=1.2\n"
+    assert written.getvalue() == "[group 3, rank 1, step 120] granted quorum=1.2\n"
 
 
 def test_as_json_the_same_are_fields(stream: tuple[JobLog, io.StringIO, logging.Handler]) -> None:
@@ -68,5 +69,35 @@ def test_a_percent_sign_in_a_name_is_logged_as_it_is(caplog: pytest.LogCaptureFi
     log = JobLog(logging.getLogger("names"), lambda: ("top 5%", "%s", 0, 1))
     log.warning("%d left", 3)
     log.warning("none left")
-    assert caplog.messages == [f"[top 5% %s/0 - step 1] {count} left" for count in (3, "none")]
+    assert caplog.messages == [f"[group %s, step 1] {count} left" for count in (3, "none")]
     assert caplog.records[0].pathname == __file__
+
+
+LOGS = """
+import logging
+from everstep.logs import announce, configure_logging
+log = logging.getLogger("everstep")
+assert not log.hasHandlers()
+{set_up}
+log.info("detail")
+announce(log, "news")
+log.warning("trouble")
+logging.getLogger("other").warning("theirs")
+"""
+
+
+@pytest.mark.parametrize(
+    ("set_up", "shown"),
+    [
+        ("", "TIME INFO news|TIME WARNING trouble|theirs"),
+        ("configure_logging()", "TIME INFO detail|TIME INFO news|TIME WARNING trouble|theirs"),
+        ("logging.basicConfig(format='> %(message)s')", "> news|> trouble|> theirs"),
+        ("log.setLevel('WARNING')", "TIME WARNING trouble|theirs"),
+        ("log.addHandler(logging.NullHandler())", "theirs"),
+    ],
+)
+def test_lines_have_time_and_level_unless_the_script_sets_up_its_own_logging(spawn, set_up, shown):
+    process = spawn(["-c", LOGS.format(set_up=set_up)])
+    assert process.wait() == 0
+    lines = re.sub(r"\S+ \S+,\d{3}", "TIME", process.stderr_path.read_text()).splitlines()
+    assert lines == shown.split("|")

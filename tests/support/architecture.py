@@ -13,13 +13,13 @@ from tests.support.source_tree import PACKAGE, Source
 FUNCTION_LINES_MAX = 85
 
 # Every shell may use these.
-SHELLS_ALL = frozenset({"core", "errors", "exit_codes", "net", "settings"})
+SHELLS_ALL = frozenset({"core", "errors", "exit_codes", "logs", "net", "settings"})
 # Which folders (and modules at the top) of the package may import which. None: anything.
 MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "core": frozenset({"core"}),
     "exit_codes": frozenset(),
     "errors": frozenset({"core", "exit_codes"}),
-    "logs": frozenset({"core", "errors"}),
+    "logs": frozenset({"core", "errors", "settings"}),
     "net": frozenset({"net"}),
     "settings": frozenset({"settings", "core", "errors"}),
     "link": SHELLS_ALL | {"link"},
@@ -30,8 +30,7 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "launcher": SHELLS_ALL | {"launcher", "lighthouse", "monitor", "link"},
     "commands": SHELLS_ALL | {"commands", "launcher", "link"},
     "inprocess": SHELLS_ALL | {"inprocess", "collectives", "monitor"},
-    "engine": SHELLS_ALL
-    | {"engine", "inprocess", "collectives", "recovery", "monitor", "link", "logs"},
+    "engine": SHELLS_ALL | {"engine", "inprocess", "collectives", "recovery", "monitor", "link"},
     "train": SHELLS_ALL | {"train", "engine", "collectives", "recovery", "monitor"},
     "integrations": SHELLS_ALL
     | {"integrations", "train", "engine", "inprocess", "monitor", "link"},

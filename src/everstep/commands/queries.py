@@ -40,6 +40,11 @@ JSON = option("--json", action="store_true", help="Print all details as JSON.")
         default="oldest",
         help="Start after this cursor. Default: `oldest`.",
     ),
+    option(
+        "--sentences",
+        action="store_true",
+        help="Print sentences also into a pipe or a file, in place of fields.",
+    ),
     JSON,
     *JOB_OPTIONS,
 )
@@ -48,14 +53,21 @@ def events(args: Namespace) -> None:
     import msgspec
 
     from everstep.link.api.subscription import Subscription
-    from everstep.link.subscribe import line
+    from everstep.link.subscribe import line, sentence_line
 
+    # Scripts read the fields from a pipe.
+    is_for_people = args.sentences or sys.stdout.isatty()
     with (
         contextlib.suppress(KeyboardInterrupt),
         Subscription(target_of(args), after=args.after, follow=args.follow) as subscription,
     ):
         for event in subscription:
-            print_line(msgspec.json.encode(event).decode() if args.json else line(event))
+            if args.json:
+                print_line(msgspec.json.encode(event).decode())
+            elif not is_for_people:
+                print_line(line(event))
+            elif text := sentence_line(event):
+                print_line(text)
 
 
 @command(JSON, *JOB_OPTIONS)

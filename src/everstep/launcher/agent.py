@@ -140,6 +140,7 @@ class Agent:
             max_restarts=settings.node.max_restarts,
             is_automatic=settings.has_automatic_restarts,
             no_progress_max=settings.options.ft_max_no_progress_cycles,
+            is_no_progress_max_given=settings.options.is_given("ft_max_no_progress_cycles"),
         )
         self._queue: queue.SimpleQueue[_Event] = queue.SimpleQueue()
         self._target = link_target(settings, lighthouse)
@@ -350,6 +351,7 @@ class Agent:
             self._queue.put(JobGoesOn())
         # If the failure ends the job, `ends_with` is the exit code for every node. Else it is 0.
         if incident.ends_with:
+            self._final_report.note_job_end(incident.text)
             for group in self._rendezvous:
                 self._queue.put(Closed.with_code(group, incident.ends_with, incident.text))
 
@@ -491,8 +493,8 @@ class Agent:
         is_unexpected_drain = code == CODE_DRAINED and not self.signals.was_signalled
         log.log(
             logging.INFO if is_unexpected_drain else logging.DEBUG,
-            "ended group=%r code=%d why=%r",
-            group,
+            "%s ended on this node, with exit code %d: %s",
+            f"group {group} has" if group else "the workers have",
             code,
             why,
         )
@@ -573,9 +575,6 @@ def link_target(settings: JobSettings, lighthouse: str) -> LinkTarget:
 
 
 def _log_report(report: Report) -> None:
-    """Log the state machine's report as "event: name value, name value", without empty values."""
-    fields = [
-        f"{name} {value}" for name, value in report.fields.items() if value not in ("", False)
-    ]
-    line = f"{report.event}: {', '.join(fields)}" if fields else report.event
-    log.log(logging.DEBUG if report.is_debug_only else logging.INFO, line)
+    level = logging.WARNING if report.is_warning else logging.INFO
+    who = f"group {report.group}: " if report.group else ""
+    log.log(logging.DEBUG if report.is_debug_only else level, "%s%s", who, report.text)

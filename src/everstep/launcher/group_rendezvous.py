@@ -127,7 +127,8 @@ class GroupRendezvous(NodeClient):
             self._send(self._machine.close(reason[:REASON_CHARS_MAX], exit_code))
         if not self.is_open:
             log.warning(
-                "rendezvous not closed group=%r: the lighthouse cannot be reached", self.group
+                "other nodes cannot be told that %s ended: the lighthouse cannot be reached",
+                f"group {self.group} has" if self.group else "the workers have",
             )
 
     def regroup(self) -> None:

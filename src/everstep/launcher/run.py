@@ -94,8 +94,8 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
             return code
         # A code of None means that the script has asked for replica groups.
         why = (
-            "this script trains copies of one model, so its workers start again with "
-            "--replica-groups auto"
+            "this script trains copies of one model, so its workers start again "
+            "(write --replica-groups auto to start only once)"
         )
         return _run_automatic_groups(settings, budget, lighthouse_url, access, notifier, why)
 

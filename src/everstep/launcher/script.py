@@ -380,6 +380,9 @@ def _show_with_traceback(
     if isinstance(error, SystemExit):
         return
     original_hook = getattr(sys, "excepthook", sys.__excepthook__)
+    # This imports modules. Within the hook, that would make Python forget that a KeyboardInterrupt
+    # must end the process by SIGINT.
+    is_repeated = was_shown_before(error)
 
     def hook(
         kind: type[BaseException], value: BaseException, _: types.TracebackType | None
@@ -388,13 +391,29 @@ def _show_with_traceback(
         value.__traceback__ = sys.last_traceback = script_traceback
         try:
             if line := line_for_lost_peer(value):
-                sys.stderr.write(line)
-            elif not was_shown_before(value):
+                _warn(line)
+            elif is_repeated:
+                # The script's own hook may do more than print.
+                with (
+                    open(os.devnull, "w", encoding="utf-8", errors="replace") as nowhere,
+                    contextlib.redirect_stderr(nowhere),
+                ):
+                    original_hook(kind, value, script_traceback)
+            else:
                 original_hook(kind, value, script_traceback)
         finally:
             _forget_file(vars(sys.modules["__main__"]))
 
     sys.excepthook = hook
+
+
+def _warn(text: str) -> None:
+    # These imports would slow down the start of every worker.
+    import logging
+
+    from everstep.logs import write_line
+
+    write_line(logging.WARNING, text)
 
 
 def set_title(command: list[str]) -> None:

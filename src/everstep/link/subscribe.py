@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from everstep.core.events import EventKind, JobEvent
+from everstep.core.status.event_sentences import is_trouble, sentence
 from everstep.core.status.explanation import one_line
 from everstep.errors import ConfigError
 from everstep.link import local_jobs
@@ -151,8 +152,18 @@ def _find_local_lighthouse(url: str | None, job_id: str | None) -> LocalLighthou
     return found[0] if found else None
 
 
+def sentence_line(event: JobEvent) -> str:
+    """Return an event as a line in the log's format, or "" if a later event will tell it."""
+    text = sentence(event)
+    if not text:
+        return ""
+    when = datetime.datetime.fromtimestamp(event.at).isoformat(" ", timespec="milliseconds")
+    level = "WARNING" if is_trouble(event) else "INFO"
+    return f"{when.replace('.', ',')} {level} {one_line(text)}"
+
+
 def line(event: JobEvent) -> str:
-    """Return an event as one line for people: its local time, its kind and its details."""
+    """Return an event as one line of fields: its local time, its kind and its details."""
     when = datetime.datetime.fromtimestamp(event.at).isoformat(" ", timespec="milliseconds")
     words = []
     for name, value in msgspec.to_builtins(event).items():

@@ -9,13 +9,14 @@ import contextlib
 import os
 import zlib
 
-from everstep.settings.worker_environment import agent_folder, show_once_steps_file
+from everstep.settings.worker_environment import agent_folder, show_once_scope, steps_path
 
 _WANTS_GROUPS = "wants-groups"
 _LAST_LINE = "last-line"
 _UNSAVED = "unsaved"
 _SAVED = "saved"
 _SHOWN_PREFIX = "shown-"
+_HISTORY_PREFIX = "history-"
 
 
 # ---- in a worker
@@ -47,31 +48,42 @@ def note_saved(step: int) -> None:
     _write(_SAVED, str(step))
 
 
+def note_history(digest: str) -> None:
+    """Record, for the workers of later starts, that this history is one of this job's."""
+    _write(_HISTORY_PREFIX + digest, "")
+
+
+def is_own_history(digest: str) -> bool:
+    """Return whether a worker of this agent is known to have been part of this history."""
+    folder = agent_folder()
+    return bool(folder) and os.path.exists(os.path.join(folder, _HISTORY_PREFIX + digest))
+
+
 def was_shown_before(error: BaseException) -> bool:
     """Return whether another worker of this agent has shown this exception, at the same lines.
 
     A typo in the script makes every rank raise the same exception at every start, and one traceback
-    is enough. So the first caller gets False and shows it, and all later callers get True. A worker
-    that has committed a step always gets False.
+    is enough. So the first caller gets False and shows it, and all later callers get True. At another
+    step, or with other words in its message, the exception counts as a new one.
     """
-    # The worker's progress file (steps_file.py) shows whether it has made a step. The path is ""
-    # unless the agent has asked to hide repeated tracebacks.
-    steps_file = show_once_steps_file()
-    if not steps_file:
+    scope = show_once_scope()
+    if not scope:
         return False
     import traceback
+    from pathlib import Path
+
+    from everstep.monitor.steps_file import read_progress
 
     locations = [
         (frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__)
     ]
-    digest = zlib.crc32(ascii((type(error).__name__, locations)).encode())
+    progress = read_progress(Path(steps_path()))
+    step = 0 if progress is None else progress.reached
+    # The numbers in a message often differ between ranks, as in "cuda:3".
+    words = "".join(filter(str.isalpha, "".join(traceback.format_exception_only(error))))
+    digest = zlib.crc32(ascii((scope, step, words, locations)).encode())
     marker = f"{agent_folder()}/{_SHOWN_PREFIX}{digest:08x}"
     try:
-        with open(steps_file, "rb") as file:
-            # The file holds binary counters and flags. Any nonzero byte counts as progress.
-            has_made_steps = any(file.read())
-        if has_made_steps:
-            return False
         # Only the first worker with this exception can create the marker.
         os.close(os.open(marker, os.O_CREAT | os.O_EXCL))
     except FileExistsError:

@@ -8,6 +8,7 @@ only if its group may be the last that has the state.
 """
 
 import contextlib
+import logging
 import os
 import signal
 import time
@@ -16,6 +17,7 @@ from typing import NamedTuple
 
 from everstep.core.hangs.findings import Hung
 from everstep.core.hangs.stacks import waits_for_others
+from everstep.logs import write_line
 from everstep.monitor.events import RankHung
 from everstep.monitor.processes import dump, dump_all
 from everstep.monitor.watched_rank import WatchedRank
@@ -51,7 +53,7 @@ class _Report(NamedTuple):
     # A duplicate of the rank's log descriptor, since the original is closed when the rank ends.
     # `write_reports` closes the duplicate.
     log_fd: int
-    text: str
+    lines: list[str]
 
 
 class RankTerminator:
@@ -153,11 +155,10 @@ class RankTerminator:
         system then blocks no other thread.
         """
         while self._unwritten_reports:
-            fd, text = self._unwritten_reports.pop(0)
+            fd, lines = self._unwritten_reports.pop(0)
             try:
-                # The disk may be full, or the log's reader may have gone.
-                with contextlib.suppress(OSError):
-                    os.write(fd, text.encode())
+                for line in lines:
+                    write_line(logging.WARNING, line, fd)
             finally:
                 os.close(fd)
 

@@ -67,8 +67,8 @@ class RankHung(Finding, frozen=True):
         line = self._line_of(self.rank)
         return f"hangs at {line}: {self.detail}" if line else f"hangs: {self.detail}"
 
-    def report(self) -> str:
-        """Return the text for the rank's log: the cause, who waits for whom, and the stacks."""
+    def report(self) -> list[str]:
+        """Return the lines for the rank's log: the cause, who waits for whom, and the stacks."""
         name = self.names[self.rank]
         parts = [f"{name} {self.cause}"]
         if self.culprit == self.rank:
@@ -87,7 +87,7 @@ class RankHung(Finding, frozen=True):
         for rank, text in self.stacks.items():
             if text:
                 parts.append(f"stacks of {self.names[rank]}:\n{text.rstrip()}")
-        return "".join(f"everstep: {part}\n" for part in parts)
+        return parts
 
     def _line_of(self, rank: int) -> str:
         """Return where a rank's main thread is in the script, such as "train.py:48", if known."""

@@ -54,15 +54,24 @@ def agent_folder() -> str:
     return os.environ.get("EVERSTEP_AGENT_FOLDER", "")
 
 
-def show_once_steps_file() -> str:
-    """Return the path of this worker's steps file if EVERSTEP_SHOW_ONCE is 1, or else "".
+def group_and_rank() -> tuple[str, int]:
+    """Return the replica group that an agent has started this worker for, or "", and its rank."""
+    group = os.environ.get("REPLICA_GROUP_ID", "") if agent_folder() else ""
+    rank = os.environ.get("RANK", "")
+    return group, int(rank) if rank.isdecimal() else 0
 
-    Before their first step, all workers tend to fail with the same exception. EVERSTEP_SHOW_ONCE=1
-    asks that only one of them prints it (monitor/agent_notes.py). The steps file tells whether this
-    worker has made a step yet (monitor/steps_file.py).
+
+def show_once_scope() -> str:
+    """Return EVERSTEP_SHOW_ONCE, or "" if this worker is to show its traceback in any case.
+
+    Of the workers that have the same value, only one shows an exception (monitor/agent_notes.py).
     """
-    is_wanted = os.environ.get("EVERSTEP_SHOW_ONCE") == "1"
-    return os.environ.get("EVERSTEP_STEPS_FILE", "") if is_wanted else ""
+    return os.environ.get("EVERSTEP_SHOW_ONCE", "")
+
+
+def steps_path() -> str:
+    """Return the path of this worker's steps file (monitor/steps_file.py), or ""."""
+    return os.environ.get("EVERSTEP_STEPS_FILE", "")
 
 
 class Grouping(enum.Enum):

@@ -27,7 +27,8 @@ from everstep.engine.member.runtime import WAIT_SLICE_S
 from everstep.engine.rescue.committed_state import NotCommitted
 from everstep.engine.state.live_state import Checkpoints, Election, Reading
 from everstep.errors import ConfigError
-from everstep.monitor import saves
+from everstep.logs import announce
+from everstep.monitor import agent_notes, saves
 from everstep.settings.checks import check_count
 from everstep.settings.spelling import doubt_about_path
 from everstep.train.checkpoints import doubts, files, resuming
@@ -216,7 +217,7 @@ class Checkpointer(Checkpoints):
                 self.saved_job = min(passed_over.jobs(), default=self.saved_job)
             else:
                 text = "the job begins at step %d: %s has no checkpoint"
-                self._warn_on_rank_0(text, lineage.step, self._storage.url)
+                self._announce_on_rank_0(text, lineage.step, self._storage.url)
             self._claim_folder(ownership, lineage.step, is_resumed=is_expected)
             return None
         # The proof holds the checkpoint's digests and the job's name. Earlier releases wrote none.
@@ -227,7 +228,7 @@ class Checkpointer(Checkpoints):
             detail = f"; saved {format_time(proof.saved_at)}"
         self._last_save_begun_step = resumed.step
         self.saved_at = time.monotonic()
-        self._warn_on_rank_0(
+        self._announce_on_rank_0(
             "the job goes on at step %d, from %s (read in %.1f s%s)",
             resumed.step,
             resumed.checkpoint.url,
@@ -286,6 +287,7 @@ class Checkpointer(Checkpoints):
         unique_history = self._start_id if history == _ALONE else history
         history_digest = files.digest_of(unique_history.encode())
         if self._writer is None or self._writer.ownership.history != history_digest:
+            agent_notes.note_history(history_digest)
             whereabouts = self._engine.participant.whereabouts(history)
             ownership = Ownership(
                 self._storage,
@@ -313,8 +315,11 @@ class Checkpointer(Checkpoints):
         assert rank_exchange is not None
         return rank_exchange.exchange(f"checkpoints {name}", value)
 
+    def _announce_on_rank_0(self, text: str, *values: object) -> None:
+        if self._rank == 0:
+            announce(log, text, *values)
+
     def _warn_on_rank_0(self, text: str, *values: object) -> None:
-        """Log as a warning, so that the line shows even if the script sets up no logging."""
         if self._rank == 0:
             log.warning(text, *values)
 

@@ -102,3 +102,44 @@ def test_without_restarts_the_line_about_a_death_names_the_option():
     told = running(BudgetPolicy()).receive(gone(signal=9, steps=50), 1.0)[0]
     assert isinstance(told, ReportFailure)
     assert "--max-restarts auto" in told.then
+
+
+@pytest.mark.parametrize(
+    ("budget", "how", "steps", "suspected"),
+    [
+        (AUTOMATIC, {"is_typo": True}, [0], [True]),
+        (AUTOMATIC, {}, [0, 0], [False, True]),
+        (AUTOMATIC, {"is_typo": True}, [50, 50], [False, True]),
+        (AUTOMATIC, {"is_typo": True}, [50, 60, 0], [False] * 3),
+        (AUTOMATIC, {"may_pass": True}, [50, 50], [False] * 2),
+        (BudgetPolicy(max_restarts=5), {}, [50, 50], [False] * 2),
+        (
+            BudgetPolicy(is_automatic=True, is_no_progress_max_given=True),
+            {"is_typo": True},
+            [0, 0],
+            [False] * 2,
+        ),
+    ],
+)
+def test_a_mistake_is_a_typo_before_the_first_step_or_an_exception_that_recurs(
+    budget, how, steps, suspected
+):
+    machine = running(budget)
+    how = {"code": 1, "raised": "Error", "may_pass": False} | how
+    for start, step in enumerate(steps, 1):
+        told = machine.receive(gone(start, steps=step, reached=step, **how), start)[0]
+        assert told.is_restarted
+        assert bool(told.mistake) == suspected[start - 1]
+        machine.receive(Joined("0", restarts=start), start)
+
+
+def test_a_plain_script_that_may_have_trained_is_not_said_to_fail_again():
+    config = RestartConfig(
+        groups=("",), workers=1, policy=RestartPolicyName.ANY_FAILED, budget=BudgetPolicy()
+    )
+    machine = RestartMachine(config)
+    machine.receive(Joined(""), 0.0)
+    late = WorkerGone(group="", start_number=1, local_rank=0, code=1, would_fail_again=True)
+    told, *_, end = machine.receive(late, 3600.0)
+    assert "fail again" not in told.then
+    assert end == Exit(1)

@@ -31,7 +31,7 @@ def train(run, device="cpu", on_save=lambda: None):
     handler = logging.Handler()
     handler.emit = lambda record: said.append(record.getMessage())
     logging.getLogger("everstep").addHandler(handler)
-    logging.getLogger("everstep").setLevel(logging.INFO)
+    logging.getLogger("everstep").setLevel(logging.DEBUG)
     # Only the last number tells the ranks apart, and a process that has returned does not know it.
     rank = int(os.environ["RANK"])
     own = torch.zeros(3000)
@@ -49,7 +49,11 @@ def train(run, device="cpu", on_save=lambda: None):
         run.note(make_step(model, optimizer, run.batch(2, WIDTH).to(device) + rank))
     assert own[-1] == rank
     # The line "caught up" includes the bytes of a learner's entry.
-    lines = "\n".join(line for line in said if "runs_along=yes" not in line)
+    lines = "\n".join(
+        line
+        for line in said
+        if re.search(r"\] (recovered|fetched|caught up)", line) and "runs_along=yes" not in line
+    )
     return Seen(
         weights=[weight.detach().cpu() for weight in net.parameters()],
         fetched_states=sum(map(int, re.findall(r"\bsent=(\d+)", lines))) / STATE_BYTES,

@@ -23,7 +23,7 @@ WIDTH = 512
 @pytest.fixture(autouse=True)
 def _nothing_is_chosen(monkeypatch, caplog):
     monkeypatch.delenv("EVERSTEP_JOIN", raising=False)
-    caplog.set_level(logging.INFO, "everstep")
+    caplog.set_level(logging.DEBUG, "everstep")
 
 
 def prints_the_step(run, model):
@@ -72,7 +72,7 @@ def test_a_loop_over_steps_runs_along_whatever_comes_before_it(before, caplog):
     stayed.assert_lost_no_step()
     assert returned.steps_along
     assert_same_weights([stayed.seen, returned.seen])
-    assert said(caplog, FETCH)
+    assert said(caplog, FETCH, logging.DEBUG)
     assert not said(caplog, HINT)
 
 
@@ -87,7 +87,7 @@ def test_any_other_loop_is_waited_for_and_gets_no_weights_before_it_joins(before
     stayed, returned = with_a_return(as_for_0_2_0, before, join=None)
     assert not returned.steps_along
     assert_same_weights([stayed.seen, returned.seen])
-    assert not said(caplog, FETCH)
+    assert not said(caplog, FETCH, logging.DEBUG)
     assert len(said(caplog, HINT, logging.WARNING)) == 1
 
 

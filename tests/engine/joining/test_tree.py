@@ -57,7 +57,7 @@ def test_a_start_is_a_tree_and_equal_weights_do_not_travel(caplog, transport, ar
     def script(manager, group):
         return train_until_all_are_in(manager, make_net(0 if are_equal else group))
 
-    caplog.set_level(logging.INFO, "everstep")
+    caplog.set_level(logging.DEBUG, "everstep")
     assert_same_weights(run_groups(GROUPS, script, recovery_transport=transport))
     assert states_sent(caplog.messages) == expected
 
@@ -78,7 +78,7 @@ def test_a_resume_is_a_tree_however_long_the_checkpoint_takes(caplog, tmp_path, 
         return [make_step(model, optimizer, batch).participants for _ in manager.steps(steps)]
 
     run_groups(1, script, 1)
-    caplog.set_level(logging.INFO, "everstep")
+    caplog.set_level(logging.DEBUG, "everstep")
     options = {"collective_timeout_s": reading_s / 2} if reading_s else {}
     assert run_groups(GROUPS, script, 2, **options) == [[GROUPS]] * GROUPS
     assert states_sent(caplog.messages) == [2, 2]
@@ -106,7 +106,7 @@ def collect_log():
     handler = logging.Handler()
     handler.emit = lambda record: lines.append(record.getMessage())
     logging.getLogger("everstep").addHandler(handler)
-    logging.getLogger("everstep").setLevel(logging.INFO)
+    logging.getLogger("everstep").setLevel(logging.DEBUG)
     return lines
 
 
@@ -223,9 +223,9 @@ def test_many_groups_return_to_one_at_once(caplog, uses_model_first):
             run.note(make_step(model, optimizer, run.batch(2, WIDTH)))
         return net.state_dict()
 
-    caplog.set_level(logging.INFO, "everstep")
+    caplog.set_level(logging.DEBUG, "everstep")
     lives = with_a_return(loop, groups=8, victims=victims)
     lives[0].assert_lost_no_step()
     assert_same_weights([life.seen for life in lives])
     assert bool(said(caplog, "all donors serve other groups")) == uses_model_first
-    assert len(said(caplog, "fetching the weights from=0#")) < len(victims)
+    assert len(said(caplog, "fetching the weights from=0#", logging.DEBUG)) < len(victims)

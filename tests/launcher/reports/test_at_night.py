@@ -118,7 +118,9 @@ def test_a_kill_is_survived_and_a_resume_is_told_though_the_receiver_hangs(
         summary_when(
             lighthouse, lambda it: training(2)(it) and "back after" in it["incidents"][0]["text"]
         )
-        wait_for(agent, r"plain 1/0 .* this group is back, and contributes again from step \d+")
+        wait_for(
+            agent, r"INFO \[group 1, .* this group is back, and contributes again from step \d+"
+        )
         assert stderr_of(agent).count("this group is back") == 1
         assert hook.posts == []
 

@@ -68,13 +68,13 @@ def incidents(process: Spawned) -> list[str]:
     return [
         line
         for line in stderr_of(process).splitlines()
-        if " died (" in line and not line.startswith("everstep:")
+        if " died (" in line and " ERROR " not in line
     ]
 
 
 def last_line(process: Spawned) -> str:
     """Of the agent's own; the lighthouse in it may log something more, which people do not see."""
-    return [line for line in stderr_of(process).splitlines() if line.startswith("everstep: ")][-1]
+    return re.findall(r"^\S+ \S+ ((?:INFO|ERROR) .*)", stderr_of(process), re.MULTILINE)[-1]
 
 
 def test_a_failure_is_told_as_what_the_script_raised_and_where(
@@ -149,7 +149,7 @@ def test_a_mistake_that_would_fail_again_ends_the_job_without_restarts(
         spawn, tmp_path, *PLAIN, "--max-restarts", "5", script(tmp_path, source), *arguments
     )
     assert agent.wait() == 93
-    assert f"everstep: {why}" in last_line(agent)
+    assert f"ERROR {why}" in last_line(agent)
     assert last_line(agent).endswith("; no restart: it would fail again")
 
 
@@ -195,7 +195,7 @@ def test_a_crash_in_c_shows_the_line_of_the_script(spawn: Spawner, tmp_path: Pat
     command = start_agent(spawn, tmp_path, *PLAIN, path, as_typed=True)
     assert command.wait() == 1
     assert f'File "{path}", line 2 in <module>' in stderr_of(command)
-    assert last_line(command).startswith("everstep: signal 11 (SIGSEGV)")
+    assert last_line(command).startswith("ERROR signal 11 (SIGSEGV)")
 
 
 @pytest.mark.parametrize(
@@ -322,7 +322,7 @@ def test_an_exception_that_the_script_has_caught_is_not_the_cause_of_a_later_dea
 ) -> None:
     agent = start_agent(spawn, tmp_path, *PLAIN, script(tmp_path, CATCHES))
     assert agent.wait(START_S) == 1
-    assert last_line(agent).startswith("everstep: signal 9 (SIGKILL), ")
+    assert last_line(agent).startswith("ERROR signal 9 (SIGKILL), ")
 
 
 SECOND_FAILS_AS_WELL = """
@@ -404,7 +404,7 @@ def test_groups_that_train_different_models_are_told_so_in_the_last_line(
     agent = start_agent(spawn, tmp_path, *PLAIN, "--max-restarts", "5", script(tmp_path, source))
     assert agent.wait() == 93
     assert last_line(agent).startswith(
-        "everstep: ReplicasDiffer: group 1 trains another model, script.py:2, "
+        "ERROR ReplicasDiffer: group 1 trains another model, script.py:2, "
     )
 
 
@@ -460,14 +460,11 @@ def test_an_exception_in_one_group_is_one_line_and_the_others_go_on_while_it_cle
     for _ in range(2):
         command.expect_line("done", START_S)
     assert command.wait() == 0
-    logged = [
-        line.partition(" INFO ")[2]
-        for line in stderr_of(command).splitlines()
-        if re.match("2.*,.* INFO ", line)
-    ]
+    # The lines of workers begin with a bracket.
+    logged = re.findall(r",\d+ ((?:INFO|WARNING) [^\[].*)", stderr_of(command))
     assert len(logged) == 3, logged  # the first two say where to see how the job is
     pattern = (
-        r"group 1 died \(ValueError: bad record, script\.py:23, [^ ]+\); "
+        r"WARNING group 1 died \(ValueError: bad record, script\.py:23, [^ ]+\); "
         r"others went on after [\d.]+ m?s, 0 steps lost; restart 1 of 10"
     )
     assert re.fullmatch(pattern, logged[2]), logged
@@ -490,8 +487,8 @@ def test_a_group_that_used_up_its_restarts_does_not_spoil_a_training_that_is_com
     arguments = (*PLAIN, "--replica-groups", "2", "--max-restarts", restarts)
     agent = start_agent(spawn, tmp_path, *arguments, script(tmp_path, ONE_GROUP_FINISHES))
     assert agent.wait() == code
-    assert "everstep: group 1: exit code 3" in stderr_of(agent)
-    assert last_line(agent) == "everstep: group 0 finished: the training is complete"
+    assert "ERROR group 1: exit code 3" in stderr_of(agent)
+    assert last_line(agent) == "INFO group 0 finished: the training is complete"
 
 
 CLEANS_UP_INSIDE = """
@@ -533,8 +530,8 @@ def test_cleaning_up_inside_the_manager_is_not_taken_for_a_hang(
         agent.expect_line("group 1 cleaned up", START_S)
         assert agent.wait(START_S) == 1
     said = stderr_of(agent)
-    assert "everstep: group 1: ValueError: bad record, script.py:16, " in said
-    assert last_line(agent) == "everstep: group 0 finished: the training is complete"
+    assert "ERROR group 1: ValueError: bad record, script.py:16, " in said
+    assert last_line(agent) == "INFO group 0 finished: the training is complete"
 
 
 HANGS = """

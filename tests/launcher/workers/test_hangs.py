@@ -285,7 +285,7 @@ def test_whatever_a_worker_hangs_in_it_is_shown_ended_and_started_again(
     agent.expect_line("done", 60.0)
     assert agent.wait() == 0
     said = stderr_of(agent)
-    reports = [line for line in said.splitlines() if line.startswith("everstep: rank 0 hangs")]
+    reports = [line for line in said.splitlines() if " WARNING rank 0 hangs" in line]
     assert len(reports) == 5
     assert all("section 'step' open for" in report for report in reports[1:4]), reports
     assert "stopped by a signal" in reports[0] or "section 'step' open for" in reports[0]

@@ -42,7 +42,7 @@ def test_the_script_runs_to_its_end_and_the_exit_code_tells_of_the_last_checkpoi
     assert job.wait(START_S) == code
     assert job.stdout_path.read_text().count("after the block") == groups
     last_line = job.stderr_path.read_text().splitlines()[-1]
-    is_told = last_line.startswith("everstep: the job's last checkpoint, of step 4, was not")
+    is_told = "ERROR the job's last checkpoint, of step 4, was not" in last_line
     assert is_told == bool(code)
 
 
@@ -58,7 +58,7 @@ def test_without_the_launcher_the_last_line_tells_and_the_script_chooses_its_exi
     assert job.wait(START_S) == code
     job.expect_line("after the block")
     last_line = job.stderr_path.read_text().splitlines()[-1]
-    assert last_line.startswith("everstep: the job's last checkpoint, of step 4, was not")
+    assert "ERROR the job's last checkpoint, of step 4, was not" in last_line
 
     (tmp_path / "step-4").unlink()
     again = spawn([str(script), str(tmp_path), "100"], env=QUIET)

@@ -11,16 +11,16 @@ torch has no exception class for either, and no public name for its handler. So 
 by the module that their code belongs to.
 """
 
-import contextlib
-import os
+import logging
 import signal
 import threading
 import traceback
 from collections.abc import Callable
 from types import FrameType
 
+from everstep.logs import write_line
+
 _LOADER_PACKAGE = "torch.utils.data."
-_STDERR = 2
 
 
 def is_from_data_loader(error: BaseException) -> bool:
@@ -61,6 +61,4 @@ class QuietWorkerDeaths:
         try:
             self._torchs_handler(signum, frame)
         except RuntimeError as error:
-            # The write fails if nobody reads stderr any more.
-            with contextlib.suppress(OSError):
-                os.write(_STDERR, f"everstep: {error}\n".encode())
+            write_line(logging.WARNING, str(error))

@@ -298,6 +298,10 @@ class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_fail
     last_words: str = ""
     # The job's step that the workers had reached, or 0 if that is not known.
     step: int = 0
+    # This identifies the step and the exception, if they look like a mistake in the script.
+    mistake: str = ""
+    # The job has this many groups, or 0 if the agent does not know.
+    groups: int = 0
 
 
 class Vouched(msgspec.Struct, frozen=True, tag="vouched"):
@@ -468,6 +472,8 @@ class Incident(msgspec.Struct, frozen=True, tag="incident"):
     number: int = 0
     # Other groups hold trained state, so the job can go on without the failed group.
     others_train: bool = False
+    # The line tells of no new failure, and only adds to an earlier line.
+    is_afterword: bool = False
 
 
 FromAgent = WorkersRunning | WorkerEnded | WorkersFailed | Vouched

@@ -45,6 +45,8 @@ class BudgetPolicy:
     progress_s: float = 3600.0
     # A group is given up after this many futile starts in a row. 0 sets no limit.
     no_progress_max: int = 0
+    # The user has chosen that number, so a suspected mistake does not end the job sooner.
+    is_no_progress_max_given: bool = False
 
     @property
     def allows_restarts(self) -> bool:

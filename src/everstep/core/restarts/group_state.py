@@ -94,6 +94,10 @@ class GroupState(msgspec.Struct):
     # `--restart-policy min-healthy` may let a failure pass without a restart. This is the cause of
     # the last such failure.
     tolerated_failure: str = ""
+    # The step and the exception that have ended the latest start, and the start before it. Each is
+    # "" if that start has ended in another way.
+    exception: str = ""
+    exception_before: str = ""
 
     # In STOPPING, the workers get SIGKILL at `kill_at`. If they are still there at `abandon_at`,
     # the group ends without waiting for them.
@@ -142,6 +146,8 @@ class GroupState(msgspec.Struct):
         self.alive = set(range(workers))
         self.failures = 0
         self.tolerated_failure = ""
+        self.exception_before = self.exception
+        self.exception = ""
         self.steps = 0
         self.reached = 0
         self.is_killed = False
@@ -218,7 +224,7 @@ class GroupState(msgspec.Struct):
         self.kill_at = now + SAVING_S
         is_first_time = not self.has_put_off_kill
         self.has_put_off_kill = True
-        return [Report(_SAVING_TEXT, {"group": self.name})] if is_first_time else []
+        return [Report(_SAVING_TEXT, self.name)] if is_first_time else []
 
     def end(self, outcome: Outcome) -> list[RestartAction]:
         self.stage = GroupStage.ENDED

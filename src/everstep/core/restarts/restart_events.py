@@ -58,6 +58,10 @@ class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
     would_fail_again: bool = False
     # The exception that ended the worker, or "" if the cause was a signal, the network or a peer.
     raised: str = ""
+    # That exception is of a kind that a typo raises.
+    is_typo: bool = False
+    # Its cause may pass by itself, as a fault of a storage or of a GPU does.
+    may_pass: bool = True
 
     @property
     def is_clean(self) -> bool:
@@ -275,13 +279,18 @@ class ReportFailure(msgspec.Struct, frozen=True):
     ends_with: int = 0
     is_restarted: bool = False
     is_before_first_step: bool = False
+    # The step and the exception, if they look like a mistake in the script. The lighthouse ends the
+    # job if all groups report the same.
+    mistake: str = ""
 
 
 class Report(msgspec.Struct, frozen=True):
     """Write one line into this node's log."""
 
-    event: str
-    fields: dict[str, object]
+    text: str
+    # The line is about this replica group, or with "" about all workers of the node.
+    group: str = ""
+    is_warning: bool = False
     # The line is logged at level DEBUG, because another node has already logged the cause.
     is_debug_only: bool = False
 

@@ -24,6 +24,9 @@ Two kinds of failure are never followed by a restart:
   such a failure.
 - A worker that exits with a code of NO_RESTART_CODES ends its group on all nodes.
 
+The lighthouse also ends a job whose groups all report the same mistake
+(core/lighthouse/failures/mistakes.py).
+
 A node that gives up a group closes the group's rendezvous with an exit code. The group's other
 nodes then end with the same code.
 """
@@ -170,8 +173,8 @@ class RestartMachine:
                 return self._on_round_over(group, event, now)
             case ContactLost(_, node_id, excuses_for_s):
                 group.excused_until = now + excuses_for_s
-                fields: dict[str, object] = {"group": group.name, "node": node_id}
-                return [Report("the lighthouse has lost contact, and the workers run on", fields)]
+                text = f"the lighthouse has lost contact to node {node_id}, and the workers run on"
+                return [Report(text, group.name, is_warning=True)]
             case NodesWait():
                 is_min_healthy = self._config.policy is RestartPolicyName.MIN_HEALTHY
                 if group.stage is GroupStage.RUNNING and not is_min_healthy:
@@ -267,10 +270,9 @@ class RestartMachine:
         if gone.code in NO_RESTART_CODES:
             assert gone.code is not None
             return self._give_up(group, gone.code, why, "it asks not to be started again", now)
-        if gone.would_fail_again and group.has_never_trained:
-            code = _give_up_code(self._config.budget.allows_restarts)
+        if self._would_fail_again(group, gone):
             then = "no restart: it would fail again"
-            return self._give_up(group, code, why, then, now, ends_job=True)
+            return self._give_up(group, CODE_DO_NOT_RESTART, why, then, now, ends_job=True)
         if self._config.policy is RestartPolicyName.MIN_HEALTHY and not group.is_closed:
             group.tolerated_failure = why
             is_reported_already = group.failures > 1
@@ -284,7 +286,27 @@ class RestartMachine:
         # A script that counts no steps would meet that rule however long it has trained. So its
         # exception is kept from the budget.
         raised = gone.raised if _counts_steps(group, gone) else ""
-        return self._ask_budget(group, why, now, raised)
+        if raised and not gone.may_pass:
+            group.exception = f"{group.reached} {raised}"
+        mistake = group.exception if self._looks_like_mistake(group, gone) else ""
+        return self._ask_budget(group, why, now, raised, mistake)
+
+    def _would_fail_again(self, group: GroupState, gone: WorkerGone) -> bool:
+        if not gone.would_fail_again or not group.has_never_trained:
+            return False
+        # A script that counts no steps may have trained for days. If its restarts are left to a
+        # scheduler, the exit code must not keep that from trying.
+        may_have_trained = bool(group.first_trained_start) and not _counts_steps(group, gone)
+        return self._config.budget.allows_restarts or not may_have_trained
+
+    def _looks_like_mistake(self, group: GroupState, gone: WorkerGone) -> bool:
+        """Return whether the job should end if all other groups fail as this one has."""
+        budget = self._config.budget
+        if budget.is_no_progress_max_given:
+            return False
+        if gone.is_typo and group.has_never_trained:
+            return True
+        return budget.is_automatic and group.exception == group.exception_before
 
     def _on_closed(self, group: GroupState, closed: Closed, now: float) -> list[RestartAction]:
         group.is_closed = True
@@ -310,7 +332,7 @@ class RestartMachine:
     def _drain(self, why: str, now: float) -> list[RestartAction]:
         """End all groups of this node. A second request kills the workers that still run."""
         how = _SECOND_DRAIN_TEXT if self._is_draining else _FIRST_DRAIN_TEXT
-        actions: list[RestartAction] = [Report(f"{why}: {how}", {})]
+        actions: list[RestartAction] = [Report(f"{why}: {how}")]
         for group in self._groups.values():
             match group.stage:
                 case GroupStage.RUNNING:
@@ -338,7 +360,7 @@ class RestartMachine:
         self._budget.forgive(group.name)
         # If the group is PAUSING, the tick that follows this event then ends the pause.
         group.pause_until = 0.0
-        actions: list[RestartAction] = [Report(request.why, {"group": group.name})]
+        actions: list[RestartAction] = [Report(request.why, group.name)]
         if group.stage is GroupStage.ENDED:
             self._groups[group.name] = GroupState(group.name, start_number=group.start_number)
             next_round = JoinNext(group.name, self._budget.restarts(group.name))
@@ -362,9 +384,7 @@ class RestartMachine:
         # (launcher/config/automatic_groups.py) receives the order to stop on two connections. Log
         # it only once.
         is_ending = was_stopping and group.outcome is not None
-        actions: list[RestartAction] = (
-            [] if is_ending else [Report(request.why, {"group": group.name})]
-        )
+        actions: list[RestartAction] = [] if is_ending else [Report(request.why, group.name)]
         actions += group.stop_for_good(
             group.outcome or Outcome(CODE_OK, request.why), self._config, now
         )
@@ -376,7 +396,7 @@ class RestartMachine:
     # ---- starting again, and giving up
 
     def _ask_budget(
-        self, group: GroupState, why: str, now: float, raised: str = ""
+        self, group: GroupState, why: str, now: float, raised: str = "", mistake: str = ""
     ) -> list[RestartAction]:
         """Restart the workers after a failure if the budget allows it, and give up otherwise."""
         if group.is_closed:
@@ -390,16 +410,21 @@ class RestartMachine:
         if isinstance(answer, Exhausted):
             code = _give_up_code(answer.were_restarts_allowed)
             return self._give_up(group, code, why, answer.why, now)
-        return self._restart_after_failure(group, why, pause_s=answer, now=now)
+        return self._restart_after_failure(group, why, pause_s=answer, now=now, mistake=mistake)
 
     def _restart_after_failure(
-        self, group: GroupState, why: str, pause_s: float, now: float
+        self, group: GroupState, why: str, pause_s: float, now: float, mistake: str
     ) -> list[RestartAction]:
         then = self._budget.describe(group.name)
         if pause_s >= 1:
             then += f" in {pause_s:g} s"
         failure = ReportFailure(
-            group.name, why, then, is_restarted=True, is_before_first_step=not group.steps
+            group.name,
+            why,
+            then,
+            is_restarted=True,
+            is_before_first_step=not group.steps,
+            mistake=mistake,
         )
         actions: list[RestartAction] = [failure]
         for affected in self._affected_by(group):
@@ -412,8 +437,9 @@ class RestartMachine:
         self, group: GroupState, why: str, now: float, *, is_logged_elsewhere: bool = False
     ) -> list[RestartAction]:
         """Restart the workers without asking the budget, since nothing has failed on this node."""
-        fields: dict[str, object] = {"group": group.name, "why": why}
-        report = Report("all workers start again", fields, is_debug_only=is_logged_elsewhere)
+        report = Report(
+            f"all workers start again: {why}", group.name, is_debug_only=is_logged_elsewhere
+        )
         return [report, *self._restart(group, now)]
 
     def _restart(self, group: GroupState, now: float) -> list[RestartAction]:
@@ -478,9 +504,10 @@ class RestartMachine:
         if group.kill_at is not None and now >= group.kill_at:
             return group.kill(self._config, now)
         if group.abandon_at is not None and now >= group.abandon_at:
-            fields: dict[str, object] = {"group": group.name, "workers": sorted(group.alive)}
+            ranks = ", ".join(map(str, sorted(group.alive)))
+            text = f"the workers with these local ranks do not end: {ranks}"
             outcome = Outcome(group.code or CODE_FAILED, _ABANDONED_TEXT)
-            return [Report("workers abandoned", fields), *group.end(outcome)]
+            return [Report(text, group.name, is_warning=True), *group.end(outcome)]
         if group.stage is GroupStage.PAUSING and self._ends_paused_groups:
             return group.end(SUCCESS)
         if group.stage is GroupStage.PAUSING and now >= group.pause_until:

@@ -172,7 +172,7 @@ class CatchUp:
         pieces = Pieces(
             self._state.save(), roles, choose, reusable_regions=first_weights.unplaced_tensors
         )
-        runtime.log.info("recovering step=%d from=%s", move.lineage.step, donor.name)
+        runtime.log.debug("recovering step=%d from=%s", move.lineage.step, donor.name)
         template = RecoveryReport(
             quorum_id=move.quorum.id, step=move.lineage.step, transport="http"
         )
@@ -370,7 +370,7 @@ class CatchUp:
             progress.report.end(RecoveryOutcome.CUT_SHORT)
         elif is_full_member:
             progress.report.end(RecoveryOutcome.DONE)
-            self._runtime.log.info(
+            self._runtime.log.debug(
                 "caught up: this group contributes from step %d on, sent=%d seconds=%.2f",
                 outcome.step + 1,
                 progress.report.sent_bytes,

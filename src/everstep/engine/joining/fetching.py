@@ -128,7 +128,8 @@ class Fetcher:
         transfer = self._transfers.describe(move.lineage, self._transfers.rank, move.donors)
         # The fetch's report knows a donor by its address, or by its name if it has no address.
         donor_names = {donor.address or donor.name: donor.name for donor in transfer.donors}
-        runtime.log.info("recovering step=%d from=%s", step, ",".join(donor_names.values()))
+        runtime.log.info("copying the state of step %d", step)
+        runtime.log.debug("recovering step=%d from=%s", step, ",".join(donor_names.values()))
         is_in_place = self._may_overwrite(move)
         arrival = (
             RelayedArrival(
@@ -203,4 +204,5 @@ class Fetcher:
             self._held.is_torn = True
         else:
             self._held.note_whole()
-        self._runtime.log.info("recovered %s apply_ms=%.1f", summary, ms_since(started_at))
+        self._runtime.log.info("copied the state")
+        self._runtime.log.debug("recovered %s apply_ms=%.1f", summary, ms_since(started_at))

@@ -161,7 +161,8 @@ class FirstWeights:
             reusable_regions=self.unplaced_tensors,
         )
         address = donor.addresses[runtime.group_rank]
-        runtime.log.info("fetching the weights from=%s, which trains on", donor.name)
+        runtime.log.info("copying the weights from a group that trains on")
+        runtime.log.debug("fetching the weights from=%s, which trains on", donor.name)
         key = pre_join_key(runtime)
         fetch = BackgroundFetch(self._fetches.read_inexactly(address, key, pieces, donor.name))
         fetch.start()
@@ -176,7 +177,7 @@ class FirstWeights:
             self.has_written |= bool(pieces.fetched)
         if fetch.state is None:
             self._fetches.withdraw()
-            runtime.log.info("fetching the weights of %s failed: %s", donor.name, fetch.error)
+            runtime.log.info("copying the weights has failed: %s", fetch.error)
             # A StateMismatch is not an error yet, and no reason to retry. The state is checked
             # again when the group joins, after its script has registered everything.
             return not isinstance(fetch.error, StateMismatch)
@@ -186,7 +187,7 @@ class FirstWeights:
         self.is_fetched = True
         sent = sum(pieces.report.bytes_from.values())
         took_ms = (time.monotonic() - started_at) * 1e3
-        runtime.log.info("fetched the weights sent=%d fetch_ms=%.1f", sent, took_ms)
+        runtime.log.debug("fetched the weights sent=%d fetch_ms=%.1f", sent, took_ms)
         return False
 
     def _wait_for_donor(self) -> Donor:

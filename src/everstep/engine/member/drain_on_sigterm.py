@@ -1,6 +1,6 @@
 """Turns SIGTERM and SIGUSR1 into a request to leave the job at the next step boundary."""
 
-import contextlib
+import logging
 import os
 import signal
 import threading
@@ -8,11 +8,11 @@ import time
 from collections.abc import Callable
 from types import FrameType
 
+from everstep.logs import write_line
 from everstep.monitor import saves
 from everstep.settings.worker_environment import agent_folder
 
 _SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
-_STDERR = 2
 
 
 class DrainOnSigterm:
@@ -87,10 +87,7 @@ class DrainOnSigterm:
             if not is_first:
                 return
         self._request_leave()
-        line = f"everstep: {signal.Signals(signum).name}: {_consequence()}\n"
-        # The write fails if nobody reads stderr any more.
-        with contextlib.suppress(OSError):
-            os.write(_STDERR, line.encode())
+        write_line(logging.INFO, f"{signal.Signals(signum).name}: {_consequence()}")
 
     def _count_sigterm(self) -> int:
         """Note a SIGTERM, and return how many separate ones have come that are not the agent's."""

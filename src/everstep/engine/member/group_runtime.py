@@ -183,7 +183,7 @@ class RankRuntime(MemberRuntime):
                 self._current_fetch.abort()
             self.changed.notify_all()
         self.log.error(
-            "replica group failed cause=%s; this process ends; "
+            "this group has failed (%s); this process ends; "
             "whatever started the group starts it again",
             detail,
         )

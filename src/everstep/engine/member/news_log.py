@@ -23,7 +23,7 @@ from everstep.core.member.news import (
 from everstep.core.member.replica import Replica
 from everstep.core.pause import Pause, afterword, how_others_went_on
 from everstep.core.types import Cause, Log, Quorum
-from everstep.logs import JobLog
+from everstep.logs import JobLog, announce
 
 _VERB_FOR_CAUSE = {
     Cause.LEFT: "left",
@@ -60,7 +60,7 @@ class NewsLog:
             self._log.debug("%s %s member=%s", record.event, text, member, extra=extra)
         match record:
             case NothingLeftToDo():
-                self._log.warning("%s", record.detail)
+                announce(self._log, "%s", record.detail)
             case OperatorNeeded():
                 self._log.warning("%s", record.why)
             case JoinedWithinIteration():
@@ -74,9 +74,11 @@ class NewsLog:
                 consequence = "no other group stays, so the job ends"
                 if record.others_stay:
                     consequence = "the others go on"
-                # A warning explains the script's end even if nobody has set up logging.
-                self._log.warning(
-                    "this group leaves the job at step %d, as asked; %s", record.step, consequence
+                announce(
+                    self._log,
+                    "this group leaves the job at step %d, as asked; %s",
+                    record.step,
+                    consequence,
                 )
             case LeftBehind():
                 self._log.warning(
@@ -113,7 +115,9 @@ class NewsLog:
         if gone:
             how = _VERB_FOR_CAUSE.get(opening.notice.cause, "died")
             others = how_others_went_on(pause_s=None)
-            self._log.info("group %s %s (%s); %s", gone, how, opening.notice.detail, others)
+            is_wanted = opening.notice.cause in (Cause.LEFT, Cause.WARMING_UP)
+            level = logging.INFO if is_wanted else logging.WARNING
+            self._log.log(level, "group %s %s (%s); %s", gone, how, opening.notice.detail, others)
             self._gone.append(gone)
 
     def write_pause(self, pause: Pause) -> None:

@@ -101,7 +101,7 @@ from everstep.link.driver import Driver
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.client import LinkClient
 from everstep.link.websocket.dial import LinkTarget
-from everstep.logs import JobLog
+from everstep.logs import JobLog, announce
 from everstep.monitor.error_file import (
     forget_error,
     handled_error,
@@ -560,9 +560,9 @@ class MemberRuntime:
         # The script has survived any exception that `on_message` has recorded at an eviction.
         forget_error()
         if self.group_rank == 0 and self.replica.has_returned:
-            # The user has seen the failure, and should see the return too. A warning shows even if
-            # nobody has set up logging.
-            self.log.warning(
+            # The user has seen the failure, and should see the return too.
+            announce(
+                self.log,
                 "this group is back, and contributes again from step %d on (%d groups)",
                 step,
                 len(contributors),

@@ -5,12 +5,14 @@ The training thread cannot be asked to end, so the process exits from another th
 """
 
 import faulthandler
+import logging
 import os
 import sys
 import threading
 
 from everstep.exit_codes import ExitCode
 from everstep.inprocess.interrupt import fail_function
+from everstep.logs import write_line
 from everstep.monitor.error_file import handled_error, write_hang
 from everstep.monitor.script_line import script_line
 
@@ -37,8 +39,7 @@ def end_stuck_script(reason: str, followers_place: str = "") -> None:
     # The timer ends the process even if one of the writes below blocks.
     _schedule_exit(STUCK_EXIT_TIMEOUT_S)
     place = followers_place or script_line(threading.main_thread()) or "the script"
-    sys.stderr.write(f"everstep: {place}: {reason}. This process ends; its threads are here:\n")
-    sys.stderr.flush()
+    write_line(logging.ERROR, f"{place}: {reason}. This process ends; its threads are here:")
     faulthandler.dump_traceback(sys.__stderr__ or 2, all_threads=True)
     # This comes last, because it reads the script's source, perhaps from a file system that hangs.
     write_hang(f"another rank at {place}: {reason}" if followers_place else reason)

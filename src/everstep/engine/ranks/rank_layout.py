@@ -20,7 +20,6 @@ import atexit
 import dataclasses
 import enum
 import logging
-import sys
 from collections.abc import Callable, Iterable
 
 import torch
@@ -37,6 +36,7 @@ from everstep.engine.ranks.regrouping import start_again_as_groups
 from everstep.engine.reductions.module_buffers import buffers_of
 from everstep.engine.state.registry import Registry
 from everstep.errors import ConfigError
+from everstep.logs import write_line
 from everstep.monitor import agent_notes
 from everstep.settings.worker_environment import Grouping, grouping
 
@@ -353,7 +353,7 @@ def _warn_now_and_at_end(text: str, rank: int) -> None:
     if rank == 0:
         log.warning("%s", text)
         if not is_left_with_agent:
-            atexit.register(sys.stderr.write, f"everstep: {text}\n")
+            atexit.register(write_line, logging.WARNING, text)
 
 
 def _digest_of_shapes(modules: Iterable[torch.nn.Module]) -> bytes:

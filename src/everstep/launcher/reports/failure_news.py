@@ -48,6 +48,8 @@ class FailureNews:
             what=what,
             then=failure.then,
             ends_with=failure.ends_with,
+            mistake=failure.mistake,
+            groups=self._settings.replica_groups_total,
             cause=failure.why,
             host=socket.gethostname(),
             is_restarted=failure.is_restarted,
@@ -76,7 +78,7 @@ class FailureNews:
     def log_directly(self, report: WorkersFailed) -> None:
         """Log a failure of this node whose report cannot reach the lighthouse now."""
         self._logged_failure = f"{report.what}; {report.then}"
-        log.info("%s", self._logged_failure)
+        log.warning("%s", self._logged_failure)
 
     def log_incident(self, incident: Incident) -> bool:
         """Log an incident, and return whether it is new.
@@ -88,5 +90,5 @@ class FailureNews:
             return False
         self._logged_incidents.append(incident)
         if incident.text != self._logged_failure:
-            log.info("%s", incident.text)
+            log.log(logging.INFO if incident.is_afterword else logging.WARNING, "%s", incident.text)
         return True

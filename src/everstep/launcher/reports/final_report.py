@@ -8,6 +8,7 @@ failed workers.
 A job without replica groups counts as one group, whose name is "".
 """
 
+import logging
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -28,6 +29,7 @@ from everstep.launcher.workers.report import (
     failure_table,
     first_failure,
 )
+from everstep.logs import write_line
 from everstep.monitor import agent_notes
 
 
@@ -42,6 +44,9 @@ class FinalReport:
         self._scratch = scratch
         # The failures of each group since its latest start on this node.
         self._failures: dict[str, list[Failure]] = {}
+        # Those of the start before, and the incident with which the lighthouse has ended the job.
+        self._earlier_failures: dict[str, list[Failure]] = {}
+        self._why_job_ends = ""
         # The groups that have ended for another reason than success.
         self._ended_groups_by_reason: dict[str, list[str]] = {}
         # These keys of `_ended_groups_by_reason` only repeat why another node or group has ended.
@@ -54,7 +59,8 @@ class FinalReport:
     # ---- while the job runs
 
     def note_failure(self, failure: Failure) -> None:
-        self._failures.setdefault(failure.group, []).append(failure)
+        if not self._why_job_ends:
+            self._failures.setdefault(failure.group, []).append(failure)
 
     def first_failure_of(self, group: str) -> Failure | None:
         """Return the likely root cause among the failures since the group's latest start."""
@@ -63,7 +69,13 @@ class FinalReport:
 
     def forget_failures(self, group: str) -> None:
         """Forget the failures of a group whose workers start again."""
-        self._failures.pop(group, None)
+        if not self._why_job_ends:
+            self._earlier_failures[group] = self._failures.pop(group, [])
+
+    def note_job_end(self, why: str) -> None:
+        """Keep the failures for which the job ends, though their groups may have started again."""
+        self._why_job_ends = why
+        self._failures = self._earlier_failures | self._failures
 
     def note_closed_manager(self, group: str) -> None:
         """Note that a worker has closed its es.Manager without an error, and exited cleanly."""
@@ -96,14 +108,14 @@ class FinalReport:
         if code not in (CODE_OK, CODE_DRAINED):
             self._print_failures()
         if workers_message := agent_notes.last_line(self._scratch):
-            sys.stderr.write(f"everstep: {workers_message}\n")
+            write_line(logging.WARNING, workers_message)
         if why_checkpoint_is_missing := agent_notes.unsaved(self._scratch):
-            sys.stderr.write(f"everstep: {why_checkpoint_is_missing}\n")
+            write_line(logging.ERROR, why_checkpoint_is_missing)
         saved_step = agent_notes.saved_step(self._scratch)
         has_stopped_early = code in (CODE_OK, CODE_DRAINED) and not self._groups_with_closed_manager
         if saved_step is not None and has_stopped_early:
-            sys.stderr.write(
-                f"everstep: saved step {saved_step}; the same command goes on from there\n"
+            write_line(
+                logging.INFO, f"saved step {saved_step}; the same command goes on from there"
             )
         # One group may have failed for good while another has completed the training. The job then
         # counts as a success, since a user who allows restarts expects failures.
@@ -119,6 +131,7 @@ class FinalReport:
         failures = [failure for group in self._failures.values() for failure in group]
         if failures:
             sys.stderr.write("\n" + failure_table(self._settings.options.script, failures) + "\n")
+            sys.stderr.flush()
             copy_error_file(
                 first_failure(failures),
                 self._settings.environment.get("TORCHELASTIC_ERROR_FILE", ""),
@@ -129,18 +142,20 @@ class FinalReport:
             for why, groups in self._ended_groups_by_reason.items()
             if why not in self._secondhand_reasons
         }
-        for why, groups in (firsthand or self._ended_groups_by_reason).items():
-            who = f"{_group_names(groups)}: " if groups[0] else ""
-            sys.stderr.write(f"everstep: {who}{why}\n")
+        if self._why_job_ends and not firsthand:
+            write_line(logging.ERROR, self._why_job_ends)
+        else:
+            for why, groups in (firsthand or self._ended_groups_by_reason).items():
+                who = f"{_group_names(groups)}: " if groups[0] else ""
+                write_line(logging.ERROR, f"{who}{why}")
         if self._groups_finished:
-            sys.stderr.write(
-                f"everstep: {_group_names(self._groups_finished)} finished: the training is "
-                "complete\n"
+            write_line(
+                logging.INFO,
+                f"{_group_names(self._groups_finished)} finished: the training is complete",
             )
         if any(failure.status.code == CODE_USAGE for failure in failures):
             # The script may have refused options that were meant for `everstep run`.
             _print_misplaced_options(self._settings.options.script_args)
-        sys.stderr.flush()
 
 
 def _print_misplaced_options(arguments: Sequence[str]) -> None:
@@ -148,9 +163,9 @@ def _print_misplaced_options(arguments: Sequence[str]) -> None:
     our_flags = {option.flag for option in OPTIONS}
     misplaced_flags = [word for word in arguments if word.partition("=")[0] in our_flags]
     if misplaced_flags:
-        sys.stderr.write(
-            "everstep: options of `everstep run` go before the script: "
-            f"{' '.join(misplaced_flags)}\n"
+        write_line(
+            logging.ERROR,
+            f"options of `everstep run` go before the script: {' '.join(misplaced_flags)}",
         )
 
 

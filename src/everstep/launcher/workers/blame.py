@@ -31,6 +31,20 @@ MISSING_MODULE = re.compile(r"\bNo module named\b")
 # middle of a long message may mention an optional module in passing.
 MISSING_MODULE_WITHIN_CHARS = 300
 
+# A typo raises these. A bad sample may raise them too, so they prove nothing in one group alone.
+TYPO_TYPES = frozenset({"AttributeError", "TypeError", "UnboundLocalError"})
+# These are torch's words for a layer that does not fit its input.
+TYPO_MESSAGE = re.compile(
+    r"shapes cannot be multiplied|must match the size of tensor|is invalid for input of size"
+    r"|Dimension out of range|must have the same dtype|to be on the same device"
+    r"|channels, but got|to match target batch_size"
+)
+# A storage, the memory or a GPU may be well again at a later start.
+PASSING_TYPES = frozenset(
+    {"OSError", "EOFError", "MemoryError", "OutOfMemoryError", "AcceleratorError", "EverstepError"}
+)
+PASSING_MESSAGE = re.compile(r"CUDA|CUBLAS|CUDNN|cuDNN|NCCL|memory|Errno|DataLoader worker")
+
 # This matches the names of types that point to a peer, the lighthouse or the network. It is a
 # pattern because every library has its own, such as ReadTimeout or EndpointConnectionError.
 EXTERNAL_TYPE = re.compile(
@@ -60,13 +74,17 @@ PRINTED_TYPE = re.compile(r"(?P<name>[\w.<>]+)(:|$)")
 class Blame:
     """What an exception says about the reason of a failure.
 
-    Both fields may be true, as for a ConfigError about the address of the lighthouse.
+    Several fields may be true, as for a ConfigError about the address of the lighthouse.
     """
 
     # The script, its settings or its installation are wrong, so no restart helps.
     is_mistake: bool
     # A peer, the lighthouse or the network seems to have caused the exception.
     is_external: bool
+    # The exception is of a kind that a typo raises.
+    is_typo: bool
+    # The cause may pass by itself, even if all groups have met it twice.
+    may_pass: bool
 
 
 def blame_for(printed: str, related_types: Sequence[str]) -> Blame:
@@ -84,7 +102,13 @@ def blame_for(printed: str, related_types: Sequence[str]) -> Blame:
     edges = (printed[:MISSING_MODULE_WITHIN_CHARS], printed[-MISSING_MODULE_WITHIN_CHARS:])
     lacks_module = any(MISSING_MODULE.search(edge) for edge in edges)
     has_external_type = any(EXTERNAL_TYPE.search(name) for name in (type_name, *related_types))
+    has_passing_type = not PASSING_TYPES.isdisjoint((type_name, *related_types))
+    may_pass = has_passing_type or PASSING_MESSAGE.search(message) is not None
+    looks_like_typo = type_name in TYPO_TYPES or TYPO_MESSAGE.search(message) is not None
     return Blame(
+        # A None often stands for something that could not be read.
+        is_typo=looks_like_typo and not may_pass and "NoneType" not in message,
+        may_pass=may_pass,
         is_mistake=type_name in MISTAKE_TYPES or lacks_module,
         is_external=has_external_type or EXTERNAL_MESSAGE.search(message) is not None,
     )

@@ -9,11 +9,16 @@ pass through the agent.
 """
 
 import contextlib
+import fcntl
 import logging
 import os
 import re
+import struct
+import termios
 import threading
 from typing import NamedTuple
+
+from everstep.launcher.workers.terminal import TerminalWriter, write_console
 
 LAST_WORDS_CHARS_MAX = 4000
 CHUNK_BYTES = 1 << 16
@@ -81,7 +86,8 @@ class OutputStream(threading.Thread):
         self._prefix = prefix
         self._filter = line_filter
         self._unfinished_line = b""
-        self._is_terminal = console is not None and os.isatty(console)
+        is_terminal = console is not None and os.isatty(console)
+        self._terminal = TerminalWriter(console, prefix) if console and is_terminal else None
         self._tail = b""
 
     def tail(self) -> str:
@@ -96,12 +102,32 @@ class OutputStream(threading.Thread):
         while chunk := self._read():
             self._tail = (self._tail + chunk)[-LAST_WORDS_CHARS_MAX:]
             self._file.write(chunk)
-            if self._console is not None or self._filter is not None:
-                self._show(chunk)
+            if self._terminal is not None:
+                # The user may have resized the window.
+                self.fit_to_terminal()
+                self._terminal.write(chunk)
+            self._pass_lines(chunk)
         if self._unfinished_line:
-            self._show(b"\n")
+            self._pass_lines(b"\n")
+        if self._terminal is not None:
+            self._terminal.close()
         self._file.close()
         os.close(self._fd)
+
+    def fit_to_terminal(self) -> None:
+        """Give a pseudo-terminal the console's size, less the columns that the prefix takes."""
+        if self._console is None:
+            return
+        # A pipe has no size, and neither has a terminal that was closed.
+        with contextlib.suppress(OSError):
+            columns, rows = os.get_terminal_size(self._console)
+            size = struct.pack("4H", rows, self.columns_left_of(columns), 0, 0)
+            fcntl.ioctl(self._fd, termios.TIOCSWINSZ, size)
+
+    def columns_left_of(self, columns: int) -> int:
+        """Return how many of a terminal's columns are left for the worker, behind the prefix."""
+        taken = 0 if self._terminal is None else len(self._prefix)
+        return columns - taken if columns > taken else columns
 
     def _read(self) -> bytes:
         try:
@@ -110,11 +136,10 @@ class OutputStream(threading.Thread):
             # Reading a pseudo-terminal fails, instead of returning b"", once its other end closes.
             return b""
 
-    def _show(self, chunk: bytes) -> None:
-        """Pass a chunk on to the console and the filter, with the prefix before each line."""
-        if not self._prefix and self._filter is None and self._console is not None:
-            # The bytes pass unchanged, so colours, progress bars and debuggers work as usual.
-            _write_console(self._console, chunk)
+    def _pass_lines(self, chunk: bytes) -> None:
+        """Pass whole lines, with the prefix, to the filter and to a console that is no terminal."""
+        console = self._console if self._terminal is None else None
+        if console is None and self._filter is None:
             return
         lines = (self._unfinished_line + chunk).splitlines(keepends=True)
         self._unfinished_line = b""
@@ -122,9 +147,9 @@ class OutputStream(threading.Thread):
         # a carriage return, which may be the first half of a CRLF.
         if lines and not lines[-1].endswith(b"\n") and len(lines[-1]) <= LINE_BYTES_MAX:
             self._unfinished_line = lines.pop()
-        shown = [self._prefix + line.rstrip(b"\r\n") + self._line_ending(line) for line in lines]
-        if self._console is not None and shown:
-            _write_console(self._console, b"".join(shown))
+        shown = [self._prefix + line.rstrip(b"\r\n") + b"\n" for line in lines]
+        if console is not None and shown:
+            write_console(console, b"".join(shown))
         if self._filter is not None:
             file, words = self._filter
             matching = [
@@ -133,18 +158,3 @@ class OutputStream(threading.Thread):
                 if any(word in line for word in words)
             ]
             file.write(b"".join(matching))
-
-    def _line_ending(self, line: bytes) -> bytes:
-        """Return the line's ending. On a terminal a carriage return is kept, for progress bars."""
-        return b"\r" if self._is_terminal and line.endswith(b"\r") else b"\n"
-
-
-# A large write is not atomic, so the streams take turns at the console.
-_console_lock = threading.Lock()
-
-
-def _write_console(fd: int, data: bytes) -> None:
-    # Training goes on even if the console's reader has gone.
-    with _console_lock, contextlib.suppress(OSError):
-        while data:
-            data = data[os.write(fd, data) :]

@@ -28,7 +28,6 @@ import os
 import socket
 import string
 import tempfile
-import termios
 import time
 import tty
 from pathlib import Path
@@ -46,8 +45,6 @@ DRAIN_TIMEOUT_S = 2.0
 # These are the descriptors of the streams. They are also the bits of the values of `--tee` and
 # `--redirects`, where 1 means stdout, 2 means stderr, and 3 means both.
 STREAM_NUMBERS = {"stdout": 1, "stderr": 2}
-# This is the size of the C struct that holds a terminal's rows and columns.
-WINDOW_SIZE_BYTES = 8
 
 log = logging.getLogger("everstep.launcher")
 
@@ -221,15 +218,14 @@ class WorkerLogs:
                 agent_end, worker_end = os.openpty()
             except OSError:
                 return None
-            # Pass the bytes through unchanged, and give the worker the size of the real terminal.
+            # Pass the bytes through unchanged.
             tty.setraw(worker_end)
-            window_size = fcntl.ioctl(console, termios.TIOCGWINSZ, bytes(WINDOW_SIZE_BYTES))
-            fcntl.ioctl(worker_end, termios.TIOCSWINSZ, window_size)
             self._write_ends.append(worker_end)
             self._terminals[terminal_key] = worker_end
             has_several_groups = len(self._settings.replica_groups) > 1
             prefix = self._prefix(local_rank, is_tee=False) if has_several_groups else b""
             stream = OutputStream(agent_end, LogFile(os.devnull), console, prefix, line_filter=None)
+            stream.fit_to_terminal()
             stream.start()
             self._streams.append(stream)
         return self._terminals[terminal_key]

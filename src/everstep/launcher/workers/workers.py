@@ -34,7 +34,7 @@ from everstep.launcher.workers.report import Failure, first_failure
 from everstep.launcher.workers.started_worker import STDERR, StartedWorker, dying_status
 from everstep.launcher.workers.starter import Starter
 from everstep.launcher.workers.step_watch import StepWatch, with_plugin
-from everstep.launcher.workers.worker_logs import WorkerLogs
+from everstep.launcher.workers.worker_logs import WorkerFiles, WorkerLogs
 from everstep.launcher.workers.worker_variables import local_rank_on_node, rank_environment
 from everstep.link.node import NodeClient
 from everstep.monitor.events import WorkloadAction
@@ -242,11 +242,7 @@ class GroupWorkers:
             "EVERSTEP_STEPS_FILE": str(steps_file),
             "EVERSTEP_AGENT_FOLDER": str(self._node.scratch),
         }
-        # A script that fails before its first step tends to print the same traceback on every rank
-        # at every restart. Have the traceback shown only once, unless the worker's stderr goes to a
-        # log file (`files.log`).
-        if settings.has_automatic_restarts and not files.log:
-            environment["EVERSTEP_SHOW_ONCE"] = "1"
+        environment |= self._output_variables(files)
         # The worker writes to `steps_file` how far it has trained. If the file cannot be made, the
         # agent treats the worker as if it had made no step.
         with contextlib.suppress(OSError):
@@ -304,6 +300,23 @@ class GroupWorkers:
         self._workers[name_at_lighthouse] = worker
         self._client.worker_started(name_at_lighthouse)
         return worker
+
+    def _output_variables(self, files: WorkerFiles) -> dict[str, str]:
+        """Return the variables that fit a worker's output to the console."""
+        settings = self._node.settings
+        variables = {}
+        # A mistake raises the same exception on every rank at every start, and the console shows it
+        # once. A plain world may count no steps that would tell its failures apart, so it shows the
+        # exception once for each start.
+        if files.is_shown and not files.log:
+            spans_starts = settings.has_automatic_restarts or bool(self._start.group)
+            scope = "1" if spans_starts else f"start {self._start.start_number}"
+            variables["EVERSTEP_SHOW_ONCE"] = scope
+        # Some progress bars trust this variable more than their terminal.
+        columns = settings.environment.get("COLUMNS", "")
+        if columns.isdecimal() and files.streams:
+            variables["COLUMNS"] = str(files.streams[-1].columns_left_of(int(columns)))
+        return variables
 
     def _cpus(self, index_on_node: int) -> frozenset[int]:
         """Return the CPUs near the GPU of the worker whose LOCAL_RANK is `index_on_node`.
@@ -376,6 +389,7 @@ class GroupWorkers:
             # Pass the exception on, unless a lost peer or the network seems to have caused it.
             if root_cause.is_of_the_script:
                 raised = root_cause.cause
+        blame = root_cause.raised.blame if root_cause and root_cause.raised else None
         gone = WorkerGone(
             group=self._start.group,
             start_number=self._start.start_number,
@@ -385,6 +399,8 @@ class GroupWorkers:
             detail=detail,
             would_fail_again=root_cause is not None and root_cause.would_fail_again,
             raised=raised,
+            is_typo=blame is not None and blame.is_typo,
+            may_pass=blame is None or blame.may_pass,
             **progress,
         )
         self._node.on_gone(gone, failure)

@@ -4,8 +4,9 @@ A worker that `everstep run` has not started has no agent.
 """
 
 import atexit
-import sys
+import logging
 
+from everstep.logs import write_line
 from everstep.monitor import agent_notes
 
 
@@ -28,13 +29,12 @@ def report_last_save(last_step: int, why_unsaved: str) -> str | None:
 def _report_unsaved(last_step: int, why: str) -> str:
     """Report the failure in place of any earlier one, and return the line for the user."""
     text = f"the job's last checkpoint, of step {last_step}, was not written: {why}"
-    failure = f"everstep: {text}"
     is_reported_by_agent = agent_notes.note_unsaved(text)
     atexit.unregister(_print_failure)
     if not is_reported_by_agent:
-        atexit.register(_print_failure, failure)
-    return failure
+        atexit.register(_print_failure, text)
+    return f"everstep: {text}"
 
 
 def _print_failure(line: str) -> None:
-    sys.stderr.write(f"{line}\n")
+    write_line(logging.ERROR, line)

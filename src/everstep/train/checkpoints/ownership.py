@@ -22,6 +22,7 @@ import time
 from collections.abc import Iterable, Mapping
 
 from everstep.engine.member.whereabouts import Whereabouts
+from everstep.monitor import agent_notes
 from everstep.train.checkpoints.storage import Storage, StorageFailed
 
 # A new owner keeps this many of the earlier claims, and deletes the older ones. A former owner that
@@ -92,7 +93,7 @@ class Ownership:
         self._known_subfolders: set[str] = set()
 
     def claim(self, *, is_resumed: bool = False) -> None:
-        """Claim the folder. Warn of earlier claims, unless the job `is_resumed` from the folder."""
+        """Claim the folder. Warn of another run's claim, unless the job `is_resumed` from there."""
         names = self._storage.list()
         claims = _claims_among(names)
         self._known_subfolders.update(subfolders_among(names))
@@ -105,7 +106,7 @@ class Ownership:
         new_claim = _Claim(number, self.history, int(time.time()))
         self._storage.write(new_claim.name, lambda _: None)
         self._has_claimed = True
-        if claims and not is_resumed:
+        if claims and not is_resumed and not agent_notes.is_own_history(claims[-1].history):
             log.warning(
                 "another job, or an earlier start of this one, has written to %s (since %s). "
                 "This one takes the folder over; if that one still runs, it moves to a subfolder",

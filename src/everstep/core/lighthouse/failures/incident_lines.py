@@ -65,7 +65,7 @@ class IncidentLines:
             if line.round is not None and line.round in self.pauses:
                 self._sent_without_pause.remove(line)
                 text = afterword(line.failed.group, self.pauses[line.round])
-                out.append(self._send(Incident(text)))
+                out.append(self._send(Incident(text, is_afterword=True)))
         return out + self.send_due(now)
 
     def send_due(self, now: float) -> list[Effect]:

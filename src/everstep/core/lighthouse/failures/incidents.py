@@ -14,14 +14,18 @@ lighthouse.py calls `announce_failures` at each tick, which also publishes the f
 import collections
 from typing import NamedTuple
 
+import msgspec
+
 from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.lighthouse.failures.incident_lines import IncidentLines, Line
+from everstep.core.lighthouse.failures.mistakes import Mistakes
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.operator_advice import awaited_groups
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.worker_book import WorkerBook
 from everstep.core.messages import Effect
 from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
+from everstep.core.restarts.restart_events import CODE_DO_NOT_RESTART
 from everstep.core.status.pace import Pace
 from everstep.core.types import FailureRound, MemberId
 
@@ -55,6 +59,9 @@ class Incidents:
             maxlen=PENDING_FAILURES_MAX
         )
         self.lines = IncidentLines(state, book)
+        self._mistakes = Mistakes(state, book)
+        # This report has completed the proof that the script has a mistake.
+        self._proof: WorkersFailed | None = None
         # The key is the failed group's name.
         self._aftermaths: dict[str, _Aftermath] = {}
 
@@ -62,6 +69,12 @@ class Incidents:
 
     def note_failure(self, failed: WorkersFailed) -> None:
         """Keep an agent's report until `announce_failures` passes it on."""
+        if self._mistakes.is_proven_by(failed):
+            then = "no restart: every group has raised this, so it would fail again"
+            # This becomes the last line of every node's log, so it spells the cause out.
+            what = f"group {failed.group} died ({failed.cause})"
+            failed = msgspec.structs.replace(failed, what=what, then=then, is_restarted=False)
+            self._proof = failed
         self._pending_failures.append(failed)
 
     def note_how_others_went_on(self, member: MemberId) -> None:
@@ -163,15 +176,23 @@ class Incidents:
             # The agent sets `failed.ends_with` if a restart would fail in the same way. The whole
             # job then ends with that exit code, unless it has made a step already.
             ends_with = 0 if has_job_stepped else failed.ends_with
+            if self._proof is not None:
+                survived_round = None
+                about_others = ""
+            if failed is self._proof:
+                ends_with = CODE_DO_NOT_RESTART
             incident = Incident("", ends_with, others_train=has_job_stepped and is_anybody_left)
             self.lines.add(Line(failed, incident, now, survived_round, about_others))
             out += self.lines.send_due(now)
             out.append(_event_of(failed))
         self._pending_failures.clear()
+        self._proof = None
         return out
 
     def _is_outcome_known(self) -> bool:
         """Return whether it is clear by now what the other groups do: go on, or wait."""
+        if self._proof is not None:
+            return True
         round_ = self._state.suspicions.round
         if round_ is None:
             return not any(map(self._is_awaited, self._pending_failures))

@@ -1,0 +1,128 @@
+"""Tells a job's events as sentences, for `everstep events`.
+
+A sentence names groups, nodes and steps. The ids of quorums, rounds and incarnations are only in
+the event's fields.
+"""
+
+from collections.abc import Sequence
+
+from everstep.core.events import EventKind, JobEvent
+from everstep.core.recovery import RecoveryOutcome
+from everstep.core.types import Cause
+
+GROUPS_NAMED_MAX = 8
+
+# `_words_of` fills the gaps. An event with an empty sentence only prepares a later one.
+_SENTENCES = {
+    EventKind.RESYNC: "some events are missing here, and `everstep status` shows the job as it is",
+    EventKind.LIGHTHOUSE_STARTED: "the lighthouse begins to serve this job",
+    EventKind.MEMBER_WAITING: "{who} is ready to join",
+    EventKind.JOB_FOUNDED: "the training begins with {count}",
+    EventKind.QUORUM_PROPOSED: "",
+    EventKind.QUORUM_CHANGED: "the job goes on{at_step} with {count}{changes}{why}",
+    EventKind.ROUND_OPENED: "",
+    EventKind.MEMBER_FAILED: "{who} drops out{why}",
+    EventKind.MEMBER_CLEARED: "{who} answers again",
+    EventKind.MEMBER_EVICTED: "{who} is left out, and must copy the state to join again",
+    EventKind.REPLICAS_DIFFER: "{who} has found weights that differ{why}",
+    EventKind.GROUP_SLOW: "{who} is slow{why}",
+    EventKind.DRAIN_ASKED: "{who} is asked to leave",
+    EventKind.GROUP_FAILED: "{who} died{why}{action}",
+    EventKind.MEMBER_LEFT: "{who} has left",
+    EventKind.HISTORY_LOST: "no group holds the job's state any more",
+    EventKind.JOB_ENDED: "the job has ended",
+    EventKind.RENDEZVOUS_COMPLETED: "{workers} start on {nodes}",
+    EventKind.RENDEZVOUS_DISSOLVED: "{workers} end",
+    EventKind.RENDEZVOUS_FAILED: "{workers} cannot start{why}",
+    EventKind.RENDEZVOUS_CLOSED: "{workers} end",
+    EventKind.NODE_EVICTED: "node {node} is lost{why}",
+    EventKind.NODE_EXCLUDED: "node {node} is excluded{why}",
+    EventKind.NODE_ADMITTED: "node {node} may join again",
+    EventKind.RECOVERY_STARTED: "{who} copies the state{at_step}{donors}",
+    EventKind.RECOVERY_RETRIED: "{who} connects again to copy the state{why}",
+    EventKind.RECOVERY_DIGEST_ERROR: "{who} copies a part of the state again, which came damaged",
+    EventKind.RECOVERY_ENDED: "{who} has copied the state in {seconds} s",
+    EventKind.RANK_SUSPECTED: "{rank} may hang{why}",
+    EventKind.RANK_CLEARED: "{rank} has moved on",
+    EventKind.RANK_HUNG: "{rank} hangs{why}{culprit}",
+    EventKind.GROUP_HELD: "{who} is held back{why}",
+    EventKind.GROUP_LEFT_OUT: "{who} is left out{why}",
+}
+# The evidence for these causes is in the protocol's own terms.
+_CAUSES = {
+    Cause.LINK_CLOSED: "its connection has closed",
+    Cause.SUPERSEDED: "it has been started again",
+    Cause.COLLECTIVE_FAILED: "a collective has failed",
+    Cause.NO_READY: "it does not answer",
+    Cause.BROKEN_PATH: "it cannot reach another group",
+    Cause.CONTRADICTORY: "its state contradicts that of the others",
+    Cause.OUT_OF_STEP: "it is not at the step of the others",
+}
+_TROUBLES = frozenset(
+    {
+        EventKind.MEMBER_FAILED,
+        EventKind.MEMBER_EVICTED,
+        EventKind.REPLICAS_DIFFER,
+        EventKind.GROUP_SLOW,
+        EventKind.GROUP_FAILED,
+        EventKind.HISTORY_LOST,
+        EventKind.RENDEZVOUS_FAILED,
+        EventKind.NODE_EVICTED,
+        EventKind.NODE_EXCLUDED,
+        EventKind.RECOVERY_RETRIED,
+        EventKind.RECOVERY_DIGEST_ERROR,
+        EventKind.RANK_SUSPECTED,
+        EventKind.RANK_HUNG,
+    }
+)
+
+
+def is_trouble(event: JobEvent) -> bool:
+    """Return whether the event tells of something that nobody has wanted."""
+    if event.exit_code:
+        return True
+    return event.kind in _TROUBLES and event.cause not in (Cause.LEFT, Cause.WARMING_UP)
+
+
+def sentence(event: JobEvent) -> str:
+    """Return what has happened, or "" if a later event will tell it."""
+    text = _SENTENCES[event.kind]
+    if event.kind is EventKind.RECOVERY_ENDED and event.outcome != RecoveryOutcome.DONE.word:
+        text = "{who} has not finished its copy of the state{why}"
+    elif event.kind is EventKind.ROUND_OPENED and event.cause is Cause.COLLECTIVE_FAILED:
+        text = "the groups connect to each other again{why}"
+    elif event.exit_code:
+        text = "{workers} are given up{why}"
+    elif event.kind is EventKind.QUORUM_CHANGED and not event.member_count:
+        text = "no group trains any more"
+    return text.format_map(_words_of(event))
+
+
+def _words_of(event: JobEvent) -> dict[str, str]:
+    why = event.evidence if event.cause is None else _CAUSES.get(event.cause, event.evidence)
+    joined = f", now with {_groups(event.joined)}" if event.joined else ""
+    left = f", without {_groups(event.left)}" if event.left else ""
+    plural = "" if event.member_count == 1 else "s"
+    return {
+        "who": f"group {event.replica_id}" if event.replica_id else "a worker",
+        "workers": f"the workers of group {event.group}" if event.group else "the workers",
+        "count": f"{event.member_count} group{plural}",
+        "nodes": f"{event.member_count} node{plural}",
+        "changes": joined + left,
+        "at_step": "" if event.step is None else f" at step {event.step}",
+        "why": f": {why}" if why else "",
+        "action": f"; {event.action}" if event.action else "",
+        "donors": f" from {_groups(event.donors)}" if event.donors else "",
+        "culprit": f"; the others wait for {event.culprit}" if event.culprit else "",
+        "seconds": f"{event.seconds:.2f}",
+        "node": event.node,
+        "rank": event.rank,
+    }
+
+
+def _groups(members: Sequence[str]) -> str:
+    """Name the groups of these members, which an event lists as GROUP#INCARNATION."""
+    shown = members[:GROUPS_NAMED_MAX]
+    names = ", ".join(member.rpartition("#")[0] or member for member in shown)
+    more = " and more" if len(members) > len(shown) else ""
+    return f"group {names}" if len(members) == 1 else f"groups {names}{more}"
