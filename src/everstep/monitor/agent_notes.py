@@ -63,8 +63,8 @@ def was_shown_before(error: BaseException) -> bool:
     """Return whether another worker of this agent has shown this exception, at the same lines.
 
     A typo in the script makes every rank raise the same exception at every start, and one traceback
-    is enough. So the first caller gets False and shows it, and all later callers get True. At another
-    step, or with other words in its message, the exception counts as a new one.
+    is enough. So the first caller gets False and shows it, and all later callers get True. At
+    another step, or with other words in its message, the exception counts as a new one.
     """
     scope = show_once_scope()
     if not scope:

@@ -20,8 +20,8 @@ from everstep.core.types import OrderedSet
 ANSWERING_S = 1.2
 # A silent agent counts as gone after this time. Until then a silent voter normally stays a voter.
 GONE_S = 5.0
-# A check begins this long after a voter's notice, so that it sees what has come with that notice. If
-# the whole job is being stopped, the lighthouse thus stays where it is.
+# A check begins this long after a voter's notice, so that it sees what has come with that notice.
+# If the whole job is being stopped, the lighthouse thus stays where it is.
 CHECK_AFTER_S = 0.2
 # A check waits this long for its answers.
 CHECK_S = 0.3

@@ -491,8 +491,8 @@ class RaftCluster:
         keeps_record = is_ordered and self.me in self.voters
         if not keeps_record:
             entry = Entry(is_record_lost=self.phase is JobPhase.TRAINS)
-        # The other nodes may never have heard of this agent, so it must call them. Its copy of their
-        # list may be older than what it knows of the voters.
+        # The other nodes may never have heard of this agent, so it must call them. Its copy of
+        # their list may be older than what it knows of the voters.
         known = (*self.nodes.living, *self._voter_addresses)
         nodes = node_list.revised(self.nodes, known, self._endpoints.is_stable)
         entry = msgspec.structs.replace(entry, present=nodes.living, absent=nodes.lost)

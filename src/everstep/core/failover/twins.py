@@ -1,7 +1,7 @@
 """Decides which of two jobs with one name and endpoint goes on (rule V13 of docs/protocol.md).
 
-New machines that do not find their job begin it a second time. Each of the two Raft clusters is then
-the other's *twin*. When they meet, their leaders tell each other how far they have trained.
+New machines that do not find their job begin it a second time. Each of the two Raft clusters is
+then the other's *twin*. When they meet, their leaders tell each other how far they have trained.
 
 Only the cluster with the lower id gives the verdict, and it counts once that cluster has committed
 it. So the two never both yield, even if the operator keeps both at once. Every agent passes the

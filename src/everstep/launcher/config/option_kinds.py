@@ -280,7 +280,9 @@ SECTIONS = Kind(
 )
 LIGHTHOUSES = spelling.listed("HOST:PORT", spelling.unquoted)
 OPTIONAL_HOST = Kind(addresses.HOST.expected, _optional_host)
-FOLDER_OR_URL = Kind("a folder, or a URL such as s3://bucket/folder", _folder_or_url)
+FOLDER_OR_URL = Kind(
+    "a folder, or a URL such as s3://bucket/folder", _folder_or_url, doubt=spelling.doubt_about_path
+)
 HEALTH_CHECK = Kind("a command, or off", _health_check, doubt=_doubt_about_health_check)
 # Unlike other paths, the script may well be called `true`.
 SCRIPT_PATH = Kind(spelling.PATH.expected, spelling.path)

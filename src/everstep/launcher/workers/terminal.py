@@ -2,8 +2,8 @@
 
 Each worker's stream is a *writer*. The terminal's last row belongs to the writer that has left it
 unfinished. That row is a *bar* if it has had a carriage return, by which progress bars redraw
-themselves. To make way for another line, a bar is erased, and drawn again below that line. Any other
-unfinished row is ended with a newline.
+themselves. To make way for another line, a bar is erased, and drawn again below that line. Any
+other unfinished row is ended with a newline.
 """
 
 import contextlib

@@ -4,8 +4,8 @@ The owner is a history.
 
 A restarted job must not have to wait. So a new history takes the folder over, unless the owner's
 lighthouse confirms that the owner still trains. In that case the new history saves into a subfolder
-`job-HISTORY`. A former owner that runs without such proof notices the takeover before its next write
-or deletion, and saves into its own subfolder from then on.
+`job-HISTORY`. A former owner that runs without such proof notices the takeover before its next
+write or deletion, and saves into its own subfolder from then on.
 
 A history claims the folder with an empty file, `.owner-NUMBER-HISTORY-TIME`, which fits even on a
 full disk. NUMBER is one above the highest in the folder, and HISTORY is a hash of the history's

@@ -1,9 +1,9 @@
 """Finds the proof that a job's script has a mistake, which no restart would cure.
 
 An agent names the exception of a group that it suspects of a mistake (`WorkersFailed.mistake`). One
-group proves nothing, since its batch or its machine may be bad. Neither do two, since a bad batch is
-given to a second group. The proof is that every group of the job has raised the same exception at
-the same step, and that no process is left that may hold the job's state.
+group proves nothing, since its batch or its machine may be bad. Neither do two, since a bad batch
+is given to a second group. The proof is that every group of the job has raised the same exception
+at the same step, and that no process is left that may hold the job's state.
 """
 
 from everstep.core.lighthouse.state.lighthouse_state import JobState
