@@ -70,7 +70,8 @@ def test_a_first_day_with_torchruns_command(spawn, tmp_path, groups):
         nodes.start_all()
         nodes.until_logged("node1", "any node of this job may fail")
         lose(nodes, "node0")
-        nodes.until_logged("node2", "died (its node cannot be reached); others went on")
+        nodes.until_logged("node2", "died (its node cannot be reached); others ")
+        nodes.until_logged("node2", "others went on after")
         for words in ("status", "status --lighthouse node0:29400"):
             code, said = nodes.ask("node2", words)
             assert (code, "training" in said) == (0, True), said

@@ -62,4 +62,5 @@ def test_the_others_train_on_when_a_node_loses_its_power_and_it_returns_as_its_g
         ends_well(again, second, first)
     found = weights(first, second, again)
     assert (len(found), len(set(found.values()))) == (6, 1)
-    assert "died (its node cannot be reached); others went on" in stderr_of(first)
+    assert "died (its node cannot be reached); others " in stderr_of(first)
+    assert "others went on after" in stderr_of(first)

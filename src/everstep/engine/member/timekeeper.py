@@ -60,7 +60,9 @@ class Timekeeper:
 
     def note_failure(self) -> None:
         """Note that a collective has failed, so that the wait for it does not count as training."""
-        self.stopwatch.note_failure(time.monotonic())
+        # A joiner's time counts as recovering, also if its fetch fails.
+        if self._replica.holds_state:
+            self.stopwatch.note_failure(time.monotonic())
 
     def wait_for_reduction(self) -> None:
         """Note that the thread, already marked as WAITING, now waits in a reduction."""
