@@ -91,6 +91,8 @@ class RestartBudget:
         self._futile_starts: dict[str, int] = {}
         # For each group that has made no step yet, the exception that ended its latest start.
         self._last_exception: dict[str, str] = {}
+        # For each group, the number of starts in a row that have made no step.
+        self._stepless_starts: dict[str, int] = {}
         # This many starts in a row, of any group, have failed quickly.
         self._quick_failures = 0
 
@@ -159,8 +161,18 @@ class RestartBudget:
             return text
         return f"{text} (this group has had {in_all})" if group else f"{text} ({in_all} in all)"
 
+    def _count_stepless(self, group: str, reached: int) -> int:
+        """Note a failed start, and return how many in a row have made no step.
+
+        Such starts may have joined the job far beyond the group's furthest step, so the reason for
+        giving the group up must not name that step.
+        """
+        self._stepless_starts[group] = 0 if reached else self._stepless_starts.get(group, 0) + 1
+        return self._stepless_starts[group]
+
     def _check_progress(self, group: str, reached: int, raised: str) -> Exhausted | None:
         """Count this start if it was futile. Return a refusal at `no_progress_max`, else None."""
+        stepless_starts = self._count_stepless(group, reached)
         furthest_step = self._furthest_step.get(group, 0)
         if reached > furthest_step:
             self._furthest_step[group] = reached
@@ -179,7 +191,9 @@ class RestartBudget:
         self._futile_starts[group] = futile_starts
         if not self._policy.gives_up_after(futile_starts):
             return None
-        if furthest_step:
+        if furthest_step and stepless_starts >= futile_starts:
+            how = "ended before their first step"
+        elif furthest_step:
             how = (
                 f"ended without passing step {furthest_step}: the batch there, or this node, is "
                 "suspect"
@@ -247,9 +261,12 @@ class AutomaticBudget(RestartBudget):
         has_got_further = failures.gets_further(reached) if steps else has_run_long
         failures.futile_starts = 0 if has_got_further else failures.futile_starts + 1
         failures.has_made_steps = steps > 0
+        stepless_starts = self._count_stepless(group, reached)
         if policy.gives_up_after(failures.futile_starts):
             step = failures.reached
             how = f"without passing step {step}" if step else "before the first step"
+            if step and stepless_starts >= failures.futile_starts:
+                how = "before their first step"
             return Exhausted(
                 f"{failures.futile_starts} starts in a row ended {how}", were_restarts_allowed=True
             )
