@@ -97,13 +97,13 @@ def test_the_time_after_a_crash_is_lost_and_that_after_a_stop_is_not() -> None:
 
 @pytest.mark.parametrize("ahead_s", [-86_400, 86_400])
 def test_neither_a_donors_clock_nor_setting_the_own_one_changes_the_goodput(
-    ahead_s: int, monkeypatch: pytest.MonkeyPatch
+    ahead_s: int,
 ) -> None:
-    clock = time.time
-    assert goodput_after(trained_until(clock() + ahead_s), is_from_checkpoint=False) == 1.0
-    times = JobTimes()
-    times.load_state_dict(trained_until(clock() - 10_000), is_from_checkpoint=True)
-    monkeypatch.setattr(time, "time", lambda: clock() + ahead_s)
+    assert goodput_after(trained_until(time.time() + ahead_s), is_from_checkpoint=False) == 1.0
+    error_s = ahead_s
+    times = JobTimes(wall_clock=lambda: time.time() + error_s)
+    times.load_state_dict(trained_until(time.time() + error_s - 10_000), is_from_checkpoint=True)
+    error_s = 0
     times.step_committed(1.0)
     assert round(times.goodput(), 2) == 0.5
     assert goodput_after(times.state_dict(), is_from_checkpoint=True) == 0.5

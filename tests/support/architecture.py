@@ -225,6 +225,7 @@ WALL_CLOCK_FILES = frozenset(
             "launcher/config/launched",
             "monitor/error_file",
             "engine/member/job_time",
+            "commands/status",
         ),
         *("train/checkpoints/ownership", "train/checkpoints/saving"),
         # pthread_mutex_timedlock takes no other clock, and glibc 2.28 has no pthread_mutex_clocklock.

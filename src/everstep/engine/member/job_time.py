@@ -13,6 +13,7 @@ joiner. So setting it while the job runs changes nothing.
 
 import collections
 import time
+from collections.abc import Callable
 
 import msgspec
 
@@ -31,7 +32,8 @@ class JobTimes:
     Any thread may call `goodput` and `steps_per_s`. The rest belongs to the training thread.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, wall_clock: Callable[[], float] = time.time) -> None:
+        self._wall_clock = wall_clock
         self._stopwatch: Stopwatch | None = None
         # The totals of the whole job.
         self._time = JobTime()
@@ -97,7 +99,7 @@ class JobTimes:
         """Replace the job's totals with those from a peer or a checkpoint."""
         spent = self._spent_now()
         loaded = msgspec.convert(state, JobTime)
-        at = time.time()
+        at = self._wall_clock()
         self._update(
             loaded.resumed(at) if is_from_checkpoint else loaded.taken_over(spent, at), spent
         )
@@ -113,7 +115,7 @@ class JobTimes:
         """Add the job's first step, or the first after a stop. The start-up is no lost time."""
         spent = self._spent_now()
         training_ms = max(0, spent.training_ms - self._spent_at_update.training_ms)
-        at = time.time()
+        at = self._wall_clock()
         before = self._time.ending_at(at - training_ms / 1e3)
         self._update(before.after(Spent(), Spent(training_ms), share=1.0, at=at), spent)
 
@@ -128,7 +130,7 @@ class JobTimes:
             share=self._fraction_of_groups,
             at=self._time.until + elapsed_s,
         )
-        at = time.time()
+        at = self._wall_clock()
         is_clock_set = abs(at - added.until) > CLOCK_DRIFT_MAX_S
         self._time = added.ending_at(at) if is_clock_set else added
         self._spent_at_update = spent
