@@ -120,6 +120,9 @@ class Checkers:
             newer = self._parents[newer]
         return newer == older
 
+    def forget_quorums(self) -> None:
+        self._members_of.clear()
+
     def _check_quorum(self, process: str, replica: ReplicaState) -> None:
         self._seen[process] = replica.quorum
         if replica.quorum is None:

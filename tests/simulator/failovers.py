@@ -49,6 +49,9 @@ class Life(LighthouseNode):
         self._awaited = 0
 
     def start(self):
+        if self.disk is None and not any(p.replica.holds_state for p in self._world.living()):
+            # All state has died, and a new cluster counts its quorums from the beginning.
+            self._world.checkers.forget_quorums()
         super().start()
         self._exchange_courses()
 

@@ -132,6 +132,7 @@ def test_a_later_job_yields_only_if_it_has_done_nothing_more(later, yields):
 def two_clusters(seed=0, **sabotage):
     """Return a world, and the nodes of two jobs in it that are cut off from each other."""
     world = ClusterWorld(seed, nodes=4, endpoints=1, skew=1.0, **sabotage)
+    world.run_for(1.0)
     first = world.settle()
     first.end(has_power=False)
     world.settle()
