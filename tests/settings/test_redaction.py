@@ -24,6 +24,9 @@ def shown(line):
         """x.py --options '{"api_key": "XXX", "lr": 1}'""",
         "x.py --header 'Authorization: Bearer XXX'",
         "x.py '--password XXX' +logger.wandb_key=XXX --aws-secret-access-key XXX",
+        "x.py --wandb/run.api_key XXX db@train.password=XXX redis://XXX@db.invalid",
+        "x.py '{user: me, password: XXX}'",
+        """x.py "['login', '--token', 'XXX']" """,
         "--health-check 'true https://XXX:XXX@node.invalid' x.py",
         "--lighthouse 'http://here:1#key=XXX' x.py",
     ],
@@ -35,6 +38,10 @@ def test_a_secret_is_hidden_wherever_it_stands(line):
 @pytest.mark.parametrize("password", ["a@b", "a/b+c=", "a:b#c?", "1234", "it's"])
 def test_a_password_is_hidden_whole_whatever_it_contains(password):
     assert shown(f'x.py "db://me:{password}@host/a"') == ["x.py", "db://me:SECRET@host/a"]
+
+
+def test_a_password_may_begin_with_dashes():
+    assert shown("x.py --password --Xy9") == ["x.py", "--password", "SECRET"]
 
 
 def test_what_only_resembles_a_secret_stays():

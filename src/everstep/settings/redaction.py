@@ -15,7 +15,9 @@ _ENDING = (
     rf"(?:(?:{_SERVICES}|{_PURPOSES})[-_.]?(?:token|key)"
     r"|secret|password|passwd|passphrase|pwd|db[-_.]pass|webhook(?:[-_]url)?)"
 )
-_NAME = re.compile(rf"[-+]*(?:[\w.-]*{_ENDING}|token|pass)", re.IGNORECASE)
+_NAME = re.compile(rf"[-+]*(?:[\w./@-]*{_ENDING}|token|pass)", re.IGNORECASE)
+# `--use-auth-token` has no value, so the word after it is the next option.
+_OPTION = re.compile(r"--[a-z][a-z\d_.-]*")
 # Each pattern's first group stays, and the rest of its match is the secret.
 _WITHIN_TEXT = tuple(
     re.compile(pattern, re.IGNORECASE)
@@ -23,13 +25,15 @@ _WITHIN_TEXT = tuple(
         # People leave `@` and `/` in a URL's password unescaped. `host:80/a@b` has no password.
         r"(://[^\s:/\[]*:)(?!\d+/)(?:(?!://)\S)+(?=@)",
         # A token may stand in the place of the user.
+        r"(rediss?://)[^\s:/@]+(?=@)",
         r"(https?://)[^\s:/@]+(?=(?::SECRET|:)?@)",
         r"([?&#](?:key|sig|auth|[\w-]*(?:token|signature|credential))=)[^\s&,'\"`]+",
         r"(hooks\.slack\.com/|discord(?:app)?\.com/api/webhooks/|\.webhook\.office\.com/)[^\s'\"`]+",
-        # These are for connection strings, commands within an argument, JSON and HTTP headers.
+        # These are for connection strings, commands within an argument, JSON, YAML and HTTP headers.
         rf"((?:{_ENDING}|(?<![\w-])(?:--)?token)=['\"]?)[^\s&;'\"`]+",
-        rf"((?<![\w-])--(?:[\w.-]*{_ENDING}|token) +['\"]?)[^\s'\"`-][^\s'\"`]*",
+        rf"((?<![\w-])--(?:[\w.-]*{_ENDING}|token)(?:['\"],)? +['\"]?)[^\s'\"`-][^\s'\"`]*",
         rf"((?:{_ENDING}|['\"]token)['\"]: *['\"])[^'\"\n]+",
+        rf"([{{,] *[\w.-]*{_ENDING}: +)[^\s,}}]+",
         r"(authorization['\"]?[:=] *['\"]?\w+ |x-api-key: *)[^\s'\"`]+",
     )
 )
@@ -48,7 +52,8 @@ def redacted_words(words: Iterable[str]) -> list[str]:
     previous = ""
     for word in words:
         name, equals, _ = word.partition("=")
-        if previous.startswith("-") and _NAME.fullmatch(previous) and not word.startswith("--"):
+        is_option = _OPTION.fullmatch(name) is not None
+        if previous.startswith("-") and _NAME.fullmatch(previous) and not is_option:
             shown.append(SECRET)
         elif equals and _NAME.fullmatch(name):
             shown.append(f"{name}={SECRET}")
