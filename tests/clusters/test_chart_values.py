@@ -41,3 +41,8 @@ def test_an_argument_that_helm_has_read_as_a_number_is_warned_of():
     dry_run = ("install", "--dry-run=client")
     assert "passes them on as: 1.1\n" in rendered("command: [a.py, 1.10, '2.10']", *dry_run)
     assert "Warning" not in rendered("command: [a.py, '1.10']", *dry_run)
+
+
+def test_gpus_in_the_wrong_place_are_warned_of():
+    said = rendered("resources: {nvidia.com/gpu: 4}", "install", "--dry-run=client")
+    assert "has no effect directly under `resources`" in said

@@ -65,9 +65,6 @@ affinity:
 
 {{/* The GPUs of a group's pod. A number in `resources` wins over `gpusPerNode`. */}}
 {{- define "everstep.gpus" -}}
-{{- if hasKey .Values.resources "nvidia.com/gpu" }}
-{{- fail "`nvidia.com/gpu` has no effect directly under `resources`: set `gpusPerNode`" }}
-{{- end }}
 {{- $gpus := .Values.gpusPerNode }}
 {{- range list .Values.resources.requests .Values.resources.limits }}
 {{- $given := index (default dict .) "nvidia.com/gpu" }}

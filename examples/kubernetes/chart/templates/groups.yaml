@@ -1,4 +1,4 @@
-{{- $resources := deepCopy .Values.resources }}
+{{- $resources := omit (deepCopy .Values.resources) "nvidia.com/gpu" }}
 {{- $gpus := int (include "everstep.gpus" .) }}
 {{- if $gpus }}
 {{- $resources = merge $resources (dict "limits" (dict "nvidia.com/gpu" $gpus)) }}
