@@ -177,7 +177,8 @@ def choice_of_job(config: JobConfig, ours: Course, twin: Twin) -> str:
     """Return the sentences that name two jobs of one name, and the command that keeps each."""
 
     def describe(course: Course, address: str) -> str:
-        keep = everstep_command("keep", course.group, job=config.job_id, lighthouse=address)
+        options = {**config.options, "lighthouse": address}
+        keep = everstep_command("keep", course.group, job=config.job_id, **options)
         groups = "1 group" if course.groups == 1 else f"{course.groups} groups"
         return (
             f"has gone from step {course.start_step:,} to {course.step:,} with {groups} (`{keep}`)"
