@@ -375,14 +375,15 @@ def _show_with_traceback(
 
     That keeps the launcher's frames out of what the user reads. If the exception only results from
     another worker's death, a single line is printed instead. If `was_shown_before` finds that
-    another worker has shown the same exception, nothing is printed.
+    another worker has shown the same exception, nothing is printed, unless the script has replaced
+    `sys.stderr`.
     """
     if isinstance(error, SystemExit):
         return
     original_hook = getattr(sys, "excepthook", sys.__excepthook__)
     # This imports modules. Within the hook, that would make Python forget that a KeyboardInterrupt
     # must end the process by SIGINT.
-    is_repeated = was_shown_before(error)
+    is_repeated = sys.stderr is sys.__stderr__ and was_shown_before(error)
 
     def hook(
         kind: type[BaseException], value: BaseException, _: types.TracebackType | None

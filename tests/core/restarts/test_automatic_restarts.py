@@ -115,12 +115,11 @@ def test_without_restarts_the_line_about_a_death_names_the_option():
 @pytest.mark.parametrize(
     ("budget", "how", "steps", "suspected"),
     [
-        (AUTOMATIC, {"is_typo": True}, [0], [True]),
-        (AUTOMATIC, {}, [0, 0], [False, True]),
+        (AUTOMATIC, {"is_typo": True}, [0, 0], [False, True]),
         (AUTOMATIC, {"is_typo": True}, [50, 50], [False, True]),
         (AUTOMATIC, {"is_typo": True}, [50, 60, 0], [False] * 3),
-        (AUTOMATIC, {"may_pass": True}, [50, 50], [False] * 2),
-        (BudgetPolicy(max_restarts=5), {}, [50, 50], [False] * 2),
+        (AUTOMATIC, {}, [50, 50], [False] * 2),
+        (BudgetPolicy(max_restarts=5), {"is_typo": True}, [50, 50], [False] * 2),
         (
             BudgetPolicy(is_automatic=True, is_no_progress_max_given=True),
             {"is_typo": True},
@@ -129,11 +128,9 @@ def test_without_restarts_the_line_about_a_death_names_the_option():
         ),
     ],
 )
-def test_a_mistake_is_a_typo_before_the_first_step_or_an_exception_that_recurs(
-    budget, how, steps, suspected
-):
+def test_a_mistake_is_a_typo_that_recurs_at_the_same_step(budget, how, steps, suspected):
     machine = running(budget)
-    how = {"code": 1, "raised": "Error", "may_pass": False} | how
+    how = {"code": 1, "raised": "Error"} | how
     for start, step in enumerate(steps, 1):
         told = machine.receive(gone(start, steps=step, reached=step, **how), start)[0]
         assert told.is_restarted

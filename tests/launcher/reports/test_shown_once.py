@@ -25,15 +25,13 @@ with es.Manager() as manager:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("step", "starts"), [(0, 1), (50, 2)])
-def test_an_exception_of_all_groups_has_one_traceback_and_ends_the_job(
-    spawn, tmp_path, step, starts
-):
+@pytest.mark.parametrize("step", [0, 50])
+def test_an_exception_of_all_groups_has_one_traceback_and_ends_the_job(spawn, tmp_path, step):
     arguments = (script(tmp_path, TRAIN), str(tmp_path / "saved"), str(step))
     agent = start_agent(spawn, tmp_path, *TWO_GROUPS, *arguments, as_typed=True)
     assert agent.wait(PATIENCE_S) == 93
     said = stderr_of(agent)
-    assert agent.stdout_path.read_text().count("is at the typo") == 2 * starts, said
+    assert agent.stdout_path.read_text().count("is at the typo") == 2 * 2, said
     assert said.count("Traceback") == 1
     assert "another job" not in said
     assert "AttributeError" in said.partition("Root Cause")[2].splitlines()[2]
@@ -41,9 +39,26 @@ def test_an_exception_of_all_groups_has_one_traceback_and_ends_the_job(
     assert said.endswith("so it would fail again\n")
 
 
-def test_what_would_fail_again_ends_with_93_though_no_restarts_were_asked_for(spawn, tmp_path):
+@pytest.mark.parametrize(("restarts", "code"), [("0", 1), ("3", 93)])
+def test_only_exit_code_93_comes_with_the_words_that_it_would_fail_again(
+    spawn, tmp_path, restarts, code
+):
     path = script(tmp_path, "import no_such_module")
-    agent = start_agent(spawn, tmp_path, "--no-standby", "--nproc-per-node", "2", path)
-    assert agent.wait() == 93
-    assert "it would fail again" in stderr_of(agent)
+    options = ("--no-standby", "--nproc-per-node", "2", "--max-restarts", restarts)
+    agent = start_agent(spawn, tmp_path, *options, path)
+    assert agent.wait() == code
+    assert ("it would fail again" in stderr_of(agent)) == (code == 93)
     assert stderr_of(agent).count("Traceback") == 1
+
+
+OWN_LOG = """
+import os, sys
+sys.stderr = open(f"{sys.argv[1]}/log-{os.environ['REPLICA_GROUP_ID']}", "w")
+raise ValueError("bad record")
+"""
+
+
+def test_a_scripts_own_log_gets_every_traceback(spawn, tmp_path):
+    arguments = (script(tmp_path, OWN_LOG), str(tmp_path))
+    start_agent(spawn, tmp_path, "--no-standby", "--replica-groups", "2", *arguments).wait()
+    assert all("bad record" in (tmp_path / f"log-{group}").read_text() for group in (0, 1))

@@ -147,15 +147,16 @@ def test_the_base_classes_and_the_causes_of_an_exception_count(
 
 
 @pytest.mark.parametrize(
-    ("printed", "is_typo", "may_pass"),
+    ("printed", "is_typo"),
     [
-        ("AttributeError: 'Net' object has no attribute 'fc3'", True, False),
-        ("RuntimeError: mat1 and mat2 shapes cannot be multiplied (8x5 and 4x1)", True, False),
-        ("AttributeError: 'NoneType' object has no attribute 'shape'", False, False),
-        ("FileNotFoundError: [Errno 2] No such file or directory: 'data'", False, True),
-        ("RuntimeError: CUDA error: unspecified launch failure", False, True),
+        ("AttributeError: 'Net' object has no attribute 'fc3'", True),
+        ("RuntimeError: mat1 and mat2 shapes cannot be multiplied (8x5 and 4x1)", True),
+        ("AttributeError: 'NoneType' object has no attribute 'shape'", False),
+        ("FileNotFoundError: [Errno 2] No such file or directory: 'data'", False),
+        ("RuntimeError: CUDA error: unspecified launch failure", False),
+        ("ClientError: An error occurred (SlowDown) when calling GetObject", False),
     ],
 )
-def test_a_fault_of_the_data_or_the_machine_is_no_typo(printed, is_typo, may_pass, tmp_path):
+def test_a_fault_of_the_data_or_the_machine_is_no_typo(printed, is_typo, tmp_path):
     blame = recorded_by_torch(printed, tmp_path).raised.blame
-    assert (blame.is_typo, blame.may_pass) == (is_typo, may_pass)
+    assert blame.is_typo == is_typo

@@ -95,7 +95,7 @@ class GroupState(msgspec.Struct):
     # the last such failure.
     tolerated_failure: str = ""
     # The step and the exception that have ended the latest start, and the start before it. Each is
-    # "" if that start has ended in another way.
+    # "" if that start has not ended as a typo would end it.
     exception: str = ""
     exception_before: str = ""
 

@@ -60,8 +60,6 @@ class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
     raised: str = ""
     # That exception is of a kind that a typo raises.
     is_typo: bool = False
-    # Its cause may pass by itself, as a fault of a storage or of a GPU does.
-    may_pass: bool = True
 
     @property
     def is_clean(self) -> bool:

@@ -270,9 +270,12 @@ class RestartMachine:
         if gone.code in NO_RESTART_CODES:
             assert gone.code is not None
             return self._give_up(group, gone.code, why, "it asks not to be started again", now)
-        if self._would_fail_again(group, gone):
-            then = "no restart: it would fail again"
-            return self._give_up(group, CODE_DO_NOT_RESTART, why, then, now, ends_job=True)
+        if gone.would_fail_again and group.has_never_trained:
+            # Without restarts the exit code is torchrun's, which lets a scheduler try again.
+            allows_restarts = self._config.budget.allows_restarts
+            then = "no restart: it would fail again" if allows_restarts else "no restart"
+            code = _give_up_code(allows_restarts)
+            return self._give_up(group, code, why, then, now, ends_job=True)
         if self._config.policy is RestartPolicyName.MIN_HEALTHY and not group.is_closed:
             group.tolerated_failure = why
             is_reported_already = group.failures > 1
@@ -286,27 +289,17 @@ class RestartMachine:
         # A script that counts no steps would meet that rule however long it has trained. So its
         # exception is kept from the budget.
         raised = gone.raised if _counts_steps(group, gone) else ""
-        if raised and not gone.may_pass:
+        if raised and gone.is_typo:
             group.exception = f"{group.reached} {raised}"
-        mistake = group.exception if self._looks_like_mistake(group, gone) else ""
+        mistake = group.exception if self._looks_like_mistake(group) else ""
         return self._ask_budget(group, why, now, raised, mistake)
 
-    def _would_fail_again(self, group: GroupState, gone: WorkerGone) -> bool:
-        if not gone.would_fail_again or not group.has_never_trained:
-            return False
-        # A script that counts no steps may have trained for days. If its restarts are left to a
-        # scheduler, the exit code must not keep that from trying.
-        may_have_trained = bool(group.first_trained_start) and not _counts_steps(group, gone)
-        return self._config.budget.allows_restarts or not may_have_trained
-
-    def _looks_like_mistake(self, group: GroupState, gone: WorkerGone) -> bool:
+    def _looks_like_mistake(self, group: GroupState) -> bool:
         """Return whether the job should end if all other groups fail as this one has."""
         budget = self._config.budget
-        if budget.is_no_progress_max_given:
-            return False
-        if gone.is_typo and group.has_never_trained:
-            return True
-        return budget.is_automatic and group.exception == group.exception_before
+        has_user_set_limit = not budget.is_automatic or budget.is_no_progress_max_given
+        # One start proves nothing. Processes that race for a cache raise what a typo raises.
+        return not has_user_set_limit and group.exception == group.exception_before
 
     def _on_closed(self, group: GroupState, closed: Closed, now: float) -> list[RestartAction]:
         group.is_closed = True

@@ -83,8 +83,6 @@ class Blame:
     is_external: bool
     # The exception is of a kind that a typo raises.
     is_typo: bool
-    # The cause may pass by itself, even if all groups have met it twice.
-    may_pass: bool
 
 
 def blame_for(printed: str, related_types: Sequence[str]) -> Blame:
@@ -108,7 +106,6 @@ def blame_for(printed: str, related_types: Sequence[str]) -> Blame:
     return Blame(
         # A None often stands for something that could not be read.
         is_typo=looks_like_typo and not may_pass and "NoneType" not in message,
-        may_pass=may_pass,
         is_mistake=type_name in MISTAKE_TYPES or lacks_module,
         is_external=has_external_type or EXTERNAL_MESSAGE.search(message) is not None,
     )

@@ -400,7 +400,6 @@ class GroupWorkers:
             would_fail_again=root_cause is not None and root_cause.would_fail_again,
             raised=raised,
             is_typo=blame is not None and blame.is_typo,
-            may_pass=blame is None or blame.may_pass,
             **progress,
         )
         self._node.on_gone(gone, failure)
