@@ -87,6 +87,7 @@ class NodesFile:
                 os.makedirs(posixpath.dirname(path), exist_ok=True)
             storage.pipe_file(path, msgspec.json.encode(content) + b"\n")
         except Exception as error:
+            # As in `read`, the backend may raise anything.
             raise self._failure("written", error) from error
 
     def _locate(self) -> tuple[Any, str]:
