@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 from everstep.commands.declaration import print_line
 from everstep.commands.job_options import is_lighthouse_given, target_of
+from everstep.core.commands import everstep_command
 from everstep.errors import ConfigError, EverstepError, LighthouseUnreachable
 from everstep.link import local_jobs
 from everstep.link.discovery import local_lighthouses
@@ -24,6 +25,13 @@ _GIVE_FOLDER = "give the folder of its es.Checkpointer with --folder"
 class Folder(Protocol):
     url: str
 
+    @property
+    def is_subfolder(self) -> bool: ...
+
+    def subfolder_used_by(self, history: str) -> str | None: ...
+
+    def subfolders_of_jobs(self) -> list[str]: ...
+
     def was_claimed_by(self, history: str) -> bool: ...
 
     def roll_back(self, step: int, skip_steps: int, say: Callable[[str], None]) -> None: ...
@@ -35,12 +43,18 @@ def roll_back(args: Namespace, open_folder: Callable[[str], Folder]) -> None:
     check_count("--skip-steps", args.skip_steps, 0, SKIP_STEPS_MAX)
     status = _status_of_job(args)
     folder = open_folder(args.folder or _folder_of_job(args, status))
+    if status is None and args.folder is None and (subfolders := folder.subfolders_of_jobs()):
+        raise ConfigError(
+            f"several jobs have saved to {folder.url}. Say with --folder whose checkpoints you "
+            f"mean: {', '.join([folder.url, *subfolders])}"
+        )
     can_restart = status is not None and _is_folder_of(status, folder, args)
     folder.roll_back(args.step, args.skip_steps, print_line)
     without = f", without the data of {args.skip_steps} steps" if args.skip_steps else ""
     print_line(f"the job will go on from step {args.step} in {folder.url}{without}")
     if not can_restart:
-        print_line("start it with its usual command. If it still runs, stop it first")
+        how = "that folder for its Checkpointer" if folder.is_subfolder else "its usual command"
+        print_line(f"start it with {how}. If it still runs, stop it first")
         return
     try:
         print_line(ask(target_of(args), "rollback"))
@@ -87,6 +101,16 @@ def _is_folder_of(status: dict[str, Any], folder: Folder, args: Namespace) -> bo
     saves_to = status["summary"].get("saves_to")
     if not saves_to:
         return False
+    if subfolder := folder.subfolder_used_by(status["history"]):
+        if args.folder and not any(member["connected"] for member in status["members"]):
+            return False
+        command = everstep_command("rollback", args.step, folder=subfolder)
+        skip = f" --skip-steps {args.skip_steps}" if args.skip_steps else ""
+        raise ConfigError(
+            f"job {status['summary']['job']} saves into {subfolder}, since {saves_to} has the "
+            f"checkpoints of another job. Stop it, run `{command}{skip}`, and start it with that "
+            "folder for its Checkpointer"
+        )
     # Another machine may see the folder under another path.
     if saves_to == folder.url or folder.was_claimed_by(status["history"]):
         return True

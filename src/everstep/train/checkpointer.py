@@ -147,6 +147,7 @@ class Checkpointer(Checkpoints):
         self._rescues_begun = 0
         # The data of this many steps are left out once the checkpoint that was read is loaded.
         self._skip_steps = 0
+        self._resumed_subfolder = ""
         self.rescuer = self
         engine.set_checkpoints(self)
 
@@ -223,6 +224,16 @@ class Checkpointer(Checkpoints):
         # The proof holds the checkpoint's digests and the job's name. Earlier releases wrote none.
         proof = resumed.checkpoint.proof
         self.saved_job = files.EARLIER_RELEASE if proof is None else proof.job
+        self._resumed_subfolder = resumed.subfolder
+        if resumed.subfolder:
+            # Under a new name the job deletes nothing of the folder's former owner (succession.py).
+            self.saved_job = resumed.subfolder
+            self._warn_on_rank_0(
+                "two jobs have used %s, and this start follows the one in %s, which got further "
+                "and saved later. The checkpoints of both stay until you delete them",
+                self._storage.url,
+                resumed.subfolder,
+            )
         detail = "; it has no digests to check"
         if proof is not None:
             detail = f"; saved {format_time(proof.saved_at)}"
@@ -246,7 +257,12 @@ class Checkpointer(Checkpoints):
         if self._skip_steps:
             sources = self._engine.samples
             leave_out_data(
-                self._storage, sources, step, self._skip_steps, is_first_rank=self._rank == 0
+                self._storage,
+                sources,
+                self._resumed_subfolder,
+                step,
+                self._skip_steps,
+                is_first_rank=self._rank == 0,
             )
 
     def _claim_folder(self, ownership: Ownership, step: int, *, is_resumed: bool) -> None:

@@ -1,5 +1,7 @@
 """A folder has one owner: the job that was started last, unless an earlier one provably trains."""
 
+import contextlib
+import queue
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -10,10 +12,17 @@ from everstep.link.operate import job_status
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
 from everstep.train.checkpoints.ownership import CLAIMS_KEPT
-from tests.kit.groups import run_groups
+from tests.kit.groups import DEADLINE_S, run_groups
 from tests.kit.loop import make_step, wrap
 from tests.support.waiting import wait_until
-from tests.train.checkpoints.training import Drifting, contents, same, saved, wait_for_saves
+from tests.train.checkpoints.training import (
+    Drifting,
+    contents,
+    flip_in,
+    same,
+    saved,
+    wait_for_saves,
+)
 
 
 def elsewhere(run):
@@ -191,3 +200,171 @@ def test_a_group_that_writes_in_place_of_another_is_the_same_job(tmp_path, caplo
     run_groups(2, script)
     assert saved(tmp_path) == [4]
     assert "another job" not in caplog.text
+
+
+# ---- the job in the subfolder outlives the owner
+
+
+class Running:
+    """A job with a lighthouse of its own, which saves every step, and trains when it is told to."""
+
+    def __init__(self, folder):
+        self._folder = folder
+        self._goals = queue.SimpleQueue()
+        self._reached = queue.SimpleQueue()
+        self._stack = contextlib.ExitStack()
+        self.net = torch.nn.Linear(4, 1)
+
+    def start(self):
+        lighthouse = es.Lighthouse.in_thread(es.LighthouseSettings(port=0))
+        self.address = self._stack.enter_context(lighthouse).address
+        threads = self._stack.enter_context(ThreadPoolExecutor(1))
+        ending = threads.submit(run_groups, 1, self._script, lighthouse=self.address)
+        self._stack.callback(ending.result)
+        self._stack.callback(self._goals.put, None)
+        self.began_at = self._reached.get(timeout=DEADLINE_S)
+
+    def train_to(self, step):
+        self._goals.put(step)
+        self._reached.get(timeout=DEADLINE_S)
+        target = LinkTarget(url=f"http://{self.address}", credentials=Credentials(job_id="default"))
+        wait_until(lambda: job_status(target)["summary"]["step"] > 0, DEADLINE_S)
+        return self
+
+    def end(self):
+        self._stack.close()
+
+    def _script(self, manager, _):
+        manager.register("model", self.net)
+        es.Checkpointer(manager, self._folder, every_steps=1, keep=2)
+        goal = 0
+        while True:
+            manager.start_step()
+            wait_for_saves()
+            if manager.current_step() >= goal:
+                self._reached.put(manager.current_step())
+                if (goal := self._goals.get()) is None:
+                    return
+            assert manager.should_commit()
+            torch.nn.init.normal_(self.net.weight)
+
+
+@pytest.fixture
+def start(tmp_path):
+    with contextlib.ExitStack() as stack:
+
+        def start():
+            job = Running(tmp_path)
+            stack.callback(job.end)
+            job.start()
+            return job
+
+        yield start
+
+
+@pytest.fixture
+def successor(start):
+    """A job at step 6, which was started before the folder's owner ended at step 3."""
+    old = start().train_to(2)
+    successor = start()
+    old.train_to(3).end()
+    return successor.train_to(6)
+
+
+def make_unreachable(folder):
+    for claim in folder.glob(".owner-*"):
+        claim.write_bytes(b"")
+
+
+def step_of_next_start(folder):
+    training = Drifting(folder)
+    training.run(0)
+    return training.began_at
+
+
+def test_a_successor_restarts_from_its_own_step_and_deletes_nothing_of_the_old_job(
+    tmp_path, successor, start
+):
+    successor.end()
+    before = contents(tmp_path)
+    requeued = start()
+    assert requeued.began_at == 6
+    assert same(requeued.net, successor.net)
+    requeued.train_to(10).end()
+    assert before.items() <= contents(tmp_path).items()
+    assert (saved(tmp_path), step_of_next_start(tmp_path)) == ([2, 3, 9, 10], 10)
+
+
+def test_the_successor_of_a_running_successor_begins_at_its_step(successor, start):
+    assert start().began_at == 6
+
+
+def test_a_damaged_checkpoint_in_the_subfolder_costs_only_its_own_steps(tmp_path, successor):
+    successor.end()
+    flip_in(next(tmp_path.glob("job-*/step-6")), "model.weight")
+    assert step_of_next_start(tmp_path) == 5
+
+
+def test_a_restarted_successor_falls_back_on_its_subfolder(tmp_path, successor):
+    successor.end()
+    Drifting(tmp_path).run(7)
+    flip_in(tmp_path / "step-7", "model.weight")
+    assert step_of_next_start(tmp_path) == 6
+
+
+def test_a_subfolder_that_a_job_was_given_is_left_to_that_job(tmp_path, successor):
+    successor.end()
+    Drifting(next(tmp_path.glob("job-*"))).run(7)
+    assert step_of_next_start(tmp_path) == 3
+
+
+def test_a_job_that_outlives_the_twin_that_took_its_folder_restarts_from_its_own_step(
+    tmp_path, start
+):
+    kept = start().train_to(2)
+    make_unreachable(tmp_path)
+    start().train_to(3).end()
+    kept.train_to(6).end()
+    assert same(Drifting(tmp_path).run(0), kept.net)
+
+
+def test_what_a_job_saves_after_a_rollback_never_undoes_it(tmp_path, start, rollback):
+    unreached = start().train_to(2)
+    assert rollback(1, "--folder", tmp_path).code == 0
+    unreached.train_to(6).end()
+    assert {step_of_next_start(tmp_path) for _ in range(CLAIMS_KEPT + 3)} == {1}
+
+
+def test_a_rollback_can_be_repeated_for_the_job_that_it_has_displaced(tmp_path, start, rollback):
+    job = start().train_to(2)
+    assert rollback(1, "--folder", tmp_path).code == 0
+    job.train_to(3)
+    assert "all groups end" in rollback(1, "--lighthouse", job.address).text
+    with contextlib.suppress(es.EverstepError):
+        job.end()
+
+
+def test_a_rollback_of_a_job_in_a_subfolder_is_refused_with_a_remedy_that_works(
+    tmp_path, successor, rollback
+):
+    (subfolder,) = tmp_path.glob("job-*")
+    before = contents(tmp_path)
+    for step, *folder in [(2,), (2, "--folder", tmp_path), (5, "--folder", subfolder)]:
+        answer = rollback(step, "--lighthouse", successor.address, *folder)
+        assert answer.code == 90
+        assert f"everstep rollback {step} --folder {subfolder}`" in answer.text
+    assert contents(tmp_path) == before
+    successor.end()
+    assert rollback(5, "--folder", subfolder).code == 0
+    assert (step_of_next_start(tmp_path), step_of_next_start(subfolder)) == (5, 5)
+
+
+def test_the_claim_of_a_group_whose_job_has_a_subfolder_displaces_nobody(tmp_path, start):
+    owner = start().train_to(2)
+    start().end()
+    # This is what a second group writes, which has had no answer from the owner's lighthouse.
+    (subfolder,) = tmp_path.glob("job-*")
+    (tmp_path / f".owner-2-{subfolder.name.removeprefix('job-')}-0").touch()
+    start().end()
+    owner.train_to(4)
+    assert saved(tmp_path) == [3, 4]

@@ -161,3 +161,9 @@ def test_a_running_job_goes_back_without_a_restart_to_spare(
 
     assert rollback(20).code == 0, "the job that has ended last is found"
     assert saved(run) == [10, 20]
+
+    other = "0123456789abcdef"
+    (run / f"job-{other}").mkdir()
+    (run / f"job-{other}/.owner-99-{other}-0").touch()
+    assert "Say with --folder whose checkpoints" in rollback(10).text
+    assert saved(run) == [10, 20]

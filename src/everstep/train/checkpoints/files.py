@@ -118,7 +118,7 @@ class Proof(msgspec.Struct, frozen=True):
 
     A job that resumes from the checkpoint inherits the name `job`. `history` identifies the run
     that saved it (ownership.py). `metadata` is the digest of `.metadata`, and `files` has the parts
-    of each data file. `saved_at` is a Unix time, and is only for display.
+    of each data file. `saved_at` is a Unix time, by the writer's clock.
     """
 
     version: int

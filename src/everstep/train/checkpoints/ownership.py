@@ -11,15 +11,21 @@ A history claims the folder with an empty file, `.owner-NUMBER-HISTORY-TIME`, wh
 full disk. NUMBER is one above the highest in the folder, and HISTORY is a hash of the history's
 name. The highest NUMBER wins, and the higher HISTORY breaks a tie. No claim overwrites another, so
 two jobs that start at the same moment still agree on one owner. The owner then writes into its
-claim where its lighthouse is.
+claim where its lighthouse is. The claim of a history that has a subfolder does not count, since
+one of its groups may have reached the owner while another did not.
+
+A history may also put a claim into its subfolder, so that a later start can go on from there
+(succession.py). Its NUMBER is the folder's highest when the history began, which tells whether a
+rollback has come since.
 """
 
 import contextlib
 import dataclasses
 import logging
 import re
+import secrets
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from everstep.engine.member.whereabouts import Whereabouts
 from everstep.monitor import agent_notes
@@ -31,6 +37,8 @@ CLAIMS_KEPT = 8
 
 _CLAIM = re.compile(r"\.owner-([0-9]+)-([0-9a-f]+)-([0-9]{1,11})")
 _SUBFOLDER = re.compile(r"job-[0-9a-f]{16}")
+# HISTORY begins with this in the claim of a rollback.
+_ROLLBACK_PREFIX = "0" * 16
 
 log = logging.getLogger("everstep")
 
@@ -46,21 +54,70 @@ class _Claim:
     def name(self) -> str:
         return f".owner-{self.number}-{self.history}-{self.made_at}"
 
+    @property
+    def is_rollback(self) -> bool:
+        return self.history.startswith(_ROLLBACK_PREFIX)
+
+
+def new_rollback_history() -> str:
+    """Return a HISTORY with which a rollback claims a folder."""
+    return _ROLLBACK_PREFIX + secrets.token_hex(8)
+
+
+def subfolder_of(history: str) -> str:
+    return f"job-{history}"
+
 
 def _claims_among(names: Iterable[str]) -> list[_Claim]:
-    """Return the claims in ascending order. The last one is the owner's."""
+    """Return the claims in ascending order."""
     matches = filter(None, map(_CLAIM.fullmatch, names))
     return sorted(_Claim(int(match[1]), match[2], int(match[3])) for match in matches)
 
 
+def _owner_among(names: Collection[str]) -> _Claim | None:
+    valid = (claim for claim in _claims_among(names) if subfolder_of(claim.history) not in names)
+    return max(valid, default=None)
+
+
+def _last_rollback(claims: Iterable[_Claim]) -> _Claim | None:
+    return max((claim for claim in claims if claim.is_rollback), default=None)
+
+
 def claimants_among(names: Iterable[str]) -> list[str]:
-    """Return the histories that have claimed the folder. The last one owns it."""
+    """Return the histories that have claimed the folder, the latest last."""
     return [claim.history for claim in _claims_among(names)]
 
 
 def subfolders_among(names: Iterable[str]) -> list[str]:
-    """Return the `job-HISTORY` subfolders, into which the folder's former owners save."""
+    """Return the `job-HISTORY` subfolders, into which the jobs without the folder save."""
     return sorted(filter(_SUBFOLDER.fullmatch, names))
+
+
+def has_lost_to_another_job(history: str, names: Collection[str]) -> bool:
+    """Return whether this history saves into its subfolder, or will, and not for a rollback."""
+    claims = _claims_among(names)
+    own = max((claim for claim in claims if claim.history == history), default=None)
+    later = [claim for claim in claims if own is not None and claim > own]
+    jobs = [claim for claim in later if not claim.is_rollback]
+    if subfolder_of(history) in names:
+        return bool(jobs) or not later
+    return any(subfolder_of(claim.history) not in names for claim in jobs)
+
+
+def possible_successors(storage: Storage) -> list[str]:
+    """Return the subfolders that their histories have claimed, if those began after any rollback.
+
+    A subfolder that a Checkpointer was given is left out: it has become a job's own folder.
+    """
+    names = storage.list()
+    rollback = _last_rollback(_claims_among(names))
+    found = []
+    for subfolder in subfolders_among(names):
+        claims = [it for it in _claims_among(storage.list(subfolder)) if not it.is_rollback]
+        is_claimed = {subfolder_of(claim.history) for claim in claims} == {subfolder}
+        if is_claimed and (rollback is None or claims[0].number > rollback.number):
+            found.append(subfolder)
+    return found
 
 
 class Ownership:
@@ -80,7 +137,7 @@ class Ownership:
         self._published = b""
         # This is HISTORY as it appears in file names: the caller has already hashed the name.
         self.history = history
-        self.fallback_subfolder = f"job-{history}"
+        self.fallback_subfolder = subfolder_of(history)
         self._storage = storage
         self._is_first_rank = is_first_rank
         # Whether this process has written its history's claim, or `current_subfolder` has found the
@@ -99,22 +156,24 @@ class Ownership:
         self._known_subfolders.update(subfolders_among(names))
         if any(other.history == self.history for other in claims):
             return
-        if self.fallback_subfolder in names or (claims and self._defers_to(claims[-1], names)):
+        owner = _owner_among(names)
+        if self.fallback_subfolder in names or (owner and self._defers_to(owner, names)):
             self._is_displaced = True
             return
         number = claims[-1].number + 1 if claims else 1
         new_claim = _Claim(number, self.history, int(time.time()))
         self._storage.write(new_claim.name, lambda _: None)
         self._has_claimed = True
-        if claims and not is_resumed and not agent_notes.is_own_history(claims[-1].history):
+        if owner and not is_resumed and not agent_notes.is_own_history(owner.history):
             log.warning(
                 "another job, or an earlier start of this one, has written to %s (since %s). "
                 "This one takes the folder over; if that one still runs, it moves to a subfolder",
                 self._storage.url,
-                format_time(claims[-1].made_at),
+                format_time(owner.made_at),
             )
         for old in claims[:-CLAIMS_KEPT]:
-            self._storage.delete(old.name)
+            if old not in (owner, _last_rollback(claims)):
+                self._storage.delete(old.name)
         self._published = b""
         self.publish_whereabouts()
 
@@ -124,10 +183,10 @@ class Ownership:
             return False
         url = self._whereabouts.find_other_job(self._storage.read(owner.name) or b"")
         if url is None:
-            return False
+            # Another group of this history may have had an answer meanwhile.
+            return self.fallback_subfolder in self._storage.list()
         # The subfolder tells the other groups of this history where to save.
-        first_claim = _Claim(1, self.history, int(time.time()))
-        self._storage.write(f"{self.fallback_subfolder}/{first_claim.name}", lambda _: None)
+        self._claim_subfolder(owner.number)
         log.warning(
             "%s belongs to another job, which still trains (its lighthouse is at %s). This job "
             "saves into %s: to go on with it later, give its Checkpointer that folder",
@@ -137,16 +196,24 @@ class Ownership:
         )
         return True
 
+    def _claim_subfolder(self, number: int) -> None:
+        if not _claims_among(self._storage.list(self.fallback_subfolder)):
+            claim = _Claim(number, self.history, int(time.time()))
+            self._storage.write(f"{self.fallback_subfolder}/{claim.name}", lambda _: None)
+
+    def _note(self) -> bytes:
+        return self._whereabouts.note() if self._whereabouts is not None else b""
+
     def publish_whereabouts(self) -> None:
         """Write into this history's claim where its lighthouse is, if that has changed."""
-        note = self._whereabouts.note() if self._whereabouts is not None else b""
+        note = self._note()
         if not note or note == self._published or self._is_displaced:
             return
         # The claim holds without the note, and the next save tries again.
         with contextlib.suppress(StorageFailed):
-            claims = _claims_among(self._storage.list())
-            if claims and claims[-1].history == self.history:
-                self._storage.put(claims[-1].name, note)
+            owner = _owner_among(self._storage.list())
+            if owner is not None and owner.history == self.history:
+                self._storage.put(owner.name, note)
                 self._published = note
 
     def current_subfolder(self, *, may_claim: bool = True) -> str:
@@ -160,7 +227,7 @@ class Ownership:
             return self.fallback_subfolder
         names = self._storage.list()
         claims = _claims_among(names)
-        owner = claims[-1] if claims else None
+        owner = _owner_among(names)
         # A claim counts for all processes of its history, whichever rank or group has written it.
         is_claim_listed = any(claim.history == self.history for claim in claims)
         has_ever_claimed = self._has_claimed or is_claim_listed
@@ -168,6 +235,10 @@ class Ownership:
         is_taken_over = has_other_owner and (has_ever_claimed or not may_claim)
         # If the subfolder exists, another process of this history has already noticed a takeover.
         if is_taken_over or self.fallback_subfolder in names:
+            # A job with a lighthouse would have kept the folder, had the other one reached it.
+            if self._note():
+                numbers = (claim.number for claim in claims if claim.history == self.history)
+                self._claim_subfolder(min(numbers, default=0))
             self._is_displaced = True
             self._warn_displaced(owner)
             return self.fallback_subfolder
@@ -202,7 +273,7 @@ class Ownership:
                 self._known_subfolders.add(subfolder)
                 log.warning(
                     "another job saves to the same folder, into %s. Give each job a folder of its "
-                    "own: at their next start both would go on from this job's checkpoint",
+                    "own: at their next start both would go on from the same checkpoint",
                     self._storage.url_of(subfolder),
                 )
 

@@ -138,6 +138,13 @@ class Checkpoint:
         return self._index.proof
 
     @property
+    def unverified_proof(self) -> Proof | None:
+        """The same as `proof`, except that a single Proof is not compared with `.metadata`."""
+        proofs = _retrying(self._proofs)
+        # The index of a large model takes seconds to parse, and is needed only to choose a Proof.
+        return self.proof if len(proofs) > 1 else next(iter(proofs), None)
+
+    @property
     def index_digest(self) -> str:
         """The digest of `.metadata`, which tells this save from any other of the same step."""
         return self.proof.metadata if self.proof else files.digest_of(self._read(METADATA))
@@ -154,9 +161,7 @@ class Checkpoint:
     @functools.cached_property
     def standing(self) -> Standing:
         """What the small files say for or against this checkpoint. Raises Damaged."""
-        proofs = _retrying(self._proofs)
-        # The index of a large model takes seconds to parse, and is needed only to choose a Proof.
-        proof = self.proof if len(proofs) > 1 else next(iter(proofs), None)
+        proof = self.unverified_proof
         if self.rollback is not None:
             return Standing(proof.nonfinite if proof else None, is_kept=True, is_chosen=True)
         if proof is None:

@@ -21,6 +21,7 @@ from everstep.train.checkpoints.finite import describe_nonfinite, is_finite, wei
 from everstep.train.checkpoints.ownership import subfolders_among
 from everstep.train.checkpoints.reading import Checkpoint, Standing, best_of
 from everstep.train.checkpoints.storage import Storage
+from everstep.train.checkpoints.succession import subfolder_by_step
 
 # Each rank of a group passes a name and a value, and gets the values of all ranks.
 AllGather = Callable[[str, bytes], list[bytes]]
@@ -33,6 +34,7 @@ log = logging.getLogger("everstep")
 @dataclasses.dataclass(frozen=True)
 class Resumed:
     step: int
+    subfolder: str
     checkpoint: Checkpoint
     state: dict[str, object]
 
@@ -41,6 +43,7 @@ class _Proposal(msgspec.Struct, frozen=True):
     """Rank 0 names the step to read. Without one, `error` says why the job cannot begin, if so."""
 
     step: int | None = None
+    subfolder: str = ""
     # The checkpoint does not say whether it is finite, so the ranks have to look.
     is_unjudged: bool = False
     error: str = ""
@@ -53,12 +56,14 @@ class _Findings(msgspec.Struct, frozen=True):
     nonfinite: tuple[str, ...] = ()
 
 
-def newest_step(storage: Storage, subfolder: str = "") -> int | None:
+def newest_step(storage: Storage) -> int | None:
     """Return the step of the newest checkpoint that is complete, without reading it."""
-    steps = files.steps_among(storage.list(subfolder))
-    return next(
-        (step for step in steps if Checkpoint.at(storage, subfolder, step).is_complete), None
-    )
+    return _first_complete(storage, subfolder_by_step(storage))
+
+
+def _first_complete(storage: Storage, places: Mapping[int, str]) -> int | None:
+    complete = (step for step in places if Checkpoint.at(storage, places[step], step).is_complete)
+    return next(complete, None)
 
 
 def resume(
@@ -75,7 +80,7 @@ def resume(
     RecoveryFailed is raised. Raises ConfigError if the checkpoint does not fit `script_state`, or
     if all checkpoints are damaged.
     """
-    choice = _Choice(storage, _candidates(storage, expected_step)) if rank == 0 else None
+    choice = _Choice(storage, subfolder_by_step(storage), expected_step) if rank == 0 else None
     # No two calls of `all_gather` may use the same name, so the names are numbered.
     for tries in itertools.count():
         own_proposal = msgspec.msgpack.encode(choice.propose()) if choice else b""
@@ -85,7 +90,7 @@ def resume(
             raise ConfigError(proposal.error)
         if proposal.step is None:
             break
-        checkpoint = Checkpoint.at(storage, subfolder="", step=proposal.step)
+        checkpoint = Checkpoint.at(storage, proposal.subfolder, proposal.step)
         weights = weights_among(flatten(script_state)[1], registry) if proposal.is_unjudged else ()
         state, own = _load(checkpoint, rank, script_state, weights)
         gathered = all_gather(f"findings {tries}", msgspec.msgpack.encode(own))
@@ -96,7 +101,7 @@ def resume(
                 # An earlier job may have marked this checkpoint as damaged. It has just been read
                 # without an error, so somebody has repaired it.
                 checkpoint.forget_damage()
-            return Resumed(proposal.step, checkpoint, state)
+            return Resumed(proposal.step, proposal.subfolder, checkpoint, state)
         # Free this state's memory before the next checkpoint is loaded.
         del state
         if choice:
@@ -107,9 +112,13 @@ def resume(
 class _Choice:
     """What rank 0 has learned about the checkpoints so far."""
 
-    def __init__(self, storage: Storage, steps: Iterator[int]) -> None:
+    def __init__(
+        self, storage: Storage, places: Mapping[int, str], expected_step: int | None
+    ) -> None:
         self._storage = storage
-        self._unseen = steps
+        # The subfolder of each step, or "".
+        self._places = places
+        self._unseen = _candidates(storage, places, expected_step)
         # The checkpoints that were looked at and are not known to be damaged, the newest first.
         self._seen: dict[int, Standing] = {}
         self._damages: list[str] = []
@@ -117,7 +126,9 @@ class _Choice:
     def propose(self) -> _Proposal:
         step = best_of(self._standings())
         if step is not None:
-            return _Proposal(step, is_unjudged=self._seen[step].nonfinite is None)
+            return _Proposal(
+                step, self._places[step], is_unjudged=self._seen[step].nonfinite is None
+            )
         if self._damages:
             return _Proposal(
                 error=f"{self._damages[0]}, and no older checkpoint is whole. Restore one, or use "
@@ -157,7 +168,7 @@ class _Choice:
         yield from self._seen.items()
         for step in self._unseen:
             try:
-                self._seen[step] = Checkpoint.at(self._storage, "", step).standing
+                self._seen[step] = Checkpoint.at(self._storage, self._places[step], step).standing
             except Damaged as damage:
                 self._note_damage(step, str(damage))
                 continue
@@ -166,23 +177,22 @@ class _Choice:
     def _note_damage(self, step: int, damage: str) -> None:
         self._damages.append(f"{self._url(step)} is damaged: {damage}")
         log.error("%s. It is left where it is, and the one before is tried", self._damages[-1])
-        Checkpoint.at(self._storage, "", step).note_damage(damage)
+        Checkpoint.at(self._storage, self._places[step], step).note_damage(damage)
 
     def _url(self, step: int) -> str:
-        return self._storage.url_of(files.step_folder("", step))
+        return self._storage.url_of(files.step_folder(self._places[step], step))
 
     def _command(self, step: int) -> str:
-        return everstep_command("rollback", step, folder=self._storage.url)
+        return everstep_command("rollback", step, folder=self._storage.url_of(self._places[step]))
 
 
-def _candidates(storage: Storage, expected_step: int | None) -> Iterator[int]:
+def _candidates(
+    storage: Storage, places: Mapping[int, str], expected_step: int | None
+) -> Iterator[int]:
     """Yield the steps of the checkpoints that were completed, the newest first."""
-    listed = files.steps_among(storage.list())
     # `was_completed` also holds for a checkpoint that has lost its `.metadata` file. Such a
     # checkpoint is tried too, so that it is reported as damaged and not skipped silently.
-    steps = (
-        step for step in listed if Checkpoint.at(storage, subfolder="", step=step).was_completed
-    )
+    steps = (step for step in places if Checkpoint.at(storage, places[step], step).was_completed)
     newest = next(steps, None)
     if expected_step is not None and (newest is None or newest < expected_step):
         raise RecoveryFailed(
@@ -210,14 +220,15 @@ def _load(
 def warn_of_later_checkpoints(storage: Storage, step: int) -> None:
     """Warn of checkpoints after `step` in the subfolders of other jobs.
 
-    A running job saves into a subfolder once a newer job has taken its folder over (ownership.py).
+    A running job saves into a subfolder if another job owns its folder (ownership.py).
     """
     for subfolder in subfolders_among(storage.list()):
-        newest = newest_step(storage, subfolder)
+        steps = files.steps_among(storage.list(subfolder))
+        newest = _first_complete(storage, dict.fromkeys(steps, subfolder))
         if newest is not None and newest > step:
             log.warning(
-                "%s has a checkpoint of step %d, from a job that used this folder until another "
-                "took it over. To go on with that job, give the Checkpointer that subfolder",
+                "%s has a checkpoint of step %d, from a job that shared this folder with another. "
+                "To go on with that job, give the Checkpointer that subfolder",
                 storage.url_of(subfolder),
                 newest,
             )

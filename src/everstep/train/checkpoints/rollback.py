@@ -4,7 +4,7 @@ The job may be saving meanwhile, and some of its groups may be out of reach. So 
 
 1. The chosen checkpoint gets a Rollback (files.py). From then on no job deletes it.
 2. The rollback takes the folder over, as a new job would (ownership.py). Whatever the job saves
-   after that goes into a subfolder.
+   after that goes into a subfolder, which no start follows.
 3. The later checkpoints move into `set-aside-N`, which is a folder of checkpoints like any other.
 
 A rollback that is broken off loses nothing, and the same command completes it.
@@ -12,7 +12,6 @@ A rollback that is broken off loses nothing, and the same command completes it.
 
 import itertools
 import logging
-import secrets
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
@@ -22,7 +21,15 @@ from everstep.engine.reductions.sample_sources import SampleSources
 from everstep.errors import ConfigError
 from everstep.train.checkpoints import files
 from everstep.train.checkpoints.files import METADATA, Damaged, Rollback
-from everstep.train.checkpoints.ownership import Ownership, claimants_among
+from everstep.train.checkpoints.ownership import (
+    Ownership,
+    claimants_among,
+    has_lost_to_another_job,
+    new_rollback_history,
+    possible_successors,
+    subfolder_of,
+    subfolders_among,
+)
 from everstep.train.checkpoints.reading import Checkpoint
 from everstep.train.checkpoints.storage import RETRY_S, Storage, StorageFailed
 
@@ -61,6 +68,22 @@ class CheckpointFolder:
     def was_claimed_by(self, history: str) -> bool:
         return files.digest_of(history.encode()) in claimants_among(self._storage.list())
 
+    @property
+    def is_subfolder(self) -> bool:
+        return bool(subfolders_among([self.url.rpartition("/")[2]]))
+
+    def subfolder_used_by(self, history: str) -> str | None:
+        """Return the URL of this history's subfolder, if another job has made it save there."""
+        digest = files.digest_of(history.encode())
+        if self.url.endswith(f"/{subfolder_of(digest)}"):
+            return self.url
+        if has_lost_to_another_job(digest, self._storage.list()):
+            return self._storage.url_of(subfolder_of(digest))
+        return None
+
+    def subfolders_of_jobs(self) -> list[str]:
+        return [self._storage.url_of(name) for name in possible_successors(self._storage)]
+
     def roll_back(self, step: int, skip_steps: int, say: Callable[[str], None]) -> None:
         """Make the checkpoint of `step` the newest. `say` gets a line for each one that moves."""
         storage = self._storage
@@ -77,7 +100,7 @@ class CheckpointFolder:
         # The job may have been deleting it at that moment.
         self._usable_checkpoint(step)
         for _ in range(TRIES_MAX):
-            ownership = Ownership(storage, secrets.token_hex(8), is_first_rank=True)
+            ownership = Ownership(storage, new_rollback_history(), is_first_rank=True)
             ownership.claim(is_resumed=True)
             self._set_aside_after(step, say)
             if claimants_among(storage.list())[-1:] == [ownership.history]:
@@ -164,7 +187,13 @@ def _has_position_in_data(checkpoint: Checkpoint) -> bool:
 
 
 def leave_out_data(
-    storage: Storage, sources: SampleSources, step: int, skip_steps: int, *, is_first_rank: bool
+    storage: Storage,
+    sources: SampleSources,
+    subfolder: str,
+    step: int,
+    skip_steps: int,
+    *,
+    is_first_rank: bool,
 ) -> None:
     """Do what `--skip-steps` asks of a rank that has just loaded the checkpoint of `step`."""
     by_source = sources.leave_out(skip_steps, at_step=step)
@@ -175,7 +204,7 @@ def leave_out_data(
         )
     if not is_first_rank:
         return
-    file = f"{files.step_folder('', step)}/{files.LEFT_OUT}"
+    file = f"{files.step_folder(subfolder, step)}/{files.LEFT_OUT}"
     lines = []
     for name, left_out in by_source.items():
         text = f"for --skip-steps {skip_steps}, {name!r} leaves out {left_out.summary}"

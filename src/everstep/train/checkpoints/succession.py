@@ -1,0 +1,60 @@
+"""Finds the checkpoints that a start may go on from, in the folder and in its subfolders.
+
+The job that lives on is not always the folder's owner. It may have been started shortly before the
+owner was cancelled, or have lost the folder to a twin that has yielded since. So a subfolder takes
+precedence if its newest checkpoint has a later step than the folder's, and was also saved later.
+ownership.py says which subfolders count.
+
+Nobody asks whether the subfolder's job still runs. All groups must come to the same result, and a
+job that is about to replace a running one needs that one's checkpoint.
+
+A job that goes on from a subfolder takes the subfolder's name as its own (files.py). So it deletes
+none of the former owner's checkpoints, and its own say where those before them are.
+"""
+
+import contextlib
+from typing import NamedTuple
+
+from everstep.train.checkpoints import files
+from everstep.train.checkpoints.ownership import possible_successors, subfolders_among
+from everstep.train.checkpoints.reading import Checkpoint
+from everstep.train.checkpoints.storage import Storage
+
+
+class _Newest(NamedTuple):
+    subfolder: str
+    step: int = -1
+    saved_at: float = 0.0
+    job: str = ""
+
+
+def subfolder_by_step(storage: Storage) -> dict[int, str]:
+    """Return the steps, the newest first, each with its subfolder or "". Some may be unfinished."""
+    names = storage.list()
+    places = dict.fromkeys(files.steps_among(names), "")
+    subfolders = subfolders_among(names)
+    if not subfolders:
+        return places
+    leading = _newest_in(storage, "")
+    others = [_newest_in(storage, subfolder) for subfolder in possible_successors(storage)]
+    for other in sorted(others, key=lambda it: it.saved_at):
+        if other.step > leading.step and other.saved_at > leading.saved_at:
+            steps = files.steps_among(storage.list(other.subfolder))
+            places |= {step: other.subfolder for step in steps if step > leading.step}
+            leading = other
+    # The job falls back on the subfolder that it came from, if its own checkpoints are bad.
+    if leading.job in subfolders:
+        steps = files.steps_among(storage.list(leading.job))
+        places = {step: leading.job for step in steps if step < leading.step} | places
+    return dict(sorted(places.items(), reverse=True))
+
+
+def _newest_in(storage: Storage, subfolder: str) -> _Newest:
+    for step in files.steps_among(storage.list(subfolder)):
+        checkpoint = Checkpoint.at(storage, subfolder, step)
+        if checkpoint.is_complete:
+            with contextlib.suppress(files.Damaged):
+                if proof := checkpoint.unverified_proof:
+                    return _Newest(subfolder, step, proof.saved_at, proof.job)
+                return _Newest(subfolder, step)
+    return _Newest(subfolder)
