@@ -6,7 +6,7 @@ C3: there are five voters at most.
 C4: when the faults end, all agents follow one leader, with as many voters as the nodes allow. The
     operator is needed only if a majority of the voters is dead.
 C5: no agent is in the cluster of another job.
-C6: of two twins, at most one is told to yield.
+C6: of two twins, at most one has accepted a verdict that it has not withdrawn.
 
 A forced lead gives C2 up, so the entries that come of each are checked by themselves.
 """
@@ -266,10 +266,15 @@ class Fleet:
         name = node.cluster.id
         if name and self._jobs.setdefault(name, node.job) != node.job:
             raise Violation(f"C5 {node.name} of the {node.job} job is in the cluster {name}")
-        for verdict in node.cluster.twins.verdicts:
-            self._verdicts.add((verdict.kept, verdict.yields))
-            if (verdict.yields, verdict.kept) in self._verdicts:
-                raise Violation(f"C6 {verdict.kept} and {verdict.yields} both yield")
+        self._verdicts.update(node.cluster.twins.verdicts)
+        standing = {
+            (verdict.kept, verdict.yields)
+            for verdict in self._verdicts
+            if verdict.is_accepted and verdict.reverse() not in self._verdicts
+        }
+        for kept, yields in sorted(standing):
+            if (yields, kept) in standing:
+                raise Violation(f"C6 {kept} and {yields} both yield")
         raft = node.cluster.raft
         for position, parent in raft.added:
             self._parents[name, position] = parent

@@ -150,6 +150,8 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     takes_reprieve: bool = False
     # The member sends `Heartbeat.pause` as soon as it has measured it. Release 0.3 does not.
     tells_pauses: bool = False
+    # A digest of the script's path and arguments. Release 0.3 sends none.
+    command: str | None = None
 
 
 class AskDonor(msgspec.Struct, frozen=True, tag="ask-donor"):
@@ -264,6 +266,8 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     troubles: Troubles = Troubles()
     # How long the latest failure of another group has held this member up.
     pause: Pause | None = None
+    # This process has resumed from a checkpoint that `everstep rollback` has chosen.
+    is_rolled_back: bool = False
 
 
 class Drain(msgspec.Struct, frozen=True, tag="drain"):
@@ -487,6 +491,10 @@ class JournalRecord(msgspec.Struct, frozen=True):
     start_step: int = 0
     # These groups have failed. One that joins again counts as returned (`Member.has_returned`).
     failed: tuple[str, ...] = ()
+    # The size of the largest quorum of `history`, or 0 if the record does not know all of them.
+    most_groups: int = 0
+    # The operator has rejected a state of this job, with `everstep rollback` or `new-history`.
+    is_rolled_back: bool = False
 
 
 class Tell(msgspec.Struct, frozen=True):

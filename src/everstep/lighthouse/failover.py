@@ -365,7 +365,7 @@ class FailoverNode:
             phase=cluster.phase,
             without_leader_s=0.0 if has_leader else time.monotonic() - cluster.leader_known_at,
             why_nobody_leads="" if has_leader else self._why_nobody_leads(),
-            twin=next(iter(cluster.twins.addresses(time.monotonic())), ""),
+            twin=cluster.twins.address_to_warn_of(time.monotonic()),
             has_searched=cluster.search.is_complete,
             foreign=frozenset(self._links.foreign),
             reasons=other_jobs | self._links.reasons,

@@ -249,6 +249,8 @@ class Checkpointer(Checkpoints):
         self._claim_folder(ownership, resumed.step, is_resumed=True)
         rollback = resumed.checkpoint.rollback
         self._skip_steps = 0 if rollback is None else rollback.skip_steps
+        if rollback is not None:
+            self._engine.participant.status.note_rollback()
         return resumed.step, resumed.state
 
     def checkpoint_loaded(self) -> None:

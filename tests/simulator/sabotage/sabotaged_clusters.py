@@ -1,6 +1,7 @@
 """Raft clusters that each lack one rule. raft_clusters.py and failovers.py must catch them."""
 
 from everstep.core.failover.job_endpoints import JobEndpoints
+from everstep.core.failover.messages import Verdict
 from everstep.core.failover.raft import Raft
 from everstep.core.failover.raft_cluster import RaftCluster
 from everstep.core.lighthouse.successor import Successor
@@ -110,13 +111,21 @@ class IgnoresTwins(RaftCluster):
 class BothTwinsJudge(RaftCluster):
     def _enter(self, cluster, me, now):
         super()._enter(cluster, me, now)
-        self.twins._is_judge = lambda ours, theirs: True
+        self.twins.judge = lambda ours, theirs, *_: Verdict(
+            kept=theirs, yields=ours, is_accepted=True
+        )
+
+
+class NeverWithdraws(RaftCluster):
+    def _enter(self, cluster, me, now):
+        super()._enter(cluster, me, now)
+        self.twins.withdrawal = lambda ours, now: None
 
 
 class TellsUncommittedVerdicts(RaftCluster):
     def _sync_with_raft(self, now):
         super()._sync_with_raft(now)
-        self.twins.learn(self.id, self.raft.entry.verdicts)
+        self.twins.learn(self.id, self.raft.entry.verdicts, now)
 
 
 class NeverHalts(Successor):

@@ -5,8 +5,10 @@ import tempfile
 import threading
 
 import pytest
+import torch
 
 import everstep as es
+from everstep.core.messages import Heartbeat
 from tests.kit.agents import script, start_agent, stderr_of
 from tests.support.waiting import wait_until
 from tests.train.checkpoints.training import Drifting, contents, diverge, saved, wait_for_saves
@@ -51,6 +53,19 @@ def test_an_ended_job_goes_on_from_the_step_and_later_ones_stay_whole(run, rollb
     assert contents(run / "set-aside-1/step-6") == later
     training.run(0)
     assert training.began_at == 12
+
+
+def test_the_heartbeat_tells_of_a_start_from_the_checkpoint_of_a_rollback(run, rollback):
+    def heartbeat_after_a_start():
+        with es.Manager() as manager:
+            manager.register("model", torch.nn.Linear(4, 1))
+            checkpointer = es.Checkpointer(manager, run)
+            manager.start_step()
+            return checkpointer._engine.participant.status.added_to(Heartbeat(), 0.0)
+
+    assert not heartbeat_after_a_start().is_rolled_back
+    assert rollback(2, "--folder", run).code == 0
+    assert heartbeat_after_a_start().is_rolled_back
 
 
 def test_a_rollback_to_a_checkpoint_that_was_passed_over_accepts_it(tmp_path, rollback):

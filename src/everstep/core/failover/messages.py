@@ -31,13 +31,17 @@ class NodeList(msgspec.Struct, frozen=True):
 class Course(msgspec.Struct, frozen=True, kw_only=True):
     """How far a job has trained, as its lighthouse tells a twin (twins.py)."""
 
-    script: str
+    # The `Hello.command` of its groups. It is None if that is not known, or not the same in all.
+    command: str | None
     # The step of the checkpoint that the job began with, and its newest step.
     start_step: int
     step: int
     # How many groups hold its state, and the name of one of them.
     groups: int
     group: str
+    # These two are as in the JournalRecord.
+    most_groups: int
+    is_rolled_back: bool = False
     # The operator has chosen this job, with `everstep keep`.
     is_kept: bool = False
 
@@ -50,10 +54,26 @@ class Twin(msgspec.Struct, frozen=True):
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """The nodes of the cluster `yields` drop their training state, and join the cluster `kept`."""
+    """The nodes of the cluster `yields` are to drop their state, and join the cluster `kept`."""
 
     kept: str
     yields: str
+    # Only `yields` may write the next verdict on this pair: it accepts this one, or reverses it.
+    turn: int = 0
+    # No node acts on the verdict before `yields` has accepted it.
+    is_accepted: bool = False
+
+    @property
+    def pair(self) -> set[str]:
+        return {self.kept, self.yields}
+
+    @property
+    def order(self) -> tuple[int, bool]:
+        return self.turn, self.is_accepted
+
+    def reverse(self) -> "Verdict":
+        """Return the verdict that replaces this one, and gives the other cluster its turn."""
+        return Verdict(kept=self.yields, yields=self.kept, turn=self.turn + 1)
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
@@ -162,10 +182,12 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag="view"):
     nodes: NodeList | None = None
     # The seconds since the sender's cluster was founded. Unlike a date, they need no common clock.
     age_s: float = 0.0
-    # Only a leader tells its job's course.
+    # Only a leader tells its job's course, and not while that job yields.
     course: Course | None = None
     # The committed verdicts on the sender's cluster.
     verdicts: tuple[Verdict, ...] = ()
+    # The ids of the twins with which the sender's cluster has halted.
+    halted_for: tuple[str, ...] = ()
 
 
 class NotHere(msgspec.Struct, frozen=True, tag="not_here"):

@@ -54,7 +54,7 @@ from everstep.core.failover.messages import (
 )
 from everstep.core.failover.raft import Outgoing, Raft
 from everstep.core.failover.search import Search
-from everstep.core.failover.twins import VERDICTS_MAX, Twins
+from everstep.core.failover.twins import Twins, with_verdict
 from everstep.core.failover.voters import next_voters, wanted_voters
 from everstep.core.messages import JournalRecord
 from everstep.core.types import BoundedDict, BoundedSet
@@ -237,7 +237,7 @@ class RaftCluster:
         if not raft.leads:
             self.twins.course = None
         elif raft.committed == raft.entry.index:
-            self.twins.learn(self.id, raft.entry.verdicts)
+            self.twins.learn(self.id, raft.entry.verdicts, now)
         if raft.leads and self._last_led_term != raft.term:
             self._last_led_term = raft.term
             others = [address for address in self.nodes.living if address != self.me.address]
@@ -298,7 +298,8 @@ class RaftCluster:
             self._track_other_jobs(view)
         if self._looks_for_a_better_job(view, now):
             return []
-        self.twins.learn(self.id, view.verdicts)
+        self.twins.learn(self.id, view.verdicts, now)
+        self.twins.learn_halts(self.id, message.cluster, view)
         if message.cluster != self.id and self._gives_way_to(message.cluster, view):
             self._move_to(message.cluster, view, now)
         out: list[Post] = []
@@ -327,25 +328,34 @@ class RaftCluster:
 
     def _move_to(self, cluster: str, view: View, now: float) -> None:
         verdicts = self.twins.verdicts
-        if Verdict(kept=cluster, yields=self.id) in verdicts:
+        if self.twins.kept_instead_of(self.id) == cluster:
             self.times_yielded += 1
         # An agent that leaves a cluster forgets how it has voted there. Should the agent ever
         # return, the old cluster must not take it for the same voter. So it takes a new id.
         me = Peer(f"{self.me.id}+", self.me.address) if self.id else self.me
         self._enter(cluster, me, now)
         self._founded_at = now - view.age_s
-        self.twins.learn(cluster, verdicts)
+        self.twins.learn(cluster, verdicts, now)
         self._poll_at = now
 
     def _on_twin(self, message: ClusterMessage, view: View, now: float) -> list[Post]:
         self.twins.see(message.cluster, message.sender.address, view, now)
+        if view.leader is not None and self.twins.has_yielded(self.id):
+            # Only its leader can tell us that the kept job still holds its state.
+            self._hinted_addresses.add(view.leader.address)
         if not self.raft.leads:
             return []
         written = self.raft.entry.verdicts
         verdict = self.twins.judge(self.id, message.cluster, view, now - self._founded_at, written)
-        if verdict is None:
+        return self._write_verdict(verdict, now)
+
+    def _write_verdict(self, verdict: Verdict | None, now: float) -> list[Post]:
+        written = self.raft.entry.verdicts
+        if verdict is None or verdict in written:
             return []
-        return self._posts(self.raft.write_verdicts((*written, verdict)[-VERDICTS_MAX:], now))
+        # The twin should hear of it before the two halt.
+        self._invite_at = now
+        return self._posts(self.raft.write_verdicts(with_verdict(written, verdict), now))
 
     def _merge_view(self, sender: Peer, view: View, now: float) -> None:
         """Take over what is newer in the View of another agent of this cluster."""
@@ -377,8 +387,8 @@ class RaftCluster:
         # `finished_with` is the id of a cluster with which this node has already finished the job.
         if cluster in ("", self._config.finished_with) or not is_worth_joining:
             return False
-        if Verdict(kept=cluster, yields=self.id) in self.twins.verdicts:
-            return trains and has_leader
+        if self.twins.kept_instead_of(self.id) == cluster:
+            return view.course is not None
         if self.twins.has_yielded(cluster) or not self._endpoints.is_of_this_job(view):
             return False
         if not self.id:
@@ -416,8 +426,9 @@ class RaftCluster:
             endpoints=tuple(self._endpoints),
             is_at_endpoint=self._config.is_at_endpoint,
             age_s=now - self._founded_at,
-            course=self.twins.course,
+            course=None if self.twins.has_yielded(self.id) else self.twins.course,
             verdicts=self.twins.verdicts,
+            halted_for=tuple(self.twins.halted_for),
         )
 
     def _poll(self, address: str, now: float, to: str = "") -> Post:
@@ -508,6 +519,7 @@ class RaftCluster:
         polled = attendance.begin_check_if_due(self._other_voters, now)
         self._poll_at = min(now + POLL_S / 2, attendance.check_deadline(now))
         out = self._revise_nodes(now) + self._change_voters(now, just_heard=None)
+        out += self._write_verdict(self.twins.withdrawal(self.id, now), now)
         if not self._is_volunteer and not attendance.is_checking(now):
             out += self._hand_over(now)
         stays = self._is_volunteer or self._stands_in

@@ -3,37 +3,59 @@
 New machines that do not find their job begin it a second time. Each of the two Raft clusters is
 then the other's *twin*. When they meet, their leaders tell each other how far they have trained.
 
-Only the cluster with the lower id gives the verdict, and it counts once that cluster has committed
-it. So the two never both yield, even if the operator keeps both at once. Every agent passes the
-verdict on, so that it also reaches a node that was cut off.
+A cluster yields only by a verdict that it has *accepted* itself, in view of both present courses.
+The two take turns, so they never both accept one. The cluster with the lower id has the first turn.
+If it finds that the other should yield, it commits a verdict that says so, which passes the turn.
+Every agent passes committed verdicts on, so that they also reach a node that was cut off.
 
 Without a verdict, both lighthouses halt their groups (core/lighthouse/split_brain/twin_halt.py).
 """
 
+import functools
+
 import msgspec
 
 from everstep.core.failover.messages import Course, Twin, Verdict, View
-from everstep.core.types import BoundedDict
+from everstep.core.types import BoundedDict, BoundedSet
 
 # Both jobs halt if there is no verdict after this time. One that needs no operator comes sooner.
 HALT_AFTER_S = 3.0
 # A twin that is not heard for this long is forgotten: the operator may have ended it by hand.
 FORGET_AFTER_S = 15.0
+# A cluster's agents need a few polls to leave it. If it still trains after this time, it withdraws
+# the verdict that it has accepted. One of release 0.3 cannot, and the kept job warns of it.
+YIELD_WITHIN_S = 5.0
 TWINS_MAX = 16
 VERDICTS_MAX = 16
 
 
 def merely_repeats(later: Course, earlier: Course) -> bool:
     """Return whether the earlier job has done all the training that the later one has done."""
-    if later.script != earlier.script or later.step > earlier.step:
+    if later.command is None or later.command != earlier.command or later.is_rolled_back:
         return False
-    # A step of more groups has more samples. Both sides count from where the later job began.
-    later_batches = (later.step - later.start_step) * later.groups
-    return later_batches <= (earlier.step - later.start_step) * earlier.groups
+    if not later.most_groups or not earlier.most_groups:
+        return False
+    if 0 < later.start_step < earlier.start_step:
+        # Somebody may have chosen the older checkpoint.
+        return False
+    later_steps = later.step - later.start_step
+    earlier_steps = earlier.step - max(earlier.start_step, later.start_step)
+    # A step of more groups has more samples. A loss of groups must never make a job yield.
+    has_more_batches = later_steps * later.most_groups > earlier_steps * earlier.groups
+    return later_steps <= earlier_steps and not has_more_batches
+
+
+def with_verdict(verdicts: tuple[Verdict, ...], new: Verdict) -> tuple[Verdict, ...]:
+    """Return the newest verdict on each pair of clusters, of `verdicts` and `new`."""
+    if any(each.pair == new.pair and each.order >= new.order for each in verdicts):
+        return verdicts
+    return (*(each for each in verdicts if each.pair != new.pair), new)[-VERDICTS_MAX:]
 
 
 class _Sighting(msgspec.Struct):
+    # When the twin was last heard, and since when it is known, or known to have yielded.
     at: float
+    since: float
     # Where the twin is polled: first at its leader, if it has one.
     addresses: tuple[str, ...] = ()
     # What its leader has said last, when it did, and since when it has done so.
@@ -51,26 +73,49 @@ class Twins:
         self.verdicts: tuple[Verdict, ...] = ()
         # The course of our own job, while this agent leads, and a connected group holds its state.
         self.course: Course | None = None
+        # The twins for which either side has halted. Only the operator decides on those.
+        self.halted_for: BoundedSet[str] = BoundedSet(TWINS_MAX)
+        # When this agent has learned that its own cluster yields.
+        self._yields_since = 0.0
 
-    def learn(self, ours: str, verdicts: tuple[Verdict, ...]) -> None:
+    def learn(self, ours: str, verdicts: tuple[Verdict, ...], now: float) -> None:
         for verdict in verdicts:
-            if ours in (verdict.kept, verdict.yields) and verdict not in self.verdicts:
-                self.verdicts = (*self.verdicts, verdict)[-VERDICTS_MAX:]
-                self._sightings.pop(verdict.yields, None)
+            revised = with_verdict(self.verdicts, verdict)
+            if ours not in verdict.pair or revised == self.verdicts:
+                continue
+            self.verdicts = revised
+            if verdict.is_accepted and verdict.yields == ours:
+                self._yields_since = now
+            elif verdict.is_accepted and (sighting := self._sightings.get(verdict.yields)):
+                sighting.twin = None
+                sighting.since = now
+
+    def learn_halts(self, ours: str, senders_cluster: str, view: View) -> None:
+        """Every agent remembers a halt, since any may be the next leader."""
+        for cluster in view.halted_for:
+            if senders_cluster == ours:
+                self.halted_for.add(cluster)
+            elif cluster == ours:
+                self.halted_for.add(senders_cluster)
+
+    def kept_instead_of(self, cluster: str) -> str | None:
+        """Return the cluster to which this one yields, if it does."""
+        accepted = (verdict for verdict in self.verdicts if verdict.is_accepted)
+        return next((verdict.kept for verdict in accepted if verdict.yields == cluster), None)
 
     def has_yielded(self, cluster: str) -> bool:
-        return any(verdict.yields == cluster for verdict in self.verdicts)
+        return self.kept_instead_of(cluster) is not None
 
     def see(self, theirs: str, address: str, view: View, now: float) -> None:
         """Note the View of the twin's agent at `address`."""
-        if self.has_yielded(theirs):
-            return
-        sighting = self._sightings[theirs] = self._sightings.get(theirs, _Sighting(now))
+        sighting = self._sightings[theirs] = self._sightings.get(theirs, _Sighting(now, now))
         sighting.at = now
         first = view.leader.address if view.leader else address
         sighting.addresses = (first, *(voter.address for voter in view.voters))
-        if view.course is not None:
-            if sighting.twin is None or now >= sighting.told_at + FORGET_AFTER_S:
+        if view.course is not None and not self.has_yielded(theirs):
+            # The time for a verdict begins only when both jobs have a course.
+            is_early = self.course is None and theirs not in self.halted_for
+            if is_early or sighting.twin is None or now >= sighting.told_at + FORGET_AFTER_S:
                 sighting.told_since = now
             sighting.twin = Twin(address, view.course)
             sighting.told_at = now
@@ -80,10 +125,19 @@ class Twins:
         recent = (each for each in self._sightings.values() if now < each.at + FORGET_AFTER_S)
         return [address for sighting in recent for address in sighting.addresses]
 
+    def address_to_warn_of(self, now: float) -> str:
+        """Return the address of a twin that was heard lately and is not just yielding, or ""."""
+        for theirs, each in self._sightings.items():
+            is_yielding = self.has_yielded(theirs) and each.at < each.since + YIELD_WITHIN_S
+            if now < each.at + FORGET_AFTER_S and not is_yielding:
+                return each.addresses[0]
+        return ""
+
     def undecided(self, now: float) -> Twin | None:
-        """Return a twin for whose sake our job must halt, or None."""
-        for each in self._sightings.values():
+        """Return a twin for whose sake our job must halt, or None. The halt is remembered."""
+        for theirs, each in self._sightings.items():
             if each.twin and each.told_since + HALT_AFTER_S <= now < each.told_at + FORGET_AFTER_S:
+                self.halted_for.add(theirs)
                 return each.twin
         return None
 
@@ -94,19 +148,34 @@ class Twins:
 
         `age_s` is our cluster's age, and `written` are the verdicts in its newest entry.
         """
-        if self.course is None or view.course is None or not self._is_judge(ours, theirs):
+        known = functools.reduce(with_verdict, written, self.verdicts)
+        if any(each.is_accepted and each.yields in (ours, theirs) for each in known):
             return None
-        if any(verdict.yields in (ours, theirs) for verdict in (*written, *self.verdicts)):
+        first = Verdict(kept=max(ours, theirs), yields=min(ours, theirs))
+        last = next((each for each in known if each.pair == first.pair), first)
+        if last.yields != ours:
             return None
-        for_us = Verdict(kept=ours, yields=theirs)
-        for_them = Verdict(kept=theirs, yields=ours)
-        if self.course.is_kept:
-            return for_us
-        if view.course.is_kept:
-            return for_them
-        if age_s > view.age_s:
-            return for_us if merely_repeats(view.course, self.course) else None
-        return for_them if merely_repeats(self.course, view.course) else None
+        yields = self._who_should_yield(ours, theirs, view, age_s)
+        if yields is None:
+            return None
+        return msgspec.structs.replace(last, is_accepted=True) if yields == ours else last.reverse()
 
-    def _is_judge(self, ours: str, theirs: str) -> bool:
-        return ours < theirs
+    def _who_should_yield(self, ours: str, theirs: str, view: View, age_s: float) -> str | None:
+        if self.course is None or view.course is None:
+            return None
+        if self.course.is_kept and view.course.is_kept:
+            return max(ours, theirs)
+        if self.course.is_kept or view.course.is_kept:
+            return theirs if self.course.is_kept else ours
+        if theirs in self.halted_for:
+            return None
+        if age_s > view.age_s:
+            return theirs if merely_repeats(view.course, self.course) else None
+        return ours if merely_repeats(self.course, view.course) else None
+
+    def withdrawal(self, ours: str, now: float) -> Verdict | None:
+        """Return the verdict that our leader is to write if our job has failed to yield in time."""
+        if self.course is None or now < self._yields_since + YIELD_WITHIN_S:
+            return None
+        accepted = (verdict for verdict in self.verdicts if verdict.is_accepted)
+        return next((verdict.reverse() for verdict in accepted if verdict.yields == ours), None)

@@ -202,6 +202,7 @@ class LighthouseMachine:
                 out += self._on_drain_group(event, now)
             case TwinSeen(twin):
                 self._twin_halt.see(twin)
+                out += self._twin_halt.record_rollback()
                 out += self._rounds.halt(self._twin_halt.choice(), now)
             case KeepState(replica_id) if self._twin_halt.can_keep(replica_id):
                 self._twin_halt.keep()

@@ -25,6 +25,8 @@ class ReplicaConfig:
     # The script's file name, and the releases of Everstep that the group's ranks run.
     script: str = ""
     releases: tuple[str, ...] = ()
+    # A digest of the script's path and arguments.
+    command: str = ""
     # The Manager's `drain_grace_s`. When the job's last group is asked to leave, the lighthouse
     # derives from this how long the group waits for a joiner to fetch the state.
     drain_grace_s: float = 0.0

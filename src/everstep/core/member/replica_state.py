@@ -433,6 +433,7 @@ class ReplicaState:
             quorum=self.quorum if self._link.stranger_because else None,
             gone=tuple(self._suspects)[:NAMES_MAX] if self.quorum is not None else (),
             script=config.script,
+            command=config.command,
             releases=config.releases,
             drain_grace_s=config.drain_grace_s,
             gaps=self._link.gaps,

@@ -17,6 +17,7 @@ import asyncio
 import contextlib
 import dataclasses
 import functools
+import hashlib
 import logging
 import os
 import sys
@@ -113,6 +114,7 @@ from everstep.net.descriptors import raise_descriptor_limit
 from everstep.recovery import Fetching, Place
 from everstep.recovery.transports import open_transport, transport_for
 from everstep.settings.config import ManagerSettings
+from everstep.settings.redaction import redacted_words
 
 log = logging.getLogger("everstep")
 
@@ -157,6 +159,7 @@ class MemberRuntime:
             config,
             workers=(self._worker_name,) if self._worker_name else (),
             script=script,
+            command=hashlib.sha256(ascii(redacted_words(sys.argv)).encode()).hexdigest()[:16],
             releases=(__version__,),
             drain_grace_s=settings.drain_grace_s,
         )

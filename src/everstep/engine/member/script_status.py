@@ -20,6 +20,7 @@ class ScriptStatus:
     def __init__(self) -> None:
         self._final_step = 0
         self._saves_to = ""
+        self._is_rolled_back = False
         self._troubles = Troubles()
         self._loss: tuple[int, float] | None = None
         self._saved_at: float | None = None
@@ -47,6 +48,9 @@ class ScriptStatus:
     def note_folder(self, saves_to: str) -> None:
         self._saves_to = saves_to
 
+    def note_rollback(self) -> None:
+        self._is_rolled_back = True
+
     def note_rescue(self, saved_at: float) -> None:
         self._saved_at = saved_at
 
@@ -67,6 +71,7 @@ class ScriptStatus:
             place=beat.place or lingering_place(beat.activity, beat.activity_s),
             loss=self._loss,
             saves_to=self._saves_to,
+            is_rolled_back=self._is_rolled_back,
             troubles=self._troubles,
             saved_s_ago=_age(self._saved_at, now),
             save_expected_s_ago=_age(self._expects_save_since, now),

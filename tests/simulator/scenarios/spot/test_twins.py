@@ -1,12 +1,15 @@
 """Two jobs of one name and endpoint that meet become one, or both halt until one is kept."""
 
+import dataclasses
+
+import msgspec
 import pytest
 
-from everstep.core.failover.cluster_inputs import ClusterConfig
+from everstep.core.failover.cluster_inputs import ClusterConfig, Resign
 from everstep.core.failover.messages import ClusterMessage, Course, JobPhase, Peer, View
 from everstep.core.failover.raft_cluster import RaftCluster
-from everstep.core.failover.twins import merely_repeats
-from everstep.core.lighthouse.lighthouse import KeepState
+from everstep.core.failover.twins import Twins, merely_repeats
+from everstep.core.lighthouse.lighthouse import KeepState, StartNewHistory
 from everstep.core.messages import JournalRecord
 from tests.simulator.checkers import Violation
 from tests.simulator.failovers import FailoverWorld
@@ -80,6 +83,77 @@ def the_operator_switches_one_job_off(world):
     all_go_on_with(world, old)
 
 
+def nobody_yields(world):
+    world.run_for(8.0)
+    assert not any(node.cluster.times_yielded for node in world.fleet.living())
+    assert world.lighthouse.life_of("g1").machine.status(world.now)["has_twin"]
+
+
+def a_halted_job_loses_groups(world):
+    _, new = both_halt(world)
+    world.lose_power("g6")
+    world.lose_power("g5")
+    nobody_yields(world)
+    world.lighthouse.life_of("g0").ask(KeepState("g3"))
+    all_go_on_with(world, new)
+
+
+def meet_after(world, new, change):
+    """The later job is far behind, and `change` happens to it before the two meet."""
+    world.run_for(10.0)
+    begin_a_second_job(world, new, 0.0)
+    world.fleet.cut(OLD, new)
+    change()
+    world.mend()
+    nobody_yields(world)
+    world.lighthouse.life_of("g1").ask(KeepState("g1"))
+    all_go_on_with(world, world.processes["g1"].replica.lineage.history)
+
+
+def the_later_job_has_shrunk_and_moved_its_lighthouse(world):
+    def shrink():
+        world.run_for(12.0)
+        for name in ("g4", "g5", "g6"):
+            world.kill_worker(name, back_after_s=60.0)
+        world.run_for(1.0)
+        world.fleet.nodes["g0"].feed(Resign())
+        world.run_for(2.0)
+        assert not world.fleet.nodes["g0"].leads
+
+    meet_after(world, ["g0", "g3", "g4", "g5", "g6"], shrink)
+
+
+def the_later_job_was_rolled_back(world):
+    def roll_back():
+        world.kill_worker("g0")
+        world.lighthouse.life_of("g0").ask(StartNewHistory())
+        world.run_for(3.0)
+
+    meet_after(world, ["g0"], roll_back)
+
+
+def the_later_job_began_from_the_checkpoint_of_a_rollback(world):
+    def tell_for_a_while():
+        replica = world.processes["g0"].replica
+        usual = replica.heartbeat
+        replica.heartbeat = lambda now: msgspec.structs.replace(usual(now), is_rolled_back=True)
+        world.run_for(2.0)
+        replica.heartbeat = usual
+        world.run_for(2.0)
+
+    meet_after(world, ["g0"], tell_for_a_while)
+
+
+def the_later_job_has_other_arguments(world):
+    def say_hello_again():
+        process = world.processes["g0"]
+        process.replica.config = dataclasses.replace(process.replica.config, command="other")
+        process.link_lost("cut")
+        world.run_for(2.0)
+
+    meet_after(world, ["g0"], say_hello_again)
+
+
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 12), marks=pytest.mark.soak)])
 @pytest.mark.parametrize(
     "story",
@@ -88,6 +162,11 @@ def the_operator_switches_one_job_off(world):
         the_operator_keeps_the_earlier_job,
         the_operator_keeps_the_later_job,
         the_operator_switches_one_job_off,
+        a_halted_job_loses_groups,
+        the_later_job_has_shrunk_and_moved_its_lighthouse,
+        the_later_job_was_rolled_back,
+        the_later_job_began_from_the_checkpoint_of_a_rollback,
+        the_later_job_has_other_arguments,
     ],
 )
 def test_two_jobs_that_meet_end_as_one(story, seeds):
@@ -111,7 +190,8 @@ def test_two_jobs_that_both_train_on_are_caught(story, sabotage):
 
 
 def course(**others):
-    usual = {"script": "train.py", "start_step": 0, "step": 100, "groups": 3, "group": "0"}
+    usual = {"command": "train.py", "start_step": 0, "step": 100, "groups": 3, "group": "0"}
+    usual["most_groups"] = others.get("groups", 3)
     return Course(**(usual | others))
 
 
@@ -121,12 +201,27 @@ def course(**others):
         (course(step=10), True),
         (course(start_step=80), True),
         (course(step=101, groups=1), False),
-        (course(step=10, script="other.py"), False),
+        (course(step=10, command="other.py"), False),
+        (course(step=10, most_groups=0), False),
+        (course(step=10, groups=2, most_groups=64), False),
         (course(start_step=80, step=90, groups=64), False),
     ],
 )
 def test_a_later_job_yields_only_if_it_has_done_nothing_more(later, yields):
     assert merely_repeats(later, course()) is yields
+
+
+@pytest.mark.parametrize(
+    ("later", "earlier_step", "yields"),
+    [
+        (course(step=900), 1001, False),
+        (course(start_step=500, step=510), 2000, False),
+        (course(step=10), 2000, True),
+        (course(start_step=1000, step=1010), 2000, True),
+    ],
+)
+def test_a_resumed_job_gets_no_credit_for_the_steps_before_its_start(later, earlier_step, yields):
+    assert merely_repeats(later, course(start_step=1000, step=earlier_step)) is yields
 
 
 def two_clusters(seed=0, **sabotage):
@@ -159,6 +254,86 @@ def tell(nodes, told):
         node.on_change = note
 
 
+def yields_of(nodes):
+    return [node.cluster.times_yielded for node in nodes]
+
+
+def are_halted(nodes):
+    return all(node.cluster.twins.undecided(node.now) for node in nodes if node.leads)
+
+
+def a_verdict_goes_stale(cut_after, old_course, **sabotage):
+    """The link breaks as soon as the job `cut_after` has written a verdict against the new job."""
+    world, old, new = two_clusters(**sabotage)
+    tell(old, course())
+    tell(new, course(step=10))
+    world.fleet.cuts.clear()
+    writers = old if cut_after == "old" else new
+    assert world.run_until(lambda: any(node.cluster.raft.entry.verdicts for node in writers), 3.0)
+    world.fleet.cut_off(*(node.name for node in new))
+    tell(old, old_course)
+    tell(new, course(step=5000))
+    world.run_for(20.0)
+    world.fleet.cuts.clear()
+    world.run_for(6.0)
+    return world, old, new
+
+
+@pytest.mark.parametrize("cut_after", ["old", "new"])
+@pytest.mark.parametrize("keeps_old", [True, False])
+def test_after_a_stale_verdict_both_halt_and_either_can_be_kept(cut_after, keeps_old):
+    world, old, new = a_verdict_goes_stale(cut_after, course())
+    assert not any(yields_of(old + new))
+    assert are_halted(old + new)
+    kept, other = (old, new) if keeps_old else (new, old)
+    tell(kept, course(is_kept=True))
+    world.settle()
+    assert yields_of(kept + other) == [0, 0, 0, 1, 1, 1]
+
+
+@pytest.mark.parametrize("cut_after", ["old", "new"])
+def test_no_job_yields_to_one_that_has_lost_its_state(cut_after):
+    _, old, new = a_verdict_goes_stale(cut_after, None)
+    assert not any(yields_of(old + new))
+
+
+def test_a_verdict_that_never_lapses_is_caught():
+    _, _, new = a_verdict_goes_stale("new", course(), cluster_type=sabotaged.NeverWithdraws)
+    assert any(yields_of(new))
+
+
+def test_jobs_that_have_halted_wait_for_the_operator_even_under_new_leaders():
+    world, old, new = two_clusters()
+    tell(old, course())
+    tell(new, course(step=101))
+    world.fleet.cuts.clear()
+    world.run_for(6.0)
+    assert are_halted(old + new)
+    world.run_for(1.0)
+    for node in old + new:
+        if node.leads:
+            node.stopped_until = node.now + 4.0
+    tell(old, course(step=200))
+    world.run_for(12.0)
+    assert not any(yields_of(old + new))
+    assert are_halted(old + new)
+
+
+@pytest.mark.parametrize("has_old_release", [True, False])
+def test_a_job_that_trains_on_after_it_has_yielded_is_warned_of(has_old_release):
+    world, old, (first, *others) = two_clusters()
+    tell(old, course())
+    tell([first], course(step=10))
+    for node in others if has_old_release else ():
+        # Release 0.3.0 knows no verdicts, and tells no course.
+        node.cluster.twins.learn = lambda *_: None
+    world.fleet.cuts.clear()
+    world.run_for(12.0)
+    assert first.cluster.times_yielded
+    (leader,) = [node for node in old if node.leads]
+    assert bool(leader.cluster.twins.address_to_warn_of(leader.now)) is has_old_release
+
+
 def both_are_kept(seed, **sabotage):
     world, old, new = two_clusters(seed, **sabotage)
     tell(old + new, course(is_kept=True))
@@ -178,6 +353,14 @@ def both_are_kept(seed, **sabotage):
 def test_if_both_jobs_are_kept_at_once_just_one_yields_and_all_its_nodes_follow(seeds):
     for seed in seeds:
         both_are_kept(seed)
+
+
+def test_of_two_jobs_that_each_hear_that_the_other_is_kept_only_one_accepts():
+    twins = Twins()
+    twins.course = course()
+    view = View(asked_at="", course=course(is_kept=True))
+    assert twins.judge("a", "b", view, 1.0, ()).is_accepted
+    assert twins.judge("b", "a", view, 1.0, ()) is None
 
 
 def test_twins_that_both_judge_are_caught():

@@ -9,6 +9,7 @@ from everstep.core.failover.messages import Course, Twin
 from everstep.core.lighthouse.state import operator_advice
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
+from everstep.core.messages import Persist
 
 
 class TwinHalt:
@@ -22,14 +23,20 @@ class TwinHalt:
     def course(self) -> Course | None:
         """Return how far the job has come, or None unless a connected group is to train on."""
         holders = self._staying_holders()
-        if not holders:
+        quorums = self._state.quorums
+        step = max((max(p.heartbeat.step, p.hello.report.step) for p in holders), default=0)
+        if step <= quorums.start_step:
+            # Before its first step, a job may not know yet that its checkpoint is a rollback's.
             return None
+        commands = {peer.hello.command for peer in holders}
         return Course(
-            script=holders[0].hello.script,
-            start_step=self._state.quorums.start_step,
-            step=max(max(peer.heartbeat.step, peer.hello.report.step) for peer in holders),
+            command=commands.pop() if len(commands) == 1 else None,
+            start_step=quorums.start_step,
+            step=step,
             groups=len(holders),
             group=holders[0].member.replica_id,
+            most_groups=quorums.most_groups,
+            is_rolled_back=quorums.is_rolled_back or self._is_told_of_rollback(),
             is_kept=self._is_kept,
         )
 
@@ -37,6 +44,17 @@ class TwinHalt:
         self._twin = twin
         if twin is None:
             self._is_kept = False
+
+    def record_rollback(self) -> list[Persist]:
+        """Journal a rollback of which only the groups that have read the checkpoint know."""
+        state = self._state
+        if state.quorums.is_rolled_back or not self._is_told_of_rollback():
+            return []
+        state.quorums.note_rollback()
+        return [state.persist()]
+
+    def _is_told_of_rollback(self) -> bool:
+        return any(peer.heartbeat.is_rolled_back for peer in self._state.connected_holders())
 
     def choice(self) -> str:
         """Return the text that asks the operator to keep one job, or "" if ours need not halt."""

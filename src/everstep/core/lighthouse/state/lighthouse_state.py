@@ -306,6 +306,8 @@ class JobState:
             closed=self.holders.obsolete_branches,
             start_step=self.quorums.start_step,
             failed=tuple(self.ending.failed),
+            most_groups=self.quorums.most_groups,
+            is_rolled_back=self.quorums.is_rolled_back,
         )
         return Persist(record)
 

@@ -25,6 +25,8 @@ class Quorums:
         self.gaps: tuple[Gap, ...] = record.gaps  # the ranges of skipped quorum ids
         self.history = record.history
         self.start_step = record.start_step  # the step at which the history began
+        self.most_groups = record.most_groups
+        self.is_rolled_back = record.is_rolled_back
         self.current: Quorum | None = record.current
         # These proposals were sent, and the members may still adopt any of them.
         self.proposals: dict[QuorumId, Quorum] = {q.id: q for q in record.proposals}
@@ -99,6 +101,7 @@ class Quorums:
         self.current = self._issue(members)
         self.history = f"{prefix}-{self.current.id}"
         self.start_step = start_step
+        self.most_groups = len(members)
         self.is_founding = True
         self.ended = False
         self.is_state_given_up = False
@@ -114,6 +117,7 @@ class Quorums:
     def adopt_proposal(self, quorum_id: QuorumId) -> Quorum:
         """Make this proposal the current quorum, and return it. Later proposals stay adoptable."""
         self.current = self.proposals[quorum_id]
+        self._count_groups(self.current)
         self.is_founding = False
         # Any change that is still pending is proposed again under a new id, because the members
         # that have just entered never got the earlier proposal.
@@ -125,10 +129,16 @@ class Quorums:
     def go_on_with(self, survivors: dict[MemberId, Member]) -> Quorum:
         """Make the survivors of a failure the current quorum, and return it. No proposal stays."""
         self.current = self._issue(survivors)
+        self._count_groups(self.current)
         self.is_founding = False
         self.proposals.clear()
         self.latest_proposal = None
         return self.current
+
+    def _count_groups(self, quorum: Quorum) -> None:
+        # A number that is not known stays so.
+        if self.most_groups:
+            self.most_groups = max(self.most_groups, len(quorum.members))
 
     # ---- from one history to the next
 
@@ -154,11 +164,16 @@ class Quorums:
     def give_state_up(self) -> None:
         """Note the operator's order to begin anew. It holds until there is a quorum again."""
         self.is_state_given_up = True
+        self.note_rollback()
+
+    def note_rollback(self) -> None:
+        self.is_rolled_back = True
 
     def adopt_branch(self, quorum: Quorum, branch: Branch, ids_above: int) -> None:
         """Continue this branch, which ends with `quorum`. Call `forget_history` first."""
         self.is_state_given_up = False
         self.start_step = 0
+        self.most_groups = 0
         self.record_id = branch.lighthouse
         self.history = branch.history
         self.current = quorum
