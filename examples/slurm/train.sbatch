@@ -82,10 +82,16 @@ watch_nodes() { # note the dead ones, and queue the job again if too few are lef
     nodes=$(scontrol show hostnames "$nodes") || continue
     dead=$(scontrol show hostnames "$SLURM_STEP_NODELIST" | grep -vxF "$nodes") || continue
     for node in $dead; do echo dead >"$folder/ended/$node"; done
-    everstep status --lighthouse "$(addresses "$nodes")"
-    if [ $? = 91 ]; then misses=$((misses + 1)); else misses=0; fi
-    [ $misses -lt 2 ] || [ -e "$folder/ended/$SLURMD_NODENAME" ] || scontrol requeue "$self"
+    running=$(grep -vxFf <(ls "$folder/ended") <<<"$nodes")
+    # This node is asked first, which spares the others while all is well.
+    if nobody_leads "$SLURMD_NODENAME" && nobody_leads $running; then times=$((times + 1)); else times=0; fi
+    [ $times -lt 2 ] || scontrol requeue "$self" # once may be an election
   done
+}
+
+nobody_leads() { # each of these nodes answers that it has no lighthouse; silence proves nothing
+  printf '%s\n' "$@" | xargs --max-procs=100 -I{} timeout 20 bash -c \
+    'exec <>"/dev/tcp/$0/$port" && printf "GET /healthz HTTP/1.0\r\nHost: localhost\r\n\r\n" >&0 && grep -qi ^Everstep-Nobody-Leads:' {}
 }
 
 end_without_batch_host() { # if that is dead, Slurm would keep the other nodes until the time is over
@@ -99,17 +105,14 @@ end_without_batch_host() { # if that is dead, Slurm would keep the other nodes u
   if [ -e "$folder/unfinished" ]; then scontrol requeue "$self"; else scancel "$self"; fi
 }
 
-addresses() { # of a few of these nodes; each leads to the lighthouse
-  head -5 <<<"$1" | sed "s/$/:$port/" | paste -sd,
-}
-
 rm -rf "$folder/unfinished" "$folder/ended" && mkdir -p "$folder/ended"
 [ -s "$EVERSTEP_TOKEN_FILE" ] || (umask 077 && head -c 32 /dev/urandom | base64 >"$EVERSTEP_TOKEN_FILE")
-echo "everstep status --lighthouse $(addresses "$nodes") --job $EVERSTEP_JOB_ID --token-file $(printf %q "$EVERSTEP_TOKEN_FILE")"
+addresses=$(head -5 <<<"$nodes" | sed "s/$/:$port/" | paste -sd,) # each leads to the lighthouse
+echo "everstep status --lighthouse $addresses --job $EVERSTEP_JOB_ID --token-file $(printf %q "$EVERSTEP_TOKEN_FILE")"
 
 trap exit TERM # scancel: end when srun has, and do not queue again
 
-export -f train on_each_node check_port log_to_file watch_nodes end_without_batch_host addresses
+export -f train on_each_node check_port log_to_file watch_nodes nobody_leads end_without_batch_host
 srun --ntasks-per-node=1 --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" \
   bash -c 'on_each_node "$@"' bash "$@"
 code=$?

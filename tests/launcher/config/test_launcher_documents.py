@@ -14,7 +14,11 @@ from everstep import cli
 from everstep.exit_codes import ExitCode
 from everstep.launcher.config.endpoints import Failover
 from everstep.launcher.config.settings import JobSettings
+from everstep.lighthouse.app import Lighthouse
+from everstep.link.api.http_requests import NOBODY_LEADS
+from everstep.settings.config import LighthouseSettings
 from tests.launcher.config.typed import settings, values
+from tests.support.ports import reserved_port
 
 ROOT = Path(__file__).parents[3]
 SBATCH = ROOT / "examples/slurm/train.sbatch"
@@ -90,6 +94,19 @@ def test_a_port_that_is_in_use_ends_the_slurm_job_with_what_to_change() -> None:
         ended = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert ended.returncode == 7
     assert f"port {port} is in use. Change the line port=" in ended.stdout
+
+
+def test_neither_silence_nor_a_lighthouse_proves_that_nobody_leads_the_slurm_job() -> None:
+    found = re.search(
+        r"^nobody_leads\(\) \{.*?^\}\n", SBATCH.read_text(), flags=re.MULTILINE | re.DOTALL
+    )
+    assert found is not None
+    assert NOBODY_LEADS in found[0]
+    with reserved_port() as port:
+        command = ["bash", "-c", f"export port={port}\n{found[0]}! nobody_leads 127.0.0.1"]
+        subprocess.run(command, capture_output=True, timeout=30, check=True)
+        with Lighthouse.in_thread(LighthouseSettings(port=port)):
+            subprocess.run(command, capture_output=True, timeout=30, check=True)
 
 
 # ---- Kubernetes
