@@ -19,7 +19,7 @@ export batch_host=$SLURMD_NODENAME # it runs this script
 export port=$((20000 + SLURM_JOB_ID % 10000)) # jobs that share a node need different ones
 export self=$SLURM_JOB_ID # for Slurm's commands. The last task of a job array has the id of the whole array:
 [ "$self" != "$SLURM_ARRAY_JOB_ID" ] || self+=_$SLURM_ARRAY_TASK_ID
-export PET_RDZV_BACKEND=c10d PET_RDZV_ENDPOINT=$first:$port EVERSTEP_NODES_DIR=$folder EVERSTEP_TOKEN_FILE=$folder/token
+export PET_RDZV_BACKEND=c10d PET_RDZV_ENDPOINT=$first:$port EVERSTEP_DISCOVERY_DIR=$folder EVERSTEP_TOKEN_FILE=$folder/token
 export EVERSTEP_JOB_ID=$SLURM_JOB_ID${SLURM_RESTART_COUNT:+-$SLURM_RESTART_COUNT} # a requeued job waits for no former node
 unset EVERSTEP_LIGHTHOUSE
 

@@ -35,9 +35,9 @@ AUTO = f"--replica-groups auto {MEETING}"
         (f"--replica-groups 1 --nnodes 4 {MEETING} --replica-group-id a", "", Failover.OFF),
         (f"--replica-groups 1 --num-replica-groups 3 {MEETING}", "1", Failover.ON),
         ("--replica-groups auto --nproc-per-node 4", "1", Failover.OFF),
-        (f"--nnodes 2 {AUTO} --nodes-dir /shared", "", Failover.ON),
-        (f"--replica-groups 1 {MEETING} --nodes-dir s3://bucket", "", Failover.ON),
-        (f"--nnodes 3 {MEETING} --nodes-dir /shared", "", Failover.IF_REGROUPED),
+        (f"--nnodes 2 {AUTO} --discovery-dir /shared", "", Failover.ON),
+        (f"--replica-groups 1 {MEETING} --discovery-dir s3://bucket", "", Failover.ON),
+        (f"--nnodes 3 {MEETING} --discovery-dir /shared", "", Failover.IF_REGROUPED),
     ],
 )
 def test_failover_is_the_default_only_for_three_automatic_groups(line, variable, failover):
@@ -75,11 +75,14 @@ def test_the_endpoint_may_name_several_nodes(written, endpoints):
     [
         (f"--nnodes 3 {AUTO} --failover --no-failover", "contradict each other; give one"),
         (f"--nnodes 3 {AUTO},second --no-failover", "give one address, or leave failover on"),
-        (f"--nnodes 3 {AUTO} --nodes-dir /shared --no-failover", "needs failover: leave it out"),
-        (f"--nnodes 3 {AUTO} --nodes-dir ''", "is empty: give it a value"),
-        (f"--nnodes 3 {AUTO} --nodes-dir s3:/bucket", "two slashes"),
-        (f"--nnodes 3 {AUTO} --nodes-dir https://host/folder", "cannot write a file"),
-        (f"--nnodes 3 {AUTO} --nodes-dir sftp://me:word@host/folder", "FSSPEC_SFTP_PASSWORD"),
+        (
+            f"--nnodes 3 {AUTO} --discovery-dir /shared --no-failover",
+            "needs failover: leave it out",
+        ),
+        (f"--nnodes 3 {AUTO} --discovery-dir ''", "is empty: give it a value"),
+        (f"--nnodes 3 {AUTO} --discovery-dir s3:/bucket", "two slashes"),
+        (f"--nnodes 3 {AUTO} --discovery-dir https://host/folder", "cannot write a file"),
+        (f"--nnodes 3 {AUTO} --discovery-dir sftp://me:word@host/folder", "FSSPEC_SFTP_PASSWORD"),
         (f"--nnodes 3 {AUTO},29401", "write a host before each port"),
         (f"--nnodes 3 {AUTO},localhost", "give its name in the network"),
         (f"--nnodes 3 {AUTO},,third", "a host's name has"),

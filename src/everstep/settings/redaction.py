@@ -29,7 +29,8 @@ _WITHIN_TEXT = tuple(
         r"(https?://)[^\s:/@]+(?=(?::SECRET|:)?@)",
         r"([?&#](?:key|sig|auth|[\w-]*(?:token|signature|credential))=)[^\s&,'\"`]+",
         r"(hooks\.slack\.com/|discord(?:app)?\.com/api/webhooks/|\.webhook\.office\.com/)[^\s'\"`]+",
-        # These are for connection strings, commands within an argument, JSON, YAML and HTTP headers.
+        # These are for connection strings, commands within an argument, JSON, YAML and HTTP
+        # headers.
         rf"((?:{_ENDING}|(?<![\w-])(?:--)?token)=['\"]?)[^\s&;'\"`]+",
         rf"((?<![\w-])--(?:[\w.-]*{_ENDING}|token)(?:['\"],)? +['\"]?)[^\s'\"`-][^\s'\"`]*",
         rf"((?:{_ENDING}|['\"]token)['\"]: *['\"])[^'\"\n]+",

@@ -147,17 +147,17 @@ def _failover(options: ParsedOptions, *, has_several_endpoints: bool) -> Failove
                 f"{options.named('rdzv_endpoint')} names several nodes, which needs failover: give "
                 "one address, or leave failover on"
             )
-        if options.nodes_dir:
+        if options.discovery_dir:
             raise ConfigError(
-                f"{options.named('nodes_dir')} needs failover: leave it out, or leave failover on"
+                f"{options.named('discovery_dir')} needs failover: leave it out, or leave failover on"
             )
         return Failover.OFF
     # The user has made no choice, so the default depends on the kind of job.
     if has_several_endpoints:
         return Failover.ON
     if options.has_explicit_groups:
-        return Failover.ON if options.nodes_dir else Failover.OFF
-    if options.max_nodes < FAILOVER_NODES_MIN and not options.nodes_dir:
+        return Failover.ON if options.discovery_dir else Failover.OFF
+    if options.max_nodes < FAILOVER_NODES_MIN and not options.discovery_dir:
         return Failover.OFF
     # The job has either automatic replica groups, or no replica groups at all.
     return Failover.ON if options.replica_groups == AUTO else Failover.IF_REGROUPED

@@ -138,7 +138,7 @@ class EverstepOptions:
         default="0",
         is_rare=True,
     )
-    nodes_dir: str | None = option(
+    discovery_dir: str | None = option(
         kinds.FOLDER_OR_URL,
         "A shared folder or URL where the job lists its nodes, so that new machines find it.",
         more_help="It turns failover on. Give every node the same.",

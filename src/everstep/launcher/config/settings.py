@@ -163,12 +163,12 @@ def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
     Raises ConfigError if the options contradict each other or do not fit the machine. This may make
     a DNS lookup, to find out whether an endpoint is this machine.
     """
-    for name in ("lighthouse", "token_file", "tls_ca", "nodes_dir"):
+    for name in ("lighthouse", "token_file", "tls_ca", "discovery_dir"):
         if options.is_given(name) and not getattr(options, name):
             raise ConfigError(f"{options.named(name)} is empty: give it a value, or leave it out")
-    if re.match(r"\w+://[^/@]*:[^/@]*@", options.nodes_dir or ""):
+    if re.match(r"\w+://[^/@]*:[^/@]*@", options.discovery_dir or ""):
         raise ConfigError(
-            f"{options.named('nodes_dir')} has a password, which logs and the status would show: "
+            f"{options.named('discovery_dir')} has a password, which logs and the status would show: "
             "give it in fsspec's variable, such as FSSPEC_SFTP_PASSWORD"
         )
     for name in filter(options.is_given, LIGHTHOUSE_LIMITS):

@@ -303,7 +303,7 @@ def _scheduler_addresses(settings: JobSettings) -> list[str]:
 
 
 def _nodes_file(settings: JobSettings) -> NodesFile | None:
-    folder = settings.options.nodes_dir
+    folder = settings.options.discovery_dir
     return NodesFile(folder, settings.job_id, settings.endpoints.given[0]) if folder else None
 
 
@@ -315,7 +315,7 @@ def _log_how_new_machines_find_job(settings: JobSettings) -> None:
         hosts = dict.fromkeys(host for host, _ in map(host_and_port, addresses))
         log.info(
             "a machine with a new address finds this job only while it has a node at %s. To lift "
-            "that limit, give every node --nodes-dir with a folder or URL that all of them share",
+            "that limit, give every node --discovery-dir with a folder or URL that all of them share",
             " or ".join(hosts),
         )
 

@@ -40,7 +40,7 @@ def log_which_node_is_needed(settings: JobSettings) -> None:
     # `given` has the addresses at which an agent runs the lighthouse for other nodes.
     if not endpoints.given:
         # Either the lighthouse runs outside of the agents, or this is the job's only node.
-        asks_for_failover = settings.options.failover or settings.options.nodes_dir
+        asks_for_failover = settings.options.failover or settings.options.discovery_dir
         if asks_for_failover and endpoints.lighthouse is not None:
             log.info("failover is off, since this job has a lighthouse of its own")
         return

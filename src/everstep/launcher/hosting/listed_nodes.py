@@ -1,4 +1,4 @@
-"""Keeps the file in `--nodes-dir` up to date, and tells this agent's Raft cluster what it lists.
+"""Keeps the file in `--discovery-dir` up to date, and tells this agent's Raft cluster what it lists.
 
 The agent that leads writes the file. An agent reads it while it knows no leader. All others leave
 the storage alone, so its load does not grow with the job.
@@ -137,6 +137,6 @@ class ListedNodes:
         self._due_at = time.monotonic() + (0.0 if is_first else RETRY_S)
         if self._failures_in_a_row == 2:
             log.warning(
-                "%s. Until it can, new machines may not find this job: check --nodes-dir", error
+                "%s. Until it can, new machines may not find this job: check --discovery-dir", error
             )
             self._has_tried.set()

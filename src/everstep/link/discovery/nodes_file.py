@@ -1,4 +1,4 @@
-"""Reads and writes the file in `--nodes-dir`, which lists some living nodes of a job with failover.
+"""Reads and writes the file in `--discovery-dir`, which lists some living nodes of a job with failover.
 
 The file only says where to ask. Whoever answers there must still prove the job's token, id and
 endpoint. So the file holds no secret, and it does no harm when it is outdated.
@@ -51,7 +51,7 @@ class NodesFile:
             fsspec.get_filesystem_class(protocol)
         except (ValueError, ImportError) as error:
             raise ConfigError(
-                f"--nodes-dir cannot be at {protocol}:// ({error}): install fsspec's package for "
+                f"--discovery-dir cannot be at {protocol}:// ({error}): install fsspec's package for "
                 "it, or give a folder that all nodes share"
             ) from error
 

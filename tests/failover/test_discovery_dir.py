@@ -1,4 +1,4 @@
-"""Agents without workers find their job through the file in `--nodes-dir`, on loopback."""
+"""Agents without workers find their job through the file in `--discovery-dir`, on loopback."""
 
 import logging
 import os
@@ -35,7 +35,7 @@ def until_listed(file, *accesses):
 def test_a_node_with_an_empty_disk_finds_the_job_whose_first_node_is_gone(agents, tmp_path, caplog):
     folder = f"file://{tmp_path}/not/yet"
     file = NodesFile(folder, "job", agents.endpoint)
-    options = f"--replica-groups auto --nodes-dir {folder}"
+    options = f"--replica-groups auto --discovery-dir {folder}"
     first, second = agents.start(options), agents.start(options)
     until_listed(file, first, second)
     agents.end(first)
@@ -79,15 +79,15 @@ def test_a_damaged_file_is_an_error_and_not_an_empty_list(tmp_path, content):
 def test_a_job_begins_in_spite_of_a_damaged_file_and_writes_it_anew(agents, tmp_path, caplog):
     file = NodesFile(str(tmp_path), "job", agents.endpoint)
     Path(file.url).write_text("rubbish")
-    until_listed(file, agents.start(f"--replica-groups auto --nodes-dir {tmp_path}"))
-    assert caplog.text.count("check --nodes-dir") == 1
+    until_listed(file, agents.start(f"--replica-groups auto --discovery-dir {tmp_path}"))
+    assert caplog.text.count("check --discovery-dir") == 1
 
 
 @pytest.mark.soak
 def test_a_storage_that_hangs_keeps_no_node_from_starting_or_ending(agents, tmp_path, caplog):
     path = NodesFile(str(tmp_path), "job", agents.endpoint).url
     os.mkfifo(path)
-    agents.end(agents.start(f"--replica-groups auto --nodes-dir {tmp_path}"))
+    agents.end(agents.start(f"--replica-groups auto --discovery-dir {tmp_path}"))
     assert "does not answer yet" in caplog.text
     # This lets the thread go that waits for the file.
     os.close(os.open(path, os.O_RDWR))
@@ -102,4 +102,4 @@ def test_jobs_of_other_names_or_endpoints_share_the_folder(tmp_path):
 
 def test_a_url_that_fsspec_does_not_know_is_refused_at_the_start(agents):
     with pytest.raises(ConfigError, match="install fsspec's package for it"):
-        agents.start("--replica-groups auto --nodes-dir nosuch://bucket")
+        agents.start("--replica-groups auto --discovery-dir nosuch://bucket")
