@@ -45,7 +45,7 @@ def test_what_is_only_for_people_never_makes_a_heartbeat_that_cannot_be_sent() -
     replica = Replica(ReplicaConfig(replica_id="a", nonce="n"))
     # by the training thread, after the link's thread has looked at the clock
     status = ScriptStatus()
-    status.note_rescue(saved_at=10.5)
+    status.note_saved(saved_at=10.5)
     replica.stopwatch.job_time = JobTime().after(
         Spent(training_ms=900), Spent(detecting_ms=900), 1.0, at=100.0
     )

@@ -239,6 +239,7 @@ class Checkpointer(Checkpoints):
             detail = f"; saved {format_time(proof.saved_at)}"
         self._last_save_begun_step = resumed.step
         self.saved_at = time.monotonic()
+        self._engine.participant.status.note_saved(self.saved_at)
         self._announce_on_rank_0(
             "the job goes on at step %d, from %s (read in %.1f s%s)",
             resumed.step,

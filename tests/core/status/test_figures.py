@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from everstep.core.events import EventKind, JobEvent, Publish
-from everstep.core.messages import SendToNodes
+from everstep.core.messages import Heartbeat, SendToNodes
 from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
 from everstep.core.status.chronicle import Chronicle
 from everstep.core.status.summary import summary
@@ -39,6 +39,9 @@ class Job(AgentStage):
             group=name, what="it died", then="restart 1", is_restarted=True, step=int(step)
         )
         self._say(name, failed)
+
+    def do_saved(self, name):
+        self.actors[name].up.append(Heartbeat(step=1, saved_s_ago=0.1))
 
     def rebuild(self, seconds):
         self.do(f"look a; doing a waiting; wait {seconds}; build a; doing a computing; look a")
@@ -87,6 +90,14 @@ def test_a_job_without_a_checkpoint_is_promised_none_and_shows_the_step_of_its_d
     assert played.log[0] == "it died; restart 1"
     assert "no checkpoint is known, so the job begins again at step 0" in played.log[1]
     assert played.steps == (60, [60, 1])
+
+
+def test_a_checkpoint_stays_known_though_the_next_start_dies_before_it_tells_of_it():
+    played = Job()
+    played.do("saved a; kill b; ended b/2 SIGKILL; restart b; kill a; ended a/1 SIGKILL")
+    played.do("restart a 60; start a b; wait 1")
+    played.do("kill b; ended b/4 SIGKILL; restart b; kill a; ended a/3 SIGKILL; restart a 60")
+    assert sum("goes on from the newest checkpoint" in line for line in played.log) == 2, played.log
 
 
 def test_a_group_that_has_left_shows_the_step_at_which_it_left():

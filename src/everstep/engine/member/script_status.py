@@ -51,7 +51,7 @@ class ScriptStatus:
     def note_rollback(self) -> None:
         self._is_rolled_back = True
 
-    def note_rescue(self, saved_at: float) -> None:
+    def note_saved(self, saved_at: float) -> None:
         self._saved_at = saved_at
 
     def note_troubles(self, **fields: Any) -> None:

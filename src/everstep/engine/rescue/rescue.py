@@ -234,7 +234,7 @@ class Rescue:
         if is_saved:
             self._saved_step = step
             # Usually the next commit tells the status of a checkpoint, but none may come for hours.
-            self._runtime.status.note_rescue(time.monotonic())
+            self._runtime.status.note_saved(time.monotonic())
         if is_saved and election is Election.WON:
             self._say(f"saved step {step}")
 

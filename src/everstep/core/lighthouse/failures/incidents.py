@@ -62,6 +62,8 @@ class Incidents:
         self._mistakes = Mistakes(state, book)
         # This report has completed the proof that the script has a mistake.
         self._proof: WorkersFailed | None = None
+        # This outlasts a history, since a start may die before it has told of its checkpoint.
+        self._knows_checkpoint = False
         # The key is the failed group's name.
         self._aftermaths: dict[str, _Aftermath] = {}
 
@@ -138,6 +140,8 @@ class Incidents:
 
     def announce_failures(self, pace: Pace, now: float) -> list[Effect]:
         """Tell every agent of each failure, once it is known whether the others go on or wait."""
+        if pace.saves.saved_at is not None or self._state.quorums.start_step > 0:
+            self._knows_checkpoint = True
         if not self._pending_failures or not self._is_outcome_known():
             return self.lines.send_due(now)
         round_ = self._state.suspicions.round
@@ -172,7 +176,7 @@ class Incidents:
                     and not self._state.quorums.ended
                     and not may_return
                 ):
-                    about_others = _without_survivors(failed, pace)
+                    about_others = _without_survivors(failed, self._knows_checkpoint)
             # The agent sets `failed.ends_with` if a restart would fail in the same way. The whole
             # job then ends with that exit code, unless it has made a step already.
             ends_with = 0 if has_job_stepped else failed.ends_with
@@ -213,10 +217,10 @@ class Incidents:
         )
 
 
-def _without_survivors(failed: WorkersFailed, pace: Pace) -> str:
+def _without_survivors(failed: WorkersFailed, knows_checkpoint: bool) -> str:
     """Say what becomes of the training when the last group that had its state has died."""
     who = "the job" if failed.is_restarted else "a new start"
-    if pace.saves.saved_at is not None:
+    if knows_checkpoint:
         return f"no other group is left, so {who} goes on from the newest checkpoint"
     # The group may have saved after its last heartbeat, or without Everstep.
     return (
