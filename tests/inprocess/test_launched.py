@@ -198,6 +198,27 @@ def test_the_rank_monitor_has_the_function_called_again_instead_of_killing(
     assert "as its agent says" in stderr_of(agent)
 
 
+RETURNS_WHEN_ASKED = """
+import everstep as es
+from everstep.monitor.beats import here
+from everstep.monitor.page import W_ABORT_REQUESTED
+
+@es.restartable()
+def train(attempt):
+    # The agent's request comes just as the function returns.
+    if attempt.number == 0:
+        here.words[W_ABORT_REQUESTED] = 1
+
+train()
+assert not here.words[W_ABORT_REQUESTED], "the agent would kill this process"
+"""
+
+
+def test_a_function_that_returns_has_met_the_agents_request_to_end_it(spawn, tmp_path):
+    agent = start_agent(spawn, tmp_path, "--no-standby", script(tmp_path, RETURNS_WHEN_ASKED))
+    assert agent.wait(60.0) == 0, agent.output()
+
+
 KEEPS_THE_GIL = """
 import ctypes, os
 import everstep as es

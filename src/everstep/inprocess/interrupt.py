@@ -140,6 +140,8 @@ class Interrupter:
         self.connections.close_cut_connections()
         faulthandler.cancel_dump_traceback_later()
         here.words[W_ABORT_TIMEOUT_MS] = 0
+        # The agent kills a process that leaves its request open, even if the function has returned.
+        here.words[W_ABORT_REQUESTED] = 0
         _let_agent_watch_again()
         signal.signal(SIGNAL, signal.SIG_DFL)
         _active.clear()
