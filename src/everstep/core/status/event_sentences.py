@@ -49,7 +49,7 @@ _SENTENCES = {
     EventKind.GROUP_LEFT_OUT: "{who} is left out{why}",
 }
 # The evidence for these causes is in the protocol's own terms.
-_CAUSES = {
+PLAIN_CAUSES = {
     Cause.LINK_CLOSED: "its connection has closed",
     Cause.SUPERSEDED: "it has been started again",
     Cause.COLLECTIVE_FAILED: "a collective has failed",
@@ -99,7 +99,7 @@ def sentence(event: JobEvent) -> str:
 
 
 def _words_of(event: JobEvent) -> dict[str, str]:
-    why = event.evidence if event.cause is None else _CAUSES.get(event.cause, event.evidence)
+    why = event.evidence if event.cause is None else PLAIN_CAUSES.get(event.cause, event.evidence)
     joined = f", now with {_groups(event.joined)}" if event.joined else ""
     left = f", without {_groups(event.left)}" if event.left else ""
     plural = "" if event.member_count == 1 else "s"

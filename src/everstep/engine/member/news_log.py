@@ -22,6 +22,7 @@ from everstep.core.member.news import (
 )
 from everstep.core.member.replica import Replica
 from everstep.core.pause import Pause, afterword, how_others_went_on
+from everstep.core.status.event_sentences import PLAIN_CAUSES
 from everstep.core.types import Cause, Log, Quorum
 from everstep.logs import JobLog, announce
 
@@ -117,7 +118,8 @@ class NewsLog:
             others = how_others_went_on(pause_s=None)
             is_wanted = opening.notice.cause in (Cause.LEFT, Cause.WARMING_UP)
             level = logging.INFO if is_wanted else logging.WARNING
-            self._log.log(level, "group %s %s (%s); %s", gone, how, opening.notice.detail, others)
+            why = PLAIN_CAUSES.get(opening.notice.cause, opening.notice.detail)
+            self._log.log(level, "group %s %s (%s); %s", gone, how, why, others)
             self._gone.append(gone)
 
     def write_pause(self, pause: Pause) -> None:
