@@ -28,6 +28,7 @@ from everstep.engine.joining.sliced_fetches import SlicedFetches
 from everstep.engine.last_checkpoint import LastCheckpoint
 from everstep.engine.loop.optimizer_order import BY_SCRIPT
 from everstep.engine.member.drain_on_sigterm import DrainOnSigterm
+from everstep.engine.member.job_ranks import JobRanks, job_ranks
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.participant import Participant
 from everstep.engine.ranks.copies import Copies
@@ -177,6 +178,11 @@ class Engine:
         self.loop.session_begins(session)
         for change in self._changes_to_torch:
             self.at_end(change())
+
+    @property
+    def job_ranks(self) -> JobRanks:
+        """This process's numbers in the whole job. Raises ConfigError if they cannot be known."""
+        return job_ranks(self.participant.settings())
 
     def while_running(self, change: Callable[[], Undo]) -> None:
         """Make this change to torch whenever the Manager runs, and undo it at each end."""

@@ -372,6 +372,16 @@ class Manager(FormerMethods):
     # ---- questions
 
     @property
+    def rank(self) -> int:
+        """This process's rank in the whole job, as `dist.get_rank()` is under torchrun."""
+        return self._engine.job_ranks.rank
+
+    @property
+    def world_size(self) -> int:
+        """The number of ranks in the whole job, as `dist.get_world_size()` is under torchrun."""
+        return self._engine.job_ranks.world_size
+
+    @property
     def is_main(self) -> IsMain:
         """True on one rank of the whole job: the one that logs, shows progress and saves.
 
