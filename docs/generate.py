@@ -77,28 +77,23 @@ def main(argv: list[str] | None = None) -> int:
     )
     args = parser.parse_args(argv)
     is_stale = False
-    for name, blocks in DOCUMENTS.items():
-        path = DOCS / name
-        text = path.read_text(encoding="utf-8")
-        fresh = rendered(name, text, blocks)
+    pages = {path: path.read_text(encoding="utf-8") for path in sorted(DOCS.rglob("*.md"))}
+    seen = sorted(block for text in pages.values() for _, block, _ in BLOCK.findall(text))
+    if seen != sorted(BLOCKS):
+        raise SystemExit(f"the pages have the blocks {seen}, expected {sorted(BLOCKS)}")
+    for path, text in pages.items():
+        name = path.relative_to(DOCS)
+        fresh = BLOCK.sub(_filled, text)
         if args.check and text != fresh:
             sys.stderr.write(f"{name} is stale: run `python docs/generate.py`\n")
             is_stale = True
-        elif not args.check:
+        elif text != fresh:
             path.write_text(fresh, encoding="utf-8")
     return int(is_stale)
 
 
-def rendered(name: str, text: str, blocks: dict[str, Callable[[], Iterator[str]]]) -> str:
-    """Return `text` with all generated parts replaced. An unknown or missing part is an error."""
-    seen = [block for _, block, _ in BLOCK.findall(text)]
-    if sorted(seen) != sorted(blocks):
-        raise SystemExit(f"{name} has the blocks {sorted(seen)}, expected {sorted(blocks)}")
-
-    def fill(match: re.Match[str]) -> str:
-        return f"{match[1]}\n" + "\n".join(blocks[match[2]]()) + f"\n\n{match[3]}"
-
-    return BLOCK.sub(fill, text)
+def _filled(match: re.Match[str]) -> str:
+    return f"{match[1]}\n" + "\n".join(BLOCKS[match[2]]()) + f"\n\n{match[3]}"
 
 
 # ---- the API
@@ -401,25 +396,22 @@ def _table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> Iterator[s
         yield "| " + " | ".join(cell.replace("|", "\\|") for cell in row) + " |"
 
 
-DOCUMENTS: dict[str, dict[str, Callable[[], Iterator[str]]]] = {
-    "api.md": {"api": _api},
-    "command-line.md": {
-        "exit_codes": _exit_codes,
-        "our_options": _our_options,
-        "torchrun_options": _torchrun_options,
-        "ft_launcher_options": lambda: _options_of("ft_launcher"),
-        "commands": _commands,
-    },
-    "training-loop.md": {"loops": _loops},
-    "protocol.md": {
-        "phases": _phases,
-        "transitions": _transitions,
-        "actions": _actions,
-        "resolutions": _resolutions,
-        "causes": _causes,
-        "refusals": _refusals,
-        "limits": _limits,
-    },
+# Each of these stands on exactly one page.
+BLOCKS: dict[str, Callable[[], Iterator[str]]] = {
+    "api": _api,
+    "exit_codes": _exit_codes,
+    "our_options": _our_options,
+    "torchrun_options": _torchrun_options,
+    "ft_launcher_options": lambda: _options_of("ft_launcher"),
+    "commands": _commands,
+    "loops": _loops,
+    "phases": _phases,
+    "transitions": _transitions,
+    "actions": _actions,
+    "resolutions": _resolutions,
+    "causes": _causes,
+    "refusals": _refusals,
+    "limits": _limits,
 }
 
 if __name__ == "__main__":

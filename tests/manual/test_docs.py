@@ -20,8 +20,8 @@ DOCS = [
     ROOT / "CHANGELOG.md",
     ROOT / "CONTRIBUTING.md",
     ROOT / "SECURITY.md",
-    *sorted((ROOT / "docs").glob("*.md")),
-    *sorted((ROOT / "examples").glob("*/README.md")),
+    *sorted((ROOT / "docs").rglob("*.md")),
+    *sorted((ROOT / "examples").rglob("README.md")),
 ]
 IDS = [path.relative_to(ROOT).as_posix() for path in DOCS]
 # Their Python blocks run, each after the first block of the first page.
@@ -80,7 +80,9 @@ def test_links_between_documents_lead_somewhere(path: Path) -> None:
 @pytest.mark.parametrize("path", DOCS, ids=IDS)
 def test_files_and_names_of_the_source_that_a_document_mentions_exist(path: Path) -> None:
     text = path.read_text(encoding="utf-8")
-    for name in re.findall(r"`((?:[\w-]+/)*[\w-]+\.py)(?:`|: )", text):
+    # The reader's own script is train.py, or a file that the page tells them to save.
+    readers_own = {"train.py", *re.findall(r"<!-- file: (\S+) -->", text)}
+    for name in set(re.findall(r"`((?:[\w-]+/)*[\w-]+\.py)(?:`|: )", text)) - readers_own:
         places = [ROOT, path.parent, ROOT / "src/everstep", ROOT / "src", *CORE]
         assert any((place / name).is_file() for place in places), f"{path.name} mentions {name}"
     for name, function in re.findall(r"`([\w/]+\.py): (\w+)`", text):
@@ -103,15 +105,15 @@ def test_the_command_line_page_lists_every_variable_and_every_key_of_the_rendezv
 
 def test_every_page_is_in_the_readmes_table_and_in_the_sites_menu() -> None:
     table = (ROOT / "README.md").read_text(encoding="utf-8").partition("## The manual")[2]
-    files = {f"docs/{page.name}" for page in (ROOT / "docs").glob("*.md")}
+    files = {name for name in IDS if name.startswith("docs/")}
     for text in (table, (ROOT / "mkdocs.yml").read_text()):
-        assert set(re.findall(r"docs/[\w-]+\.md", text)) == files
+        assert set(re.findall(r"docs/[\w/-]+\.md", text)) == files
 
 
 def test_every_topic_of_everstep_help_that_is_named_anywhere_exists() -> None:
     for file in [*(ROOT / "src").rglob("*.py"), *DOCS]:
         text = file.read_text(encoding="utf-8")
-        for topic in re.findall(r"`everstep help ([a-z][\w -]*)`", text):
+        for topic in re.findall(r"`everstep help ([a-z][\w /#.-]*)`", text):
             assert pages.look_up(topic, 80)
 
 

@@ -13,11 +13,13 @@ WIDTH = 80
 
 def test_every_page_is_listed_and_printed_under_its_name():
     listed = [line.split()[0] for line in pages.contents().splitlines()[2:]]
-    files = [ROOT / "README.md", *ROOT.glob("docs/*.md")]
-    assert sorted(listed) == sorted(file.stem.lower() for file in files)
-    for file in files:
+    files = {"readme": ROOT / "README.md"}
+    for file in ROOT.glob("docs/**/*.md"):
+        files[str(file.relative_to(ROOT / "docs")).lower().removesuffix(".md")] = file
+    assert sorted(listed) == sorted(files)
+    for topic, file in files.items():
         title = file.read_text(encoding="utf-8").splitlines()[0]
-        assert pages.look_up(file.stem, WIDTH).startswith(title)
+        assert pages.look_up(topic, WIDTH).startswith(title)
 
 
 @pytest.mark.parametrize("topic", ["constant batch", "Constant", "docs/data.md#a-constant-batch"])

@@ -40,7 +40,7 @@ HAS_ITS_OWN_PROTOCOL = "0.1.0"
 
 
 def write_surface(checkout: Path, folder: Path) -> None:
-    files = [checkout / "README.md", *checkout.glob("docs/*.md")]
+    files = [checkout / "README.md", *checkout.glob("docs/**/*.md")]
     files += [*checkout.glob("examples/**/*.md"), *checkout.glob("examples/**/*.py")]
     pages = "\n".join(file.read_text("utf-8") for file in sorted(files))
     lines = offered_names.offered(pages) | offered_commands.offered(pages)

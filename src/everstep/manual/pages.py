@@ -1,6 +1,7 @@
 """Implements `everstep help`: finds a part of the manual, and lays it out for a terminal.
 
-The manual is README.md and docs/*.md. Each of those files is a *page*.
+The manual is README.md and the Markdown files under docs/. Each of those files is a *page*. Its
+topic is its path without `docs/` and `.md`, such as `data` or `reference/data`.
 """
 
 import difflib
@@ -51,7 +52,7 @@ def look_up(topic: str, width: int) -> str:
     """
     pages = _pages()
     file, _, anchor = topic.partition("#")
-    name = "-".join(_words(Path(file).name.removesuffix(".md")))
+    name = _page_name(file, pages)
     if name in pages and not anchor:
         return _render(next(_sections(name, pages[name])), width)
     # For `run.md#upgrade` only the page "run" is searched, and for plain words all pages are.
@@ -71,12 +72,26 @@ def look_up(topic: str, width: int) -> str:
     )
 
 
+def _page_name(file: str, pages: dict[str, Path]) -> str:
+    """Return the topic that a path stands for. `reference/` may be left out if that is unique."""
+    path = Path(file)
+    name = "-".join(_words(path.name.removesuffix(".md")))
+    reference = f"reference/{name}"
+    if reference in pages and (path.parent.name == "reference" or name not in pages):
+        return reference
+    return name
+
+
 def _pages() -> dict[str, Path]:
     """Return the files by topic: those of the wheel, or else those of the checkout."""
     package = Path(__file__).resolve().parent
     # In a checkout this package is src/everstep/manual, three levels below the root.
     root = package if (package / "docs").is_dir() else package.parents[2]
-    pages = {path.stem.lower(): path for path in root.glob("docs/*.md")}
+    docs = root / "docs"
+    pages = {
+        path.relative_to(docs).with_suffix("").as_posix().lower(): path
+        for path in docs.rglob("*.md")
+    }
     if not pages:
         raise ConfigError(f"the manual is missing from {package}: install Everstep again")
     return {"readme": root / "README.md", **dict(sorted(pages.items()))}
@@ -122,7 +137,7 @@ def _is_about(section: Section, topic: str) -> bool:
 
 
 def _render(section: Section, width: int) -> str:
-    lines = [line for line in section.lines if not line.startswith("<!--")]
+    lines = [line for line in section.lines if not line.lstrip().startswith("<!--")]
     shown: list[str] = []
     for is_table, run in itertools.groupby(_with_code_flags(lines), key=_is_row):
         block = [line for line, _ in run]

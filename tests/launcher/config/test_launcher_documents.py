@@ -24,7 +24,7 @@ ROOT = Path(__file__).parents[3]
 SBATCH = ROOT / "examples/slurm/train.sbatch"
 VARIABLE = re.compile(r"\$\{?(\w+)\}?|\$(\d)")
 ENVIRONMENT = {"folder": "/shared", "groups": "8"}
-TYPED_IN = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
+TYPED_IN = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
 
 
 def commands(text: str, name: str) -> list[list[str]]:
