@@ -186,12 +186,12 @@ bench-venv: .venv-bench/.installed ## create .venv-bench, with torchft beside Ev
 	  nvidia-resiliency-ext psutil nvidia-ml-py defusedxml packaging
 	touch $@
 
-bench-rival: bench-venv ## the benchmarks that have a rival, beside it in the same run
+bench-rival: bench-venv ## the benchmarks that compare Everstep with torchft, both in the same run
 	@for bench in steady_state node_cost recovery live_recovery; do echo "== bench/$$bench.py"; .venv-bench/bin/python bench/$$bench.py --with torchft; done
 
 # `make campaign CAMPAIGN="--failures 15 --model tiny --rivals"` is a short one; --help lists the options.
 CAMPAIGN ?=
-campaign: bench-venv ## a language model through 100 failures, and torchft and torchrun through 25; results in build/campaign
+campaign: bench-venv ## fault injection: a language model through 100 failures, and torchft and torchrun through 25; results in build/campaign
 	$(if $(findstring gpt2,$(CAMPAIGN)),.venv-bench/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt transformers)
 	rm -rf build/campaign
 	.venv-bench/bin/python bench/language_model $(CAMPAIGN)

@@ -1,4 +1,4 @@
-"""A recovery transport of your own: the state travels through a folder that all hosts see.
+"""A recovery transport of your own: the state travels through a directory that all hosts see.
 
     es.Manager(recovery_transport=SharedDirectory("/shared/transfers"))
 

@@ -2,7 +2,7 @@
 
     everstep run --nproc-per-node 2 examples/train.py --steps 20000
 
-Kill any part of it, or all of it: the same command goes on from the newest checkpoint. Without
+Kill any part of it, or all of it: the same command resumes from the newest checkpoint. Without
 `everstep run` the script trains alone. The bar needs tqdm, and the log needs tensorboard.
 """
 
@@ -48,7 +48,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--eval-every", type=int, default=250, help="steps")
     parser.add_argument("--save-every", type=int, default=100, help="steps")
     parser.add_argument(
-        "--checkpoints", default="checkpoints", help="folder, or URL such as s3://bucket/run"
+        "--checkpoints", default="checkpoints", help="directory, or URL such as s3://bucket/run"
     )
     args = parser.parse_args()
     if args.steps is None:

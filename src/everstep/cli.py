@@ -140,7 +140,7 @@ def _explain(arguments: list[str]) -> int:
 
 
 @command(
-    option("step", kind=spelling.COUNT, help="The step of the checkpoint to go on from."),
+    option("step", kind=spelling.COUNT, help="The step of the checkpoint to resume from."),
     option(
         "--skip-steps",
         kind=spelling.COUNT,
@@ -152,12 +152,12 @@ def _explain(arguments: list[str]) -> int:
         "--folder",
         kind=spelling.BARE,
         metavar="PATH",
-        help="The Checkpointer's folder or URL. Default: the one that the job has named.",
+        help="The Checkpointer's directory or URL. Default: the one that the job has named.",
     ),
     *JOB_OPTIONS,
 )
 def rollback(args: Namespace) -> None:
-    """Take a job back to a checkpoint, and set the later ones aside."""
+    """Take a job back to a checkpoint. Later checkpoints are moved, not deleted."""
     from everstep.commands.rollback import roll_back
     from everstep.train.checkpoints.rollback import CheckpointFolder
 
@@ -261,7 +261,7 @@ def demo(args: Namespace) -> None:
         "--checkpoints",
         type=nonempty_path,
         metavar="PATH",
-        help="The script's folder for checkpoints. The campaign mounts an empty disk over it, "
+        help="The script's directory for checkpoints. This command mounts an empty disk over it, "
         "and makes that disk fail.",
     ),
     option(
@@ -274,7 +274,7 @@ def demo(args: Namespace) -> None:
         "--replay",
         type=nonempty_path,
         metavar="PATH",
-        help="A Python file that does the script's training in plain PyTorch. The campaign "
+        help="A Python file that does the script's training in plain PyTorch. This command "
         "compares its weights with the job's (`everstep help campaign`).",
     ),
     seconds_option("--patience", "How long the job may take to recover. Default: 400."),
@@ -287,7 +287,7 @@ def demo(args: Namespace) -> None:
     ),
 )
 def campaign(args: Namespace) -> int:
-    """Put a script through many failures on this machine, and judge the result."""
+    """Test a script with fault injection on this machine, and check the result."""
     import shlex
 
     from everstep.campaign import course, plan

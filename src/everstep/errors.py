@@ -65,7 +65,7 @@ class GroupFailed(EverstepError):
 
 
 class SuspectMachine(EverstepError):
-    """This replica group keeps failing where the others do not, so they go on without it.
+    """This replica group keeps failing where the others do not, so they continue without it.
 
     Its agent starts it again, as after any failure of a worker.
     """
@@ -119,7 +119,7 @@ class NodeNeededElsewhere(EverstepError):
 
 
 class StepInterrupted(EverstepError):
-    """A collective of this step ended early, and its result must not be used. The job goes on."""
+    """A collective of this step ended early, and its result must not be used. The job continues."""
 
 
 class PeerLost(StepInterrupted):

@@ -36,7 +36,7 @@ def _send_request(args: Namespace, request: str, **query: str) -> None:
 
 @command(GROUP, *JOB_OPTIONS)
 def drain(args: Namespace) -> None:
-    """Let a group leave after its current step, or give up a group that is missing."""
+    """Let a group leave after its current step, or stop waiting for a missing group."""
     _send_request(args, "drain", group=args.group)
 
 
@@ -54,7 +54,7 @@ def stop(args: Namespace) -> None:
 
 @command(OPTIONAL_GROUP, FORCE, *JOB_OPTIONS)
 def restart(args: Namespace) -> None:
-    """Start a group again that hangs or was given up."""
+    """Restart a group that hangs, or whose automatic restarts have stopped."""
     _send_request(args, "restart", group=args.group or "", force=str(int(args.force)))
 
 
@@ -66,7 +66,7 @@ def kill(args: Namespace) -> None:
 
 @command(GROUP, *JOB_OPTIONS)
 def keep(args: Namespace) -> None:
-    """If a job has two states, keep this group's. The other groups copy it."""
+    """Resolve a split brain: keep this group's state, which the other groups copy."""
     _send_request(args, "keep", group=args.group)
 
 

@@ -171,7 +171,7 @@ def why(args: Namespace) -> None:
     *JOB_OPTIONS,
 )
 def report(args: Namespace) -> None:
-    """Save a job's web page as one HTML file."""
+    """Save a job's dashboard as one HTML file."""
     from everstep.link.discovery import local_lighthouses
     from everstep.link.operate import job_report
     from everstep.settings.config import named_job
@@ -195,7 +195,7 @@ def report(args: Namespace) -> None:
     *JOB_OPTIONS,
 )
 def page(args: Namespace) -> None:
-    """Print the address of a job's web page, with a key if it needs one."""
+    """Print the address of a job's dashboard, with a key if it needs one."""
     from urllib.parse import quote
 
     from everstep.link.operate import lighthouse_status
@@ -204,7 +204,7 @@ def page(args: Namespace) -> None:
     target = target_of(args)
     looks_like_web_page = addresses.as_page(target.url) is not None
     if looks_like_web_page:
-        # This request raises a helpful error if the user has given a job's web page by mistake.
+        # This request raises a helpful error if the user has given a job's dashboard by mistake.
         # The address alone does not tell: a proxy may serve a lighthouse at /jobs/NAME too.
         lighthouse_status(target)
     token = target.credentials.token

@@ -125,13 +125,13 @@ class restartable:  # noqa: N801  # used like a function
 
     When no restart is left, the rank that failed raises what its function has raised, and the
     others raise NotRestarted. A rank whose function raises KeyboardInterrupt, SystemExit,
-    ConfigError or NotRestarted does not try again: it leaves, and the others go on without it.
+    ConfigError or NotRestarted does not try again: it leaves, and the others continue without it.
 
     - `max_restarts`: how many attempts may follow the first. None means any number.
     - `min_ranks`: an attempt waits until at least this many ranks are there.
     - `hang_timeout_s`: how long the function may go without a heartbeat (`everstep.heartbeat()`).
       If the function never sends one, this is how long it may be blocked in one operation, such as
-      a collective or a `sleep`. None means no limit. The default grows to five times the longest
+      a collective or a `sleep`. None means no timeout. The default grows to five times the longest
       recent time before a heartbeat.
     - `end_timeout_s`: how long an interrupted function may take to end. The clean-up after it, with
       `finalize` and `health_check`, gets as long again. If either takes longer, the process exits.

@@ -60,7 +60,7 @@ def over_groups(config: Any) -> Any:
         An example with two parts is `tok_embeddings,layers.0 layers.1,norm,lm_head`.
         """
         fragment_sync_delay: int = 0
-        """Training goes on for this many steps while a part is being averaged."""
+        """Training continues for this many steps while a part is being averaged."""
         fragment_update_alpha: float = 0.0
         """How much of its own weights a group keeps when it takes over the others'."""
         should_quantize: bool = False

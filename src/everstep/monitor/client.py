@@ -1,16 +1,16 @@
 """Hang detection with the API of the RankMonitorClient in NVIDIA's resiliency extension.
 
 The script sends heartbeats, and marks named sections of its code. The agent ends a rank that
-exceeds a time limit. Limits come from the intervals seen so far. The agent learns limits from them
-by itself. With this client a script can also calculate limits, and send them to the agent.
-core/hangs/limits.py says which limit then applies.
+exceeds a timeout. Timeouts come from the intervals seen so far. The agent learns timeouts from them
+by itself. With this client a script can also calculate timeouts, and send them to the agent.
+core/hangs/limits.py says which timeout then applies.
 
 This client differs from NVIDIA's on purpose:
 
 - It works without an agent, and warns of that once. The agent never makes it block or raise.
-- The limit of every open section applies, not only that of the section opened last.
-- Limits are learned even if the script never asks to calculate them.
-- Calculating limits is not a collective. The agent takes the longest limit that any rank of its
+- The timeout of every open section applies, not only that of the section opened last.
+- Timeouts are learned even if the script never asks to calculate them.
+- Calculating timeouts is not a collective. The agent takes the longest timeout that any rank of its
   node has calculated.
 """
 
@@ -32,14 +32,14 @@ STATE_VERSION = 1
 class RankMonitorClientError(EverstepError):
     """A call to a RankMonitorClient has failed.
 
-    The client was initialized twice, or has no interval to calculate a limit from, or was given a
+    The client was initialized twice, or has no interval to calculate a timeout from, or was given a
     state that a newer release wrote.
     """
 
 
 @dataclasses.dataclass(frozen=True)
 class HeartbeatTimeouts:
-    """The limits of heartbeats, in seconds. None means no limit, or not calculated yet."""
+    """The timeouts of heartbeats, in seconds. None means no timeout, or not calculated yet."""
 
     # The limit until the first heartbeat. This client never calculates it.
     initial: float | None = None
@@ -54,7 +54,7 @@ class HeartbeatTimeouts:
 
 @dataclasses.dataclass(frozen=True)
 class SectionTimeouts:
-    """The calculated limits of each section and of the time outside of them, in seconds."""
+    """The calculated timeouts of each section and of the time outside of them, in seconds."""
 
     section: Mapping[str, float | None] = dataclasses.field(default_factory=dict)
     out_of_section: float | None = None
@@ -74,15 +74,15 @@ class SectionTimeouts:
 
 
 class RankMonitorClient:
-    """Sends a rank's heartbeats and sections to its agent, and calculates limits for them.
+    """Sends a rank's heartbeats and sections to its agent, and calculates timeouts for them.
 
-    A calculated limit is `safety_factor` times the longest interval. By default the agent's safety
-    factor is used.
+    A calculated timeout is `safety_factor` times the longest interval. By default the agent's
+    safety factor is used.
 
-    A rank calculates its limits from its own intervals, unless you give the callback `maximum`. It
-    gets this rank's longest intervals, and must return their element-wise maximum over all ranks,
-    for example by an all-reduce. `maximum_timeout_s` has no effect, since the client itself waits
-    for no other rank.
+    A rank calculates its timeouts from its own intervals, unless you give the callback `maximum`.
+    It gets this rank's longest intervals, and must return their element-wise maximum over all
+    ranks, for example by an all-reduce. `maximum_timeout_s` has no effect, since the client itself
+    waits for no other rank.
     """
 
     def __init__(
@@ -163,7 +163,7 @@ class RankMonitorClient:
         )
 
     def calculate_and_set_hb_timeouts(self, skip_if_not_ready: bool = False) -> bool:
-        """Calculate the limit between heartbeats from the intervals so far, and tell the agent.
+        """Calculate the timeout between heartbeats from the intervals so far, and tell the agent.
 
         If there is no interval yet, this raises RankMonitorClientError. With `skip_if_not_ready`
         it returns False instead.
@@ -176,7 +176,7 @@ class RankMonitorClient:
         calc_out_of_section: bool = True,
         skip_if_not_ready: bool = False,
     ) -> bool:
-        """Calculate the limits of `selected_sections`, or of all sections that this rank has used.
+        """Calculate the timeouts of `selected_sections`, or of all that this rank has used.
 
         `skip_if_not_ready` and the result are as in `calculate_and_set_hb_timeouts`.
         """

@@ -115,14 +115,14 @@ class RecoveryTransport(Protocol):
     That thread also runs what `fetch` returns. Other threads only call its `abort`, and read its
     `report`.
 
-    This interface is for transfers during which the donor pauses. A joiner that runs along reads
+    This interface is for transfers during which the donor pauses. A joiner that catches up reads
     from a donor that trains on, which only HttpTransport supports, with methods of its own.
 
     A snapshot refers to the donor's live tensors (snapshot.py). The donor pauses until all joiners
     have confirmed that they have the state, or until somebody has died. Then it revokes the
     snapshot, withdraws it and trains on, even if the snapshot is still being read. So check
-    `snapshot.is_revoked` after you have read a chunk and its digest. If it is True, the chunk may
-    have changed meanwhile, and you must not send the digest.
+    `snapshot.is_revoked` after you have read a chunk and its checksum. If it is True, the chunk may
+    have changed meanwhile, and you must not send the checksum.
     """
 
     @property

@@ -157,12 +157,12 @@ class LighthouseSettings:
     - `heartbeat_timeout_s`: how long a member may be silent before it is suspected.
     - `link_grace_s`: how long a member may take to reconnect after its link has closed.
     - `node_timeout_s`: how long a node may be silent before it counts as dead.
-    - `stuck_timeout_s`: how long one group may keep all others waiting. With None the limit is
+    - `stuck_timeout_s`: how long one group may keep all others waiting. With None the timeout is
       learned from each job's steps. It is then at least `stuck_floor_s`. In the first steps of a
-      process, the limit is at least `stuck_initial_s`.
+      process, the timeout is at least `stuck_initial_s`.
     - `stuck_kill_timeout_s`: when such a group, which the others have left behind, is killed. With
-      None that is after six times its limit, and at least a minute.
-    - `state_dir`: jobs are remembered in this folder. Without it or `state`, they end with the
+      None that is after six times its timeout, and at least a minute.
+    - `state_dir`: jobs are remembered in this directory. Without it or `state`, they end with the
       process.
     - `state`: with `etcd://HOST:PORT/PREFIX`, jobs are remembered there. This lighthouse then
       stands by while another one serves them.

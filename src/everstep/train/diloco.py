@@ -144,8 +144,8 @@ class DiLoCo:
     def step(self) -> StepResult | None:
         """Step the optimizer. Return the result of the average if one was due, and otherwise None.
 
-        An average that does not commit changes nothing. The group goes on from its own weights, so
-        its progress goes into the next average.
+        An average that does not commit changes nothing. The group continues from its own weights,
+        so its progress goes into the next average.
         """
         self.begin_step()
         self._optimizer.step()

@@ -343,7 +343,7 @@ class Manager(FormerMethods):
     def state_dict(self) -> dict[str, Any]:
         """Return the job's step and counts, for a checkpoint that the script writes by itself.
 
-        Each call counts as a checkpoint: the job's web page shows the time since the last call as
+        Each call counts as a checkpoint: the job's dashboard shows the time since the last call as
         the newest checkpoint's age.
         """
         engine = self._engine
@@ -412,7 +412,7 @@ class Manager(FormerMethods):
     def num_participants(self) -> int:
         """Return how many replica groups train now.
 
-        A group that is still joining, and runs along meanwhile, does not count.
+        A group that is still catching up does not count.
         """
         return self._engine.participant.num_participants()
 
@@ -437,7 +437,7 @@ class Manager(FormerMethods):
         They are the number of groups that train, the steps per second over the last 50 steps, this
         process's seconds in each activity, and the goodput. That is the share of time, over all
         restarts, that went into steps which the job kept. `loss` is returned with them, and the
-        job's web page and `everstep top` show it.
+        job's dashboard and `everstep top` show it.
         """
         engine = self._engine
         metrics = {"everstep/participants": float(engine.participant.num_participants())}
