@@ -53,7 +53,7 @@ def test_without_a_folder_nothing_happens_to_checkpoints(plan):
         ({"kinds": ("damage",), "checkpoints": None}, "needs --checkpoints"),
         ({"failures": 3000}, "fewer --failures"),
         ({"results": Path(__file__).parent}, "is not empty"),
-        ({"checkpoints": Path()}, "a folder of their own"),
+        ({"checkpoints": Path()}, "a directory of their own"),
     ],
 )
 def test_a_plan_that_cannot_work_is_refused_with_the_remedy(plan, change, said):

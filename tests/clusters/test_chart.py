@@ -16,7 +16,7 @@ pytestmark = pytest.mark.extra
 CHART = str(EXAMPLES / "kubernetes/chart")
 WITHOUT_END = ["/app/train.py", "--steps", 1000000]
 SMALL = {"image": "any", "gpusPerNode": 0, "lostNodeSeconds": 5, "command": WITHOUT_END}
-GOES_ON = r"the job goes on at step (\d+)"
+GOES_ON = r"the job resumes at step (\d+)"
 LEAVES = r"leaves the job at step (\d+)"
 
 

@@ -18,7 +18,7 @@ from tests.clusters.kubernetes import EXAMPLES, Kubernetes
 pytestmark = pytest.mark.extra
 
 EXAMPLE = EXAMPLES / "kubernetes"
-GOES_ON = r"the job goes on at step (\d+)"
+GOES_ON = r"the job resumes at step (\d+)"
 
 
 @pytest.fixture

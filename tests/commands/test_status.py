@@ -62,7 +62,7 @@ def test_top_shows_the_group_in_trouble_and_fits_into_the_terminal(size: tuple[i
     assert (
         lines[1] == "loss 2.346  checkpoint 6 min ago  goodput 98.7%; lost to missing groups 1.3%"
     )
-    assert lines[2].startswith("group 3 is slow: it computes for 130 ms a step")
+    assert lines[2].startswith("group 3 is slow (a straggler): it computes for 130 ms a step")
     assert lines[4].split() == [
         "group",
         "host",

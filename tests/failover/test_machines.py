@@ -47,7 +47,7 @@ def test_the_limits_of_run_hold_after_a_failover(spawn, tmp_path):
         slow = others(nodes)[0]
         wait_until(lambda: len(nodes.commits(slow)) > 20, DEADLINE_S)
         (tmp_path / f"halt-{slow}-between").touch()
-        nodes.until_logged(slow, "(limit 3.0 s)")
+        nodes.until_logged(slow, "(timeout 3.0 s)")
         nodes.go_on(slow)
         nodes.until_all_train()
         nodes.finish()
@@ -227,7 +227,7 @@ def test_a_survivor_that_dies_after_a_minute_of_waiting_has_left_its_step_on_the
         for file in tmp_path.glob("steps-node[01]-*"):
             file.unlink()
         nodes.start_all()
-        assert any(f"the job goes on at step {step}," in nodes.log(name) for name in nodes.names)
+        assert any(f"the job resumes at step {step}," in nodes.log(name) for name in nodes.names)
         nodes.finish()
 
 
@@ -298,14 +298,14 @@ def test_a_night_in_which_the_first_node_dies_and_comes_back(spawn, tmp_path):
         nodes.until_any_may_fail()
         wait_until(lambda: "(usual " in nodes.ask("node1", "status")[1], DEADLINE_S)
         lose(nodes, "node0")
-        wait_until(lambda: mail.exists() and "page: " in mail.read_text(), DEADLINE_S)
+        wait_until(lambda: mail.exists() and "dashboard: " in mail.read_text(), DEADLINE_S)
         assert "DEGRADED: 2 of 3 groups" in mail.read_text()
         assert "its node cannot be reached" in mail.read_text()
         bring_back(nodes, "node0")
         nodes.until_logged("node0", "this group is back")
         nodes.finish()
     titles = re.findall("^Everstep: (.*)", mail.read_text(), re.MULTILINE)
-    assert titles == ["a group is given up", "the job has finished"]
+    assert titles == ["a group is no longer restarted", "the job has finished"]
 
 
 @pytest.mark.parametrize(

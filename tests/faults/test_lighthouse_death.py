@@ -368,7 +368,9 @@ def test_after_a_lost_journal_the_operator_may_begin_a_new_history(
         asking = spawn(["-m", "everstep.cli", "new-history", "--lighthouse", job.address])
         assert asking.wait() == 0
         job.until(lambda: all(m.has_ended for m in veterans), "whoever holds state ends")
-        assert all("LighthouseRefused: the operator gave up the state" in m.error for m in veterans)
+        assert all(
+            "LighthouseRefused: the operator discarded the state" in m.error for m in veterans
+        )
         job.start_all()
         job.until_steps(job.living(), 5)
         assert job.status()["history"] not in ("", old)

@@ -262,7 +262,7 @@ def test_a_full_disk_under_the_log_directory_does_not_stop_training(
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     agent.expect_line("[default0]:all written")
     assert agent.wait() == 0
-    assert stderr_of(agent).count("log file given up, training goes on") == 2
+    assert stderr_of(agent).count("log file no longer written, training continues") == 2
 
 
 TALKS = r"""

@@ -77,7 +77,7 @@ def test_the_job_ends_with_a_checkpoint_of_its_last_step(hung_in, lighthouse, ho
     ask(lighthouse, how, group="0")
     # The agent needs some time of its own to end on a busy machine.
     assert agent.wait(2 * GRACE_S) == 0
-    saved = re.search(r"saved step (\d+); the same command goes on from there", stderr_of(agent))
+    saved = re.search(r"saved step (\d+); the same command resumes from there", stderr_of(agent))
     assert saved, stderr_of(agent)
     assert int(saved[1]) >= step
 

@@ -45,7 +45,7 @@ def test_a_group_that_uploads_for_too_long_is_told_its_line_and_catches_up(
     words = f"--standalone --no-standby --replica-groups 2 --max-restarts 0 {options}".split()
     arguments = script(tmp_path, UPLOADS, "train.py"), str(uploaded), str(collective_timeout_s)
     agent = start_agent(spawn, tmp_path, *words, *arguments, as_typed=True)
-    wait_for(agent, "The others go on without this group")
+    wait_for(agent, "The others continue without this group")
     assert re.search(
         r"step 31\] train.py:7: no progress .*\(limit .*manager.section", stderr_of(agent)
     )

@@ -189,7 +189,7 @@ def test_the_last_group_that_is_drained_ends_the_job(spawn: Spawner, tmp_path: P
         ask(job, "drain", group="g-1")
         # It waits a minute for a successor first.
         assert agent.wait(60.0 + START_S) == 0
-    assert "the others go on" in stderr_of(agent)
+    assert "the others continue" in stderr_of(agent)
     assert "so the job ends" in stderr_of(agent)
 
 

@@ -157,7 +157,7 @@ def test_a_job_that_is_killed_as_it_saves_goes_on_and_ends_as_if_nothing_had_hap
     story.kill_all_in_a_save(agent)
     agent = story.start(dies_steps_before_end=10)
     assert agent.wait(START_S) == ExitCode.OK
-    assert "the job goes on at step" in stderr_of(agent)
+    assert "the job resumes at step" in stderr_of(agent)
     assert "the other groups have finished this job" in stderr_of(agent)
     story.assert_true()
 

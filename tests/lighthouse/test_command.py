@@ -209,7 +209,7 @@ def test_new_history_ends_the_groups_that_hold_state_and_those_started_next_begi
             "message", lambda seen: isinstance(seen.value, Switch)
         ).value.founding
         asking = spawn(["-m", "everstep.cli", "new-history", *where], env=CLEAN)
-        assert "the state is given up" in asking.read_line()
+        assert "the state is discarded" in asking.read_line()
         refused = a.events.expect("message", lambda seen: isinstance(seen.value, Refused)).value
         assert refused.code is RefusalCode.JOB_ENDED
         assert "start it again, from its checkpoint" in refused.detail

@@ -140,5 +140,5 @@ def test_what_no_release_wrote_is_set_aside_with_a_line(
         parties.Member(lighthouse.url, "0", job_id="default") as first,
     ):
         wait_until(lambda: first.replica.lighthouse, what="it is welcomed")
-    assert f"set aside as {tmp_path / FILE}.damaged" in caplog.text
+    assert f"renamed to {tmp_path / FILE}.damaged" in caplog.text
     assert (tmp_path / f"{FILE}.damaged").read_bytes() == content

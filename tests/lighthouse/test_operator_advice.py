@@ -59,7 +59,7 @@ def test_a_missed_group_is_named_everywhere_with_the_command_that_gives_it_up(ev
             assert drain in commands_in(why_b)
             code, said = everstep(drain)
             assert code == 0
-            assert "group b is given up" in said
+            assert "group b is removed" in said
             wait_until(lambda: newcomer.replica.lineage, what="a begins")
 
 

@@ -201,7 +201,7 @@ def test_all_groups_go_on_from_a_checkpoint_that_the_third_release_could_write_b
         job = cluster.run(release, *options, script, folder, groups, steps)
         assert job.wait(DEADLINE_S) == 0, job.output()
         assert job.output().count(f"sum {sum(range(18_000))}") == groups
-    assert "the job goes on at step 1" in job.output()
+    assert "the job resumes at step 1" in job.output()
 
 
 def test_a_worker_of_a_newer_release_waits_beside_a_job_that_trains_on(

@@ -78,7 +78,7 @@ def test_a_stopped_node_is_told_that_it_was_evicted(agents: Agents, stopped_s: f
     with pytest.raises(AssertionError, match="no "):
         agents.expect("c", "round", deadline_s=stopped_s - (time.monotonic() - began_at))
     agents.kill("c", signal.SIGCONT)
-    assert "went on without this node" in agents.expect("c", "over")["why"]
+    assert "continued without this node" in agents.expect("c", "over")["why"]
     agents.round_of("a", "b", "c")  # it came back as a newcomer
 
 

@@ -35,7 +35,7 @@ WRITE_EVERY_S = 60.0
 # the worker has time to do so.
 FINAL_SAVE_STEPS = 3
 _RUINED = (
-    "one worker's NaN has reached the weights, so the campaign has ended. Skip such steps with "
+    "one worker's NaN has reached the weights, so fault injection has ended. Skip such steps with "
     "skip_nonfinite=True, in es.Optimizer or the trainer's adapter (`everstep help bad-data`)"
 )
 
@@ -95,7 +95,7 @@ def _put_through_failures(
         except Stalled as stalled:
             if job.steps_seen == 0:
                 raise EverstepError(f"no torch optimizer has made a step: {stalled}") from None
-            job.record(Trouble(time.monotonic(), f"the campaign gave up: {stalled}"))
+            job.record(Trouble(time.monotonic(), f"fault injection stopped early: {stalled}"))
 
 
 def _prepare(plan: Plan, folder: Path, environ: Mapping[str, str]) -> dict[str, str]:

@@ -71,7 +71,7 @@ class Plan:
                 raise ConfigError(f"there is no file {file}")
         if self.nodes < NODES_MIN or self.nproc_per_node < 1 or self.save_every < 1:
             raise ConfigError(
-                "a campaign needs --nodes of 3 or more, so that any one node may fail, and "
+                "fault injection needs --nodes of 3 or more, so that any one node may fail, and "
                 "--nproc-per-node and --save-every of 1 or more"
             )
         known = [*KINDS, ALL_KINDS]
@@ -81,20 +81,21 @@ class Plan:
             if kind in CHECKPOINT_KINDS and self.checkpoints is None:
                 raise ConfigError(
                     f"the failure kind {kind!r} needs --checkpoints before the script's name, "
-                    "with the folder in which the script saves its checkpoints"
+                    "with the directory in which the script saves its checkpoints"
                 )
         if len(self.machines) > MACHINES_MAX:
             raise ConfigError(f"this needs over {MACHINES_MAX} machines: ask for fewer --failures")
         if self.results.exists() and (self.results.is_file() or any(self.results.iterdir())):
             raise ConfigError(
-                f"{self.results} is not empty: remove it, or choose another folder with --results"
+                f"{self.results} is not empty: remove it, or choose another directory with "
+                "--results"
             )
         if self.checkpoints is not None:
             for needed in (Path.cwd(), Path(self.script[0]), self.results):
                 if needed.resolve().is_relative_to(self.checkpoints.resolve()):
                     raise ConfigError(
-                        "the campaign mounts an empty disk over the --checkpoints folder, which "
-                        f"would hide {needed}: give the checkpoints a folder of their own"
+                        "fault injection mounts an empty disk over the --checkpoints directory, "
+                        f"which would hide {needed}: give the checkpoints a directory of their own"
                     )
 
     @property
@@ -103,12 +104,12 @@ class Plan:
         if self.checkpoints is None:
             return (
                 f"The script runs in {Path.cwd()}, and will resume from and write to its real "
-                "checkpoint folder. To protect that folder, press Ctrl-C and give --checkpoints "
-                "FOLDER before the script's name."
+                "checkpoint directory. To protect that directory, press Ctrl-C and give "
+                "--checkpoints PATH before the script's name."
             )
         return (
             f"Checkpoints in {self.checkpoints.resolve()} go to an empty disk in memory. What that "
-            "folder holds now is neither read nor changed."
+            "directory holds now is neither read nor changed."
         )
 
     def covers(self, folder: str) -> bool:

@@ -283,7 +283,7 @@ class Probe:
                 threading.Event().wait()
             case ["raise"]:
                 self._drop_order()
-                raise RuntimeError("the campaign has ordered this exception")
+                raise RuntimeError("this exception is an injected fault")
             case ["lag", seconds]:
                 time.sleep(float(seconds))
 

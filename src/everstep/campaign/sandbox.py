@@ -35,14 +35,15 @@ def why_not(environ: Mapping[str, str]) -> str:
     """Return why this machine cannot run a campaign, or "" if it can."""
     for program, package in PROGRAMS.items():
         if shutil.which(program, path=_path(environ)) is None:
-            return f"a campaign needs the program `{program}`: install the package {package}"
+            return f"fault injection needs the program `{program}`: install the package {package}"
     trial = subprocess.run(
         _sandboxed(["true"]), env={"PATH": _path(environ)}, capture_output=True, text=True
     )
     if trial.returncode != 0:
         return (
-            f"a campaign needs namespaces, but cannot create them here ({trial.stderr.strip()}): "
-            "run it as root, and if it is in a container, start that with --privileged"
+            "fault injection needs namespaces, but cannot create them here "
+            f"({trial.stderr.strip()}): run it as root, and if it is in a container, start that "
+            "with --privileged"
         )
     return ""
 

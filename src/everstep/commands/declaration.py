@@ -68,9 +68,9 @@ def nonempty_path(text: str) -> Path:
     """
     if not spelling.unquoted(text):
         raise ConfigError(
-            "an option for a file or folder is empty: give its path, or leave the option out"
+            "an option for a file or directory is empty: give its path, or leave the option out"
         )
-    return Path(spelling.PATH.parse(text, "an option for a file or folder"))
+    return Path(spelling.PATH.parse(text, "an option for a file or directory"))
 
 
 def print_line(text: str) -> None:

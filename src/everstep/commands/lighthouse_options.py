@@ -33,7 +33,10 @@ LIGHTHOUSE_OPTIONS = (
     seconds_option("--join-timeout", "How long a new job waits for missing groups. Default: 10."),
     seconds_option("--heartbeat-timeout", "How long a group may be silent. Default: 2."),
     option(
-        "--state-dir", type=nonempty_path, metavar="PATH", help="The folder for the jobs' journals."
+        "--state-dir",
+        type=nonempty_path,
+        metavar="PATH",
+        help="The directory for the jobs' journals.",
     ),
     option(
         "--state",

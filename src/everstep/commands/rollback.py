@@ -19,7 +19,7 @@ from everstep.settings.checks import check_count
 from everstep.settings.config import named_job
 
 SKIP_STEPS_MAX = 1_000_000_000
-_GIVE_FOLDER = "give the folder of its es.Checkpointer with --folder"
+_GIVE_FOLDER = "give the directory of its es.Checkpointer with --folder"
 
 
 class Folder(Protocol):
@@ -51,9 +51,9 @@ def roll_back(args: Namespace, open_folder: Callable[[str], Folder]) -> None:
     can_restart = status is not None and _is_folder_of(status, folder, args)
     folder.roll_back(args.step, args.skip_steps, print_line)
     without = f", without the data of {args.skip_steps} steps" if args.skip_steps else ""
-    print_line(f"the job will go on from step {args.step} in {folder.url}{without}")
+    print_line(f"the job will resume from step {args.step} in {folder.url}{without}")
     if not can_restart:
-        how = "that folder for its Checkpointer" if folder.is_subfolder else "its usual command"
+        how = "that directory for its Checkpointer" if folder.is_subfolder else "its usual command"
         print_line(f"start it with {how}. If it still runs, stop it first")
         return
     try:
@@ -109,7 +109,7 @@ def _is_folder_of(status: dict[str, Any], folder: Folder, args: Namespace) -> bo
         raise ConfigError(
             f"job {status['summary']['job']} saves into {subfolder}, since {saves_to} has the "
             f"checkpoints of another job. Stop it, run `{command}{skip}`, and start it with that "
-            "folder for its Checkpointer"
+            "directory for its Checkpointer"
         )
     # Another machine may see the folder under another path.
     if saves_to == folder.url or folder.was_claimed_by(status["history"]):

@@ -26,7 +26,7 @@ def how_others_went_on(pause_s: float | None) -> str:
     """Return the phrase about a failure's survivors. `pause_s` is None until it is measured."""
     # No step is lost, because a Grant never takes a committed step back.
     if pause_s is None:
-        return "others go on, 0 steps lost"
+        return "others continue, 0 steps lost"
     pause = f"{pause_s * 1e3:.0f} ms" if pause_s < 1 else f"{pause_s:.1f} s"
     return f"others went on after {pause}, 0 steps lost"
 

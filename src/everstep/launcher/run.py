@@ -139,7 +139,7 @@ def _run_until_kept(access: Access, run_groups: Callable[[], int | None]) -> int
             return run_groups()
         except JobYielded:  # noqa: PERF203 - each pass runs a job
             log.warning(
-                "two jobs had this name and endpoint, and the other one goes on. This node's "
+                "two jobs had this name and endpoint, and the other one continues. This node's "
                 "workers start again, and copy its state"
             )
         finally:
@@ -223,7 +223,7 @@ def _check_script(path: str) -> None:
         raise ConfigError(f"there is no script {path} in {os.getcwd()}: correct its path{module}")
     if os.path.isdir(path) and not os.path.exists(os.path.join(path, "__main__.py")):
         raise ConfigError(
-            f"{path} is a folder without a __main__.py: give the path of the script in it"
+            f"{path} is a directory without a __main__.py: give the path of the script in it"
         )
 
 

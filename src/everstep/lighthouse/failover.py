@@ -432,7 +432,7 @@ class FailoverNode:
         self._receive(ForceLead())
         return _closing_response(
             200,
-            f"{self._config.me.address} leads now, and the nodes that reach it go on. "
+            f"{self._config.me.address} leads now, and the nodes that reach it continue. "
             f"`{self._target.command('status')}` shows whether the job still waits for a group",
         )
 

@@ -144,7 +144,7 @@ class Job(Generic[MachineT]):
     def start(self) -> None:
         if self._journal is not None and self._journal.why_lost:
             why = self._journal.why_lost
-            outcome = "the job goes on from what its members know"
+            outcome = "the job continues from what its members know"
             log.warning("journal in doubt job=%s: %s; %s", self.job_id, why, outcome)
         self._driver.run(self.machine.start)
         self._driver.attach(asyncio.get_running_loop())

@@ -237,7 +237,7 @@ class Jobs:
             # To drain a missed group is to give it up.
             case "drain" if job.machine.is_missed(name, time.monotonic()):
                 job.receive(DrainGroup(name))
-                answer = f"group {name} is given up: the job does not wait for it any more"
+                answer = f"group {name} is removed: the job does not wait for it any more"
             case "drain":
                 job.receive(DrainGroup(name))
                 orders.end_if_drain_hangs(name, functools.partial(self._status_of, job_id), grace_s)
@@ -251,7 +251,7 @@ class Jobs:
                 raise LookupError(
                     f"group {name!r} holds none of the states to choose from: {choice}"
                     if choice
-                    else f"job {job_id!r} has no rival states, so there is nothing to choose"
+                    else f"job {job_id!r} has no split brain, so there is nothing to choose"
                 )
             case "keep":
                 job.receive(KeepState(name))
@@ -276,7 +276,7 @@ class Jobs:
             case "new-history":
                 job.receive(StartNewHistory())
                 answer = (
-                    "the state is given up: groups that hold it end, those without it start over"
+                    "the state is discarded: groups that hold it end, those without it start over"
                 )
             case "rollback":
                 answer = self._roll_back(job, has_members=bool(members_and_absent))

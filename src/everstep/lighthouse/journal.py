@@ -180,7 +180,7 @@ class Journal:
             ) from error
         except Unreadable as error:
             self._damaged_copy = self._unused_damaged_path()
-            self.why_lost = f"{error}; it is set aside as {self._damaged_copy}"
+            self.why_lost = f"{error}; it is renamed to {self._damaged_copy}"
             return None
         if self._job_id is not None and record.job_id != self._job_id:
             raise _misplaced_error(self.path, record.job_id)

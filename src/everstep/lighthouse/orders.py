@@ -94,7 +94,7 @@ class Orders:
         Raises LookupError if the job is stopped, and in the same cases as `kill`.
         """
         if self.book.is_stopped:
-            raise LookupError(f"{STOPPED}: run its command again to go on")
+            raise LookupError(f"{STOPPED}: run its command again to resume")
         why = "an operator restarts it"
         # An agent closes the link of a group that has ended. If that agent still runs other groups,
         # the order reaches it over the link of one of them.

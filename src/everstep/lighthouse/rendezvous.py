@@ -274,7 +274,7 @@ class RendezvousServer:
         if options := book.take_differing_limits(hello.node):
             log.warning(
                 "the job's nodes differ in %s, as seen when %s came. Only the node that runs the "
-                "lighthouse counts, and a failover changes that: give all nodes the same limits",
+                "lighthouse counts, and a failover changes that: give all nodes the same timeouts",
                 one_line(", ".join(options)),
                 one_line(hello.node.machine_name),
             )

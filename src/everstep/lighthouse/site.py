@@ -105,7 +105,7 @@ class Site:
         job_id = request.query.get("job", "")
         if self._readers.total() >= READERS_MAX:
             raise web.HTTPServiceUnavailable(
-                text=f"{READERS_MAX} pages are open; this is the limit\n"
+                text=f"{READERS_MAX} dashboards are open; this is the limit\n"
             )
         response = await open_stream(request)
         self._readers[job_id] += 1

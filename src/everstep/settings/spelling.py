@@ -198,7 +198,7 @@ def _doubt_about_name(text: str) -> str:
 
 def doubt_about_path(text: str) -> str:
     """Return a warning if this local path looks like a variable, a URL or a switch, or else ""."""
-    taken = f"{text!r} is taken as the name of a local file or folder"
+    taken = f"{text!r} is taken as the name of a local file or directory"
     if placeholder := placeholders.first_in(text):
         if os.path.lexists(text):
             return f"{taken}, which exists. If {placeholder} is a variable, write its value"
@@ -290,7 +290,7 @@ def limit(text: str) -> float | None:
         return None
     found = seconds(text)
     if found == 0:
-        raise ValueErrorWithHint("write null for no limit")
+        raise ValueErrorWithHint("write null for no timeout")
     return found
 
 

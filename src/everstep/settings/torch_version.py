@@ -29,7 +29,7 @@ def check_torch(torch: ModuleType) -> None:
         # A folder named torch in the working directory is imported as an empty package.
         raise ConfigError(
             f"what `import torch` found is not PyTorch: version {version}, at "
-            f"{path or list(torch.__path__)}; rename it, or run from another folder"
+            f"{path or list(torch.__path__)}; rename it, or run from another directory"
         )
     release = release_of(str(version))
     if release < OLDEST:

@@ -87,12 +87,12 @@ class Checkpointer(Checkpoints):
     newest `keep` checkpoints are kept, and the last good one if those have NaN or wrong weights.
     With `keep_every=N`, every Nth step is saved too, and is kept for good.
 
-    A save that makes no progress for `timeout_s` is given up.
+    A save that makes no progress for `timeout_s` fails.
     The default timeout is a minute, plus a second for each 10 MB of state. A call to the storage
     that fails is tried up to eight times within `retry_s`.
 
-    Raises ConfigError if the folder cannot be written at the start. A later error is logged, and
-    training goes on. If the last checkpoint fails, the script runs to its end, and `failure` says
+    Raises ConfigError if the directory cannot be written at the start. A later error is logged, and
+    training continues. If the last checkpoint fails, the script runs to its end, and `failure` says
     why.
     """
 
@@ -122,7 +122,7 @@ class Checkpointer(Checkpoints):
             _check_duration("retry_s", retry_s, TIMEOUT_MAX_S)
         self._engine = engine
         if "://" not in str(folder) and (doubt := doubt_about_path(str(folder))):
-            log.warning("the Checkpointer's folder: %s", doubt)
+            log.warning("the Checkpointer's directory: %s", doubt)
         self._storage = Storage(folder, retry_s)
         every_s = None if every_minutes is None else 60 * every_minutes
         self._schedule = Schedule(every_steps=every_steps, every_s=every_s, keep_every=keep_every)
@@ -229,19 +229,19 @@ class Checkpointer(Checkpoints):
             # Under a new name the job deletes nothing of the folder's former owner (succession.py).
             self.saved_job = resumed.subfolder
             self._warn_on_rank_0(
-                "two jobs have used %s, and this start follows the one in %s, which got further "
+                "two jobs have used %s, and this attempt follows the one in %s, which got further "
                 "and saved later. The checkpoints of both stay until you delete them",
                 self._storage.url,
                 resumed.subfolder,
             )
-        detail = "; it has no digests to check"
+        detail = "; it has no checksums to check"
         if proof is not None:
             detail = f"; saved {format_time(proof.saved_at)}"
         self._last_save_begun_step = resumed.step
         self.saved_at = time.monotonic()
         self._engine.participant.status.note_saved(self.saved_at)
         self._announce_on_rank_0(
-            "the job goes on at step %d, from %s (read in %.1f s%s)",
+            "the job resumes at step %d, from %s (read in %.1f s%s)",
             resumed.step,
             resumed.checkpoint.url,
             time.monotonic() - started_at,
@@ -276,7 +276,7 @@ class Checkpointer(Checkpoints):
             ownership.claim(is_resumed=is_resumed)
             resuming.warn_of_later_checkpoints(self._storage, step)
         except StorageFailed as error:
-            log.warning("%s; the folder's owner is looked up again before the first save", error)
+            log.warning("%s; the directory's owner is looked up again before the first save", error)
 
     def meet_groups(self, history: str, saved_job: str, folders: Mapping[str, str]) -> None:
         """Adopt the quorum's history and job name, and warn if a group names another folder."""
@@ -290,9 +290,10 @@ class Checkpointer(Checkpoints):
             self._warned_folders.update(other_urls)
             url, group = next(iter(other_urls.items()))
             self._warn_on_rank_0(
-                "the replica groups name different folders for checkpoints: %s here, %s in group "
-                "%s. Unless both paths lead to one folder, give all groups the same path. A folder "
-                "whose name contains the current time will not be found at the next start",
+                "the replica groups name different directories for checkpoints: %s here, %s in "
+                "group %s. Unless both paths lead to one directory, give all groups the same "
+                "path. A directory whose name contains the current time will not be found after a "
+                "restart",
                 own_url,
                 url,
                 group,

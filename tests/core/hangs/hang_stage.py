@@ -218,7 +218,7 @@ def _told(finding: Finding) -> str:
 
 def _ran_out(clock: Clock) -> str:
     return " ".join(
-        filter(None, [clock.mechanism.value, clock.section, f"(limit {clock.limit_s:.1f} s)"])
+        filter(None, [clock.mechanism.value, clock.section, f"(timeout {clock.limit_s:.1f} s)"])
     )
 
 

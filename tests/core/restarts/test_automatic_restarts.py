@@ -53,7 +53,7 @@ def test_a_job_that_never_begins_is_given_up():
     *pauses, last = [budget.ask("0", ran_s=3.0, steps=0) for _ in range(3)]
     assert pauses == [0.0, 1.0]
     assert last == Exhausted(
-        "3 starts in a row ended before the first step", were_restarts_allowed=True
+        "3 attempts in a row ended before the first step", were_restarts_allowed=True
     )
 
 
@@ -62,7 +62,7 @@ def test_starts_that_make_no_step_are_not_said_to_fail_at_an_old_one(kind):
     budget = kind(BudgetPolicy(max_restarts=9, no_progress_max=3))
     budget.ask("0", ran_s=60.0, steps=164, reached=164)
     answers = [budget.ask("0", ran_s=3.0, steps=0) for _ in range(3)]
-    assert answers[-1].why == "3 starts in a row ended before their first step"
+    assert answers[-1].why == "3 attempts in a row ended before their first step"
 
 
 def test_a_job_that_dies_at_the_same_step_again_and_again_is_given_up():

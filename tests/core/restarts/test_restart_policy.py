@@ -202,7 +202,7 @@ def test_attempts_that_do_not_pass_the_furthest_step_are_given_up_whatever_the_b
     answer = budget.ask("", 60.0, 0, 0)
     assert isinstance(answer, Exhausted)
     assert answer.were_restarts_allowed
-    assert "3 starts in a row ended without passing step 51" in answer.why
+    assert "3 attempts in a row ended without passing step 51" in answer.why
 
 
 def test_a_script_that_raises_the_same_before_its_first_step_is_given_up() -> None:
@@ -218,7 +218,7 @@ def test_a_script_that_raises_the_same_before_its_first_step_is_given_up() -> No
         assert isinstance(budget.ask("0", 60.0, 0, 0, raised), float)
     answer = budget.ask("0", 60.0, 0, 0, "ValueError: b")
     assert isinstance(answer, Exhausted)
-    assert answer.why == "3 starts in a row raised this before the first step"
+    assert answer.why == "3 attempts in a row raised this before the first step"
 
 
 def test_attempts_that_others_ended_before_the_first_step_are_not_given_up_for_that() -> None:

@@ -91,7 +91,7 @@ def test_a_job_that_stands_still_is_told_after_a_minute_and_then_once_an_hour():
     assert night.passes(50, speed=0, state="stalled") == []
     told = night.passes(2.5 * HOUR_S, speed=0, state="stalled")
     assert causes(told) == [AlarmCause.STANDS_STILL] * 3
-    assert told[0].title == "the job has stood still for 1 min"
+    assert told[0].title == "the job has made no progress for 1 min"
 
 
 def test_a_long_validation_is_told_only_after_half_an_hour():
@@ -119,7 +119,7 @@ def test_a_bad_hour_is_told_however_good_the_hours_before_were(bad, title):
 def test_a_resume_and_the_end_are_told_once():
     night = Night()
     (alarm,) = night.passes(2 * HOUR_S, resumed={"at": night.at, "step": 1200})
-    assert alarm.title == "everything died, and the job went on from the checkpoint of step 1,200"
+    assert alarm.title == "everything died, and the job resumed from the checkpoint of step 1,200"
     (alarm,) = night.passes(2 * HOUR_S, state="not training", ending={"outcome": "failed"})
     assert alarm.title == "the job has failed"
 

@@ -17,4 +17,4 @@ def test_no_sentence_has_an_inner_name(kind):
 
 def test_a_change_of_the_groups_names_the_step_and_who_is_gone():
     event = JobEvent(kind=EventKind.QUORUM_CHANGED, member_count=2, left=("b#3",), step=12)
-    assert sentence(event) == "the job goes on at step 12 with 2 groups, without group b"
+    assert sentence(event) == "the job continues at step 12 with 2 groups, without group b"

@@ -78,7 +78,7 @@ def test_the_pause_for_a_lost_node_has_the_wait_for_it_and_the_new_connections()
 def test_in_a_long_step_a_death_is_logged_soon_and_the_computing_is_no_pause():
     played = Job()
     played.do("kill b; ended b/2 SIGKILL; restart b; wait 3")
-    assert played.log == ["it died; others go on, 0 steps lost; restart 1"]
+    assert played.log == ["it died; others continue, 0 steps lost; restart 1"]
     played.do("wait 10")
     played.rebuild(4)
     assert played.log[1:] == ["without group b, others went on after 4.0 s, 0 steps lost"]
@@ -97,7 +97,7 @@ def test_a_checkpoint_stays_known_though_the_next_start_dies_before_it_tells_of_
     played.do("saved a; kill b; ended b/2 SIGKILL; restart b; kill a; ended a/1 SIGKILL")
     played.do("restart a 60; start a b; wait 1")
     played.do("kill b; ended b/4 SIGKILL; restart b; kill a; ended a/3 SIGKILL; restart a 60")
-    assert sum("goes on from the newest checkpoint" in line for line in played.log) == 2, played.log
+    assert sum("resumes from the newest checkpoint" in line for line in played.log) == 2, played.log
 
 
 def test_a_group_that_has_left_shows_the_step_at_which_it_left():

@@ -100,4 +100,4 @@ def test_a_range_that_only_prints_the_jobs_step_is_told_when_it_runs_past_the_en
             make_step(model, optimizer, torch.randn(2))
 
     run_groups(2, script, min_replicas=2)
-    assert "manager.steps(n)" in said(caplog, "its loop would go on past that end")[0]
+    assert "manager.steps(n)" in said(caplog, "its loop would continue past that end")[0]

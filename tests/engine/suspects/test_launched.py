@@ -92,9 +92,9 @@ def test_of_two_groups_the_second_tries_a_fatal_batch_only_when_the_first_is_bac
     wait_for_log(agent, SKIPPED)
     log = stderr_of(agent)
     ending = "is left behind" if how == "hangs" else "has died"
-    assert log.index("set aside until") < log.index(f"group 0 {ending}")
+    assert log.index("postponed until") < log.index(f"group 0 {ending}")
     assert "no other group is left" not in log
-    assert "set aside" not in wait_for_why(spawn, tmp_path, SKIPPED)
+    assert "postponed" not in wait_for_why(spawn, tmp_path, SKIPPED)
 
 
 def test_a_job_that_may_not_skip_ends_with_93_and_notifies(run, tmp_path):

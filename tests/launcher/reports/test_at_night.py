@@ -92,7 +92,7 @@ def test_a_person_is_told_of_a_group_that_is_given_up_and_restarts_it(spawn, tmp
         assert " of 100,000 " in text
         assert "ValueError: &lt;!channel&gt; $(touch ran), train.py:" in text
         assert f"train.py {tmp_path}`" in text
-        assert f"page: {lighthouse.url}/jobs/plain" in text
+        assert f"dashboard: {lighthouse.url}/jobs/plain" in text
         with pytest.raises(ConfigError, match="no other group that trains has the state"):
             ask(lighthouse, "kill", group="0")
 
@@ -126,7 +126,7 @@ def test_a_kill_is_survived_and_a_resume_is_told_though_the_receiver_hangs(
 
         for group in "01":
             ask(lighthouse, "kill", group=group, force="1")
-        assert "the job went on from the checkpoint of step" in told(hook, "resumed")
+        assert "the job resumed from the checkpoint of step" in told(hook, "resumed")
         before = summary_when(lighthouse, training(2))["step"]
         summary_when(lighthouse, lambda summary: summary["step"] > before + 20)
         hook.may_answer.set()
@@ -145,7 +145,7 @@ def test_a_job_ends_though_a_group_that_came_back_hangs(spawn, tmp_path, lightho
     # The agent needs some time of its own to end on a busy machine.
     assert agent.wait(2 * GRACE_S) == 0
     step = summary_when(lighthouse, lambda summary: summary["ending"])["step"]
-    saved = re.search(r"saved step (\d+); the same command goes on from there", stderr_of(agent))
+    saved = re.search(r"saved step (\d+); the same command resumes from there", stderr_of(agent))
     assert int(saved[1]) == step
 
 
@@ -208,7 +208,7 @@ def test_ctrl_c_says_what_was_saved_and_the_job_stays_listed_by_its_script(spawn
     wait_until(lambda: "All is well" in everstep(spawn, tmp_path, "why"), PATIENCE_S)
     agent.kill(signal.SIGINT)
     assert agent.wait(PATIENCE_S) == 92
-    assert re.search(r"saved step \d+; the same command goes on from there\n$", stderr_of(agent))
+    assert re.search(r"saved step \d+; the same command resumes from there\n$", stderr_of(agent))
     assert "STOPPED" in everstep(spawn, tmp_path, "why")
     rows = everstep(spawn, tmp_path, "jobs").splitlines()
     assert re.search(r"STOPPED +[\d,]+ +\d+\.\d% +[\d.]+ s +\S+train\.py", rows[1])

@@ -163,7 +163,7 @@ def test_a_group_whose_script_raises_the_same_before_its_first_step_is_given_up_
     )
     assert agent.wait(START_S) == 93
     assert "FileNotFoundError: " in last_line(agent)
-    assert last_line(agent).endswith("; 3 starts in a row raised this before the first step")
+    assert last_line(agent).endswith("; 3 attempts in a row raised this before the first step")
     report = tmp_path / "job.html"
     command = spawn(
         ["-m", "everstep.cli", "report", str(report)], env=QUIET | {"TMPDIR": str(tmp_path)}
@@ -675,6 +675,6 @@ def test_a_checkpoint_of_another_model_ends_all_groups_and_the_last_line_says_wh
         "was saved by another script, or before this one was changed: model.weight is"
         in last_line(agent)
     )
-    assert "or use another folder for checkpoints, script.py:11, " in last_line(agent)
+    assert "or use another directory for checkpoints, script.py:11, " in last_line(agent)
     assert "new-history" not in said
     assert said.count("Traceback") <= 2  # of each group, once

@@ -113,7 +113,7 @@ def test_the_readmes_example_shows_a_kill_a_drain_and_a_stop_as_they_happened(tm
 
     # The steps agree with the script's own count, and with the files.
     back = one(ours, r"INFO \[group 1, .* is back, .* from step (\d+) on \(2 groups\)")
-    drained = one(ours, r"INFO \[group 0, .* at step (\d+), as asked; the others go on")
+    drained = one(ours, r"INFO \[group 0, .* at step (\d+), as asked; the others continue")
     stopped = one(ours, r"INFO \[group 1, .* at step (\d+), as asked; .* the job ends")
     copied = max(it["step"] for it in events if it["kind"] == "recovery-ended")
     assert copied < int(back[1]) <= int(drained[1])
@@ -122,6 +122,6 @@ def test_the_readmes_example_shows_a_kill_a_drain_and_a_stop_as_they_happened(tm
         assert int(left[1]) - int(bar[1]) in (0, 1)
     saved = max(int(path.name[5:]) for path in tmp_path.glob("checkpoints/step-*"))
     assert saved == int(stopped[1])
-    assert ours[-1] == f"INFO saved step {saved}; the same command goes on from there"
+    assert ours[-1] == f"INFO saved step {saved}; the same command resumes from there"
     validated = {int(match[1]) for line in screen if (match := ACCURACY.fullmatch(line))}
     assert validated | {int(drained[1])} >= set(range(250, saved, 250))

@@ -171,7 +171,7 @@ def test_workers_that_die_at_one_step_again_and_again_are_given_up(
     agent = start_agent(spawn, tmp_path, *arguments, script(tmp_path, DIES_AT_ONE_STEP))
     assert agent.wait() == 93
     assert agent.stdout_path.read_text().count("died") == 3
-    assert "2 starts in a row ended without passing step 7" in stderr_of(agent)
+    assert "2 attempts in a row ended without passing step 7" in stderr_of(agent)
 
 
 @pytest.mark.soak
@@ -343,7 +343,7 @@ def test_the_documented_script_is_hang_proof_without_a_setting(
     assert agent.wait(180.0) == 0
     assert agent.stdout_path.read_text().count("is done") == 2
     said = stderr_of(agent)
-    assert "(limit 1" in said
+    assert "(timeout 1" in said
     assert (
         "it waits for rank 1, which is where the trouble is" in said
         or "the others wait for rank 1" in said
@@ -371,7 +371,7 @@ def test_an_ft_launcher_script_runs_after_renaming_the_command_and_the_import(
     assert "in stuck_layer" in said
     limits = [
         float(limit)
-        for limit in re.findall(r"section 'step' open for .* \(limit ([0-9.]+) s\)", said)
+        for limit in re.findall(r"section 'step' open for .* \(timeout ([0-9.]+) s\)", said)
     ]
     assert limits
     assert limits[0] < 60.0, "it was calculated from the steps, not the one that is given"

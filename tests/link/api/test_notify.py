@@ -13,7 +13,7 @@ from everstep.link.api.notify import NotDelivered, Notification, Sender, deliver
 from everstep.settings.receiver import Receiver, receiver
 from tests.support.webhook import SECRET, webhook
 
-ALARM = Alarm(AlarmCause.GIVEN_UP, "a group is given up")
+ALARM = Alarm(AlarmCause.GIVEN_UP, "a group is no longer restarted")
 ODD = (
     "ValueError: <!channel> @here ``` $(touch ran) `touch ran`; touch ran {{DATE(x)}} <at>all</at>"
 )
@@ -31,7 +31,9 @@ def test_a_post_has_the_text_in_one_block_of_code_that_mentions_nobody():
     with webhook() as hook:
         send(Receiver(url=hook.url))
     (text,) = hook.texts("group-given-up")
-    assert text.startswith("Everstep: a group is given up\n```\nwhy: ValueError: &lt;!channel&gt;")
+    assert text.startswith(
+        "Everstep: a group is no longer restarted\n```\nwhy: ValueError: &lt;!channel&gt;"
+    )
     assert text.endswith("/jobs/a\n```")
     assert text.count("```") == 2
     assert "@here" not in text

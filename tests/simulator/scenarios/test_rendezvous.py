@@ -109,7 +109,7 @@ class DropsTheEndForThoseWhoComeBack(DropsTheEnd):
     """A node that was away while its round ended hears nothing of that."""
 
     def _is_end(self, effect: Effect) -> bool:
-        return super()._is_end(effect) and "went on without" in repr(effect)
+        return super()._is_end(effect) and "continued without" in repr(effect)
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,7 @@ def test_a_later_checkpoint_that_appears_in_the_folder_is_named(
     net.register_forward_hook(other_job_saves)
     Training(folder).run(4, net)
     assert (
-        f"another job saves to the same folder: there is {folder}/step-9, and this job is at step 4"
+        f"another job saves to the same directory: there is {folder}/step-9, and this job is at step 4"
         in caplog.text
     )
 

@@ -200,7 +200,7 @@ def test_checkpoints_without_digests_open_and_are_replaced_in_time(tmp_path, net
     for step in (1, 2):
         save_again_without_digests(tmp_path / f"step-{step}")
     assert same(Training(tmp_path).run(0), nets[2])
-    assert "it has no digests to check" in caplog.text
+    assert "it has no checksums to check" in caplog.text
     for steps in (3, 4):
         Training(tmp_path, keep=2).run(steps)
     assert saved(tmp_path) == [3, 4]

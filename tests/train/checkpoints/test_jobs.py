@@ -42,7 +42,7 @@ def test_a_last_save_that_hangs_is_no_hang_of_the_rank(spawn, tmp_path):
     starts = Starts(spawn, tmp_path, f"faulty://{tmp_path}/run")
     limits = ["--ft-rank-out-of-section-timeout", "20", "--ft-rank-heartbeat-timeout", "20"]
     assert starts.run(7, "hang", 7, ranks=2, options=limits) == 1, starts.log
-    assert "the checkpoint of step 7 was not written (it was given up" in starts.log
+    assert "the checkpoint of step 7 was not written (it timed out" in starts.log
     assert starts.last_saved == 5
 
 

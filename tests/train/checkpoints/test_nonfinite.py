@@ -21,7 +21,7 @@ def test_the_last_finite_checkpoint_is_kept_and_a_resume_prefers_it(tmp_path, ca
     assert saved(tmp_path) == [4, 10, 12, 13]
     assert training.run(20, after_step=wait_for_saves).bias.isfinite().all()
     assert training.began_at == 4
-    assert f"{tmp_path}/step-13 is passed over: model.bias is not finite" in caplog.text
+    assert f"{tmp_path}/step-13 is skipped: model.bias is not finite" in caplog.text
     assert "another job" not in caplog.text
     assert saved(tmp_path) == [16, 18, 20]
 

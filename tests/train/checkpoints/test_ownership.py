@@ -49,7 +49,7 @@ def test_an_ordinary_resume_says_when_its_checkpoint_was_saved_and_warns_of_nobo
 ):
     Drifting(tmp_path).run(1)
     Drifting(tmp_path).run(2)
-    assert "the job goes on at step 1" in caplog.text
+    assert "the job resumes at step 1" in caplog.text
     assert "; saved 20" in caplog.text
     assert "another job" not in caplog.text
 
@@ -188,7 +188,9 @@ def test_a_claim_with_a_useless_note_is_taken_over(tmp_path, note):
 
 def test_groups_that_name_different_folders_are_told(tmp_path, caplog):
     run_groups(2, lambda manager, group: make_job(manager, tmp_path / f"12-00-0{group}")(1))
-    said = f"name different folders for checkpoints: {tmp_path}/12-00-00 here, {tmp_path}/12-00-01"
+    said = (
+        f"name different directories for checkpoints: {tmp_path}/12-00-00 here, {tmp_path}/12-00-01"
+    )
     assert said in caplog.text
 
 

@@ -123,7 +123,7 @@ def test_a_mistake_gets_its_remedy_and_changes_nothing(run, rollback):
     for arguments, remedy in {
         (3, "--folder", run): "no checkpoint of step 3. The nearest are of the steps 2, 4, 6",
         (4, "--folder", run): "is damaged: __0_0.distcp is missing",
-        (2, "--folder", run / "step-2"): "takes the folder that es.Checkpointer was given",
+        (2, "--folder", run / "step-2"): "takes the directory that es.Checkpointer was given",
         (2, "--folder", ""): "--folder is empty",
         (2, "--job", "unheard-of"): "with --folder",
     }.items():

@@ -301,7 +301,7 @@ def test_a_save_that_hangs_is_said_to_be_late_and_given_up_and_later_ones_are_wr
     training = Drifting(faulty.url(tmp_path), every_steps=1, timeout_s=2.0)
     net = training.run(4, after_step=wait_for_saves)
     assert "the checkpoint of step 1 is late" in caplog.text
-    assert "the checkpoint of step 1 was not written (it was given up after 2 s" in caplog.text
+    assert "the checkpoint of step 1 was not written (it timed out after 2 s" in caplog.text
     release()
     assert saved(tmp_path) == [3, 4], "one that was given up is never completed"
     assert same(Drifting(tmp_path).run(0), net)

@@ -28,7 +28,7 @@ LOSS_MARGIN = 0.02
 GROWTH_MAX = 1.5
 DESCRIPTORS_SLACK = 16
 FAULTS_SHOWN = 3
-_NEEDS_REPLAY = "this check needs --replay and note_batch(), and runs at the end of the campaign"
+_NEEDS_REPLAY = "this check needs --replay and note_batch(), and runs after the last fault"
 _NEEDS_SOURCE = (
     "the script has a loader of its own, so a bad batch is neither tried again nor named. Draw the "
     "batches from es.DistributedSampler or es.ShardedLoader"

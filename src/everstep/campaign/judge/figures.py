@@ -20,7 +20,7 @@ from .records import Failure, Records, Shown
 SAYS_TRUE = "The log and the status give true figures"
 
 _WENT_ON = re.compile(r"others went on after ([\d.]+) (ms|s), (\d+) steps lost")
-_BEGAN = re.compile(r"the job (?:goes on|begins) at step (\d+)")
+_BEGAN = re.compile(r"the job (?:resumes|begins) at step (\d+)")
 # The status has its step from heartbeats, which may be this old.
 STATUS_AGE_S = 2.0
 # A busy machine stretches a step too. So only this share of a long step's excess, less the slack,

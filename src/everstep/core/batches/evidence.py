@@ -15,7 +15,7 @@ Sample = tuple[str, int]
 SPAN_MAX = 1 << 24
 
 NOT_FINITE = "its gradients are not finite"
-_DREW_MORE = "its script has passed over a batch, and those of the group's other ranks have not"
+_DREW_MORE = "its script has skipped a batch, and those of the group's other ranks have not"
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True):

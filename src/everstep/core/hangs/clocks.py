@@ -79,7 +79,7 @@ class Clock(msgspec.Struct, frozen=True):
             Mechanism.STOPPED: f"stopped by a signal for {age:.1f} s",
             Mechanism.UNINTERRUPTIBLE: f"in the kernel, uninterruptible, for {age:.1f} s",
         }[self.mechanism]
-        return f"{what} (limit {self.limit_s:.1f} s)"
+        return f"{what} (timeout {self.limit_s:.1f} s)"
 
 
 def running_clocks(

@@ -27,7 +27,7 @@ def kill_limit_s(stuck_limit_s: float, given_s: float | None) -> float:
 
 
 def why_killed(stood_s: float) -> str:
-    return f"no progress for {stood_s:.0f} s, the limit of --stuck-kill-timeout; {REMEDY}"
+    return f"no progress for {stood_s:.0f} s, which is the --stuck-kill-timeout; {REMEDY}"
 
 
 class Reprieve:

@@ -693,7 +693,7 @@ class Replica(ReplicaState):
         self.departure.others_stay = True
         detail = (
             f"the other groups have finished this job at step {self.step}. This group has returned "
-            "after a failure, and its loop would go on past that end, so it ends here. A loop "
+            "after a failure, and its loop would continue past that end, so it ends here. A loop "
             "over manager.steps(n) ends with the job"
         )
         return [replica_log.nothing_left_to_do(detail)]
@@ -897,7 +897,7 @@ class Replica(ReplicaState):
         )
         if self._computing_s(now) <= self.joining.setbacks.patience_s(self.plan.pace_s):
             return []
-        why = "its first steps are slow: the others go on, and it joins them when it is done"
+        why = "its first steps are slow: the others continue, and it joins them when it is done"
         return self._step_aside(Setback.LATE, why, now)
 
     def _computing_s(self, now: float) -> float:

@@ -307,7 +307,8 @@ class ReplicaState:
             return Wait(self.waiting_for)
         if self.is_frozen:
             return Wait(
-                "a group may have failed; the lighthouse asks every group, and decides who goes on"
+                "a group may have failed; the lighthouse asks every group, and decides who "
+                "continues"
             )
         if self.is_in_doubt:
             return Wait("a collective failed; the lighthouse decides")

@@ -200,7 +200,7 @@ class RestartBudget:
             )
         else:
             how = "raised this before the first step"
-        return Exhausted(f"{futile_starts} starts in a row {how}", were_restarts_allowed=True)
+        return Exhausted(f"{futile_starts} attempts in a row {how}", were_restarts_allowed=True)
 
 
 @dataclasses.dataclass
@@ -268,7 +268,8 @@ class AutomaticBudget(RestartBudget):
             if step and stepless_starts >= failures.futile_starts:
                 how = "before their first step"
             return Exhausted(
-                f"{failures.futile_starts} starts in a row ended {how}", were_restarts_allowed=True
+                f"{failures.futile_starts} attempts in a row ended {how}",
+                were_restarts_allowed=True,
             )
         if has_run_long or steps >= STEPS_OF_PROGRESS:
             # This failure is the first of a new series, so the restart has no pause.

@@ -221,7 +221,11 @@ class Alarms:
             return [(Alarm(AlarmCause.ENDED, f"the job {verb}"), [end_of_this_run])]
         raised = []
         if given_up := _given_up_groups(summary):
-            title = "a group is given up" if len(given_up) == 1 else "groups are given up"
+            title = (
+                "a group is no longer restarted"
+                if len(given_up) == 1
+                else "groups are no longer restarted"
+            )
             raised.append((Alarm(AlarmCause.GIVEN_UP, title), given_up))
         if resumed := summary["resumed"]:
             alarm = Alarm(AlarmCause.RESUMED, _resumed_title(resumed["step"]))
@@ -238,7 +242,7 @@ class Alarms:
         elif self._standstill_since is not None:
             standstill_s = at - self._standstill_since
             if standstill_s >= (BUSY_STANDSTILL_S if summary["is_busy"] else STANDSTILL_S):
-                title = f"the job has stood still for {exact_span(standstill_s)}"
+                title = f"the job has made no progress for {exact_span(standstill_s)}"
                 raised.append((Alarm(AlarmCause.STANDS_STILL, title), []))
         elif title := self._low_goodput_title(ask, summary):
             raised.append((Alarm(AlarmCause.LOW_GOODPUT, title), []))
@@ -296,7 +300,7 @@ def _resumed_title(step: int | None) -> str:
         return "the workers died, and the script was started again"
     if step == 0:
         return "everything died, and the job began again at step 0, without a checkpoint"
-    return f"everything died, and the job went on from the checkpoint of step {step:,}"
+    return f"everything died, and the job resumed from the checkpoint of step {step:,}"
 
 
 def _position(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:

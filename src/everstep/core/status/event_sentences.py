@@ -19,13 +19,13 @@ _SENTENCES = {
     EventKind.MEMBER_WAITING: "{who} is ready to join",
     EventKind.JOB_FOUNDED: "the training begins with {count}",
     EventKind.QUORUM_PROPOSED: "",
-    EventKind.QUORUM_CHANGED: "the job goes on{at_step} with {count}{changes}{why}",
+    EventKind.QUORUM_CHANGED: "the job continues{at_step} with {count}{changes}{why}",
     EventKind.ROUND_OPENED: "",
     EventKind.MEMBER_FAILED: "{who} drops out{why}",
     EventKind.MEMBER_CLEARED: "{who} answers again",
     EventKind.MEMBER_EVICTED: "{who} is left out, and must copy the state to join again",
     EventKind.REPLICAS_DIFFER: "{who} has found weights that differ{why}",
-    EventKind.GROUP_SLOW: "{who} is slow{why}",
+    EventKind.GROUP_SLOW: "{who} is slow (a straggler){why}",
     EventKind.DRAIN_ASKED: "{who} is asked to leave",
     EventKind.GROUP_FAILED: "{who} died{why}{action}",
     EventKind.MEMBER_LEFT: "{who} has left",
@@ -92,7 +92,7 @@ def sentence(event: JobEvent) -> str:
     elif event.kind is EventKind.ROUND_OPENED and event.cause is Cause.COLLECTIVE_FAILED:
         text = "the groups connect to each other again{why}"
     elif event.exit_code:
-        text = "{workers} are given up{why}"
+        text = "{workers} are no longer restarted{why}"
     elif event.kind is EventKind.QUORUM_CHANGED and not event.member_count:
         text = "no group trains any more"
     return text.format_map(_words_of(event))

@@ -26,7 +26,8 @@ def headline(summary: Summary) -> str:
     ending = summary.get("ending")
     reason = ending["why"] if ending else summary["why"]
     slow = [
-        f"group {row['group']} is slow: {row['why']}" for row in summary["slow"][:SLOW_SHOWN_MAX]
+        f"group {row['group']} is slow (a straggler): {row['why']}"
+        for row in summary["slow"][:SLOW_SHOWN_MAX]
     ]
     figures = "  ".join(_figures(summary))
     lines = (
@@ -174,7 +175,7 @@ def _what_to_do(summary: Summary, lighthouse_options: str) -> str:
     drain = lighthouse_options.join(command_for_group("drain", summary["job"], name)).strip()
     return one_line(
         f"The job runs at the pace of group {name}. Check its machine and its data, "
-        f"or go on without it: `{drain}`"
+        f"or continue without it: `{drain}`"
     )
 
 

@@ -33,7 +33,7 @@ from everstep.core.status.chronicle import WELL_STATES, GroupRecord, GroupState
 
 TIMELINE_MAX = 30
 # These are the counters of a recovery, each with the words that people see.
-RECOVERY_COUNTERS = (("retries", "retries"), ("digest_errors", "digest errors"))
+RECOVERY_COUNTERS = (("retries", "retries"), ("digest_errors", "checksum errors"))
 
 # This is one of the `jobs` in /api/v1/status.
 Job = Mapping[str, Any]
@@ -53,7 +53,7 @@ def group_row(
     if missed is not None:
         overrides = _missed_group_entries(missed, record, job, at)
     elif member is not None and (why_kept_out := member.get("kept_out_for")):
-        next_advice = ("it waits; the job goes on without it",)
+        next_advice = ("it waits; the job continues without it",)
         overrides = {"why": why_kept_out, **as_entries(next_advice)}
     else:
         overrides = _overrides_if_stalled(record, member, job_id, job, at)
@@ -250,7 +250,7 @@ def _what_next(record: GroupRecord, member: Row | None, job: Job) -> str:
         case GroupState.RESTARTING:
             return f"`everstep run` starts it again: {record.agent_action}"
         case GroupState.SILENT:
-            return "if it does not answer, the others go on without it"
+            return "if it does not answer, the others continue without it"
         case GroupState.STARTING:
             return "it joins the others when its script begins the first step"
         case GroupState.WAITING if not job["waits"] and not job["choice"]:

@@ -70,5 +70,5 @@ def about_steps(summary: Mapping[str, Any]) -> list[str]:
     if summary.get("skips", 0) > 1:
         lines.append(f"batches were skipped {summary['skips']} times in all")
     if summary.get("set_aside"):
-        lines.append(f"set aside until another group is back: {summary['set_aside']}")
+        lines.append(f"postponed until another group is back: {summary['set_aside']}")
     return lines

@@ -28,7 +28,7 @@ from everstep.logs import JobLog, announce
 
 _VERB_FOR_CAUSE = {
     Cause.LEFT: "left",
-    Cause.WARMING_UP: "stepped aside",
+    Cause.WARMING_UP: "dropped out",
     Cause.STUCK: "is left behind",
 }
 
@@ -74,7 +74,7 @@ class NewsLog:
             case Left():
                 consequence = "no other group stays, so the job ends"
                 if record.others_stay:
-                    consequence = "the others go on"
+                    consequence = "the others continue"
                 announce(
                     self._log,
                     "this group leaves the job at step %d, as asked; %s",
@@ -83,13 +83,13 @@ class NewsLog:
                 )
             case LeftBehind():
                 self._log.warning(
-                    "%s. The others go on without this group. It catches up if it moves on within "
-                    "%.0f s, and is killed otherwise",
+                    "%s. The others continue without this group. It catches up if it moves on "
+                    "within %.0f s, and is killed otherwise",
                     record.detail,
                     record.reprieve_s,
                 )
             case SteppedAside(setback=Setback.LATE):
-                self._log.info("this group steps aside: %s", record.detail)
+                self._log.info("this group drops out: %s", record.detail)
             case SteppedAside(stays_out=False):
                 self._log.warning("this group cannot join, and tries again: %s", record.detail)
             case SteppedAside():

@@ -146,7 +146,7 @@ class Rescue:
                         self._rescue_if_needed()
         except EverstepError as error:
             # The group has failed or ended, which the training thread reports.
-            log.debug("no more rescues: %s", error)
+            log.debug("no more emergency saves: %s", error)
         finally:
             saves.withdraw()
 

@@ -189,7 +189,7 @@ class RunningAlong:
                     theirs=donors_operation,
                 )
                 self.step_aside(detail)
-                raise StepInterrupted("this group steps aside")
+                raise StepInterrupted("this group drops out")
         # Wait in a barrier, so that a learner that steps aside opens the failure round
         # first. A round that another member opened would name the wrong cause, and would not count
         # the setback. The round aborts the barrier. `is_patient=False` gives the barrier a timeout.

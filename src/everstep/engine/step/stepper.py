@@ -693,7 +693,7 @@ class Stepper:
         """Return a message that says why the step has not committed."""
         if is_evicted:
             return (
-                "the others have gone on without this group, which takes over their state and "
+                "the others have continued without this group, which takes over their state and "
                 "joins them again"
             )
         return self._replica.objection or self._attempt.objection or "another member voted no"

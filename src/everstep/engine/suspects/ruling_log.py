@@ -38,7 +38,7 @@ class RulingLog:
             self.skipped = [*self.skipped, *skipped][-SKIPS_SHOWN_MAX:]
             lines += skipped
         if new := ruling.set_aside - self._set_aside:
-            lines.append(f"set aside until another group is back: {self._describe(new)}")
+            lines.append(f"postponed until another group is back: {self._describe(new)}")
         self._set_aside = ruling.set_aside
         lines += [
             f"group {it.replica_id} is left out: {why}" for it, why in ruling.left_out.items()

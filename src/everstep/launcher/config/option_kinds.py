@@ -129,7 +129,7 @@ def _doubt_about_sections(limits: Mapping[str, float | None]) -> str:
         has_stray_marks = re.search(r"^[-{\['\"]|[:=]$", name)
         if has_other_section or has_own_limit or has_stray_marks:
             return (
-                f"{name!r} is taken as the name of one section. Write limits as "
+                f"{name!r} is taken as the name of one section. Write timeouts as "
                 "NAME:SECONDS,NAME:SECONDS"
             )
     return ""
@@ -281,7 +281,9 @@ SECTIONS = Kind(
 LIGHTHOUSES = spelling.listed("HOST:PORT", spelling.unquoted)
 OPTIONAL_HOST = Kind(addresses.HOST.expected, _optional_host)
 FOLDER_OR_URL = Kind(
-    "a folder, or a URL such as s3://bucket/folder", _folder_or_url, doubt=spelling.doubt_about_path
+    "a directory, or a URL such as s3://bucket/path",
+    _folder_or_url,
+    doubt=spelling.doubt_about_path,
 )
 HEALTH_CHECK = Kind("a command, or off", _health_check, doubt=_doubt_about_health_check)
 # Unlike other paths, the script may well be called `true`.

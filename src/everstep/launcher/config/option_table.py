@@ -140,9 +140,9 @@ class EverstepOptions:
     )
     discovery_dir: str | None = option(
         kinds.FOLDER_OR_URL,
-        "A shared folder or URL where the job lists its nodes, so that new machines find it.",
+        "A shared directory or URL where the job lists its nodes, so that new machines find it.",
         more_help="It turns failover on. Give every node the same.",
-        metavar="FOLDER",
+        metavar="DIR",
         is_rare=True,
     )
     # The next five are the LIGHTHOUSE_LIMITS.
@@ -223,7 +223,7 @@ class EverstepOptions:
         LIMIT,
         "The time without an optimizer step after which --restart-on-hang acts.",
         metavar="SECONDS",
-        default_in_words="when all ranks have stood still for a minute, or after 30 minutes",
+        default_in_words="when no rank has made progress for a minute, or after 30 minutes",
         is_rare=True,
     )
     no_step_watch: bool = option(
@@ -355,7 +355,7 @@ class TorchrunOptions:
         "Seconds from the first signal to SIGKILL. Default: TORCH_ELASTIC_SHUTDOWN_TIMEOUT, "
         "else 30, and longer while a checkpoint is written.",
     )
-    log_dir: str | None = option(PATH, "The folder for the workers' logs.")
+    log_dir: str | None = option(PATH, "The directory for the workers' logs.")
     redirects: Mapping[int, int] = option(
         kinds.STREAMS,
         "The streams that go to files: 0 none, 1 stdout, 2 stderr, 3 both. RANK:N,RANK:N sets "
@@ -421,21 +421,22 @@ class FtLauncherOptions:
     # A rank that exceeds one of the limits below counts as hung. core/hangs/ explains them.
     ft_initial_rank_heartbeat_timeout: float | None = option(
         LIMIT,
-        "The limit from the script's start to its first heartbeat or section.",
+        "The timeout from the script's start to its first heartbeat or section.",
     )
     ft_rank_heartbeat_timeout: float | None = option(
-        LIMIT, "The limit between two heartbeats. Default: learned."
+        LIMIT, "The timeout between two heartbeats. Default: learned."
     )
     ft_rank_section_timeouts: Mapping[str, float | None] = option(
         kinds.SECTIONS,
-        "The limits of sections, as NAME:SECONDS,NAME:null. Other sections' limits are learned.",
+        "The timeouts of sections, as NAME:SECONDS,NAME:null. Other sections' timeouts are "
+        "learned.",
         default="",
     )
     ft_rank_out_of_section_timeout: float | None = option(
-        LIMIT, "The limit between two sections. Default: learned."
+        LIMIT, "The timeout between two sections. Default: learned."
     )
     ft_safety_factor: float = option(
-        NUMBER, "A learned limit is this factor times the longest recent interval.", default="5"
+        NUMBER, "A learned timeout is this factor times the longest recent interval.", default="5"
     )
     ft_rank_termination_signal: int = option(
         kinds.SIGNAL,
@@ -445,33 +446,36 @@ class FtLauncherOptions:
     # A script can calculate limits from its own measurements, with a RankMonitorClient.
     ft_timeouts: str = option(
         choice("auto", "given"),
-        "With auto, missing limits are learned. With given, only limits that you set or "
+        "With auto, missing timeouts are learned. With given, only timeouts that you set or "
         "calculate apply.",
         default="auto",
     )
     ft_learned_timeout_floor: float = option(
-        SECONDS, "The lowest learned limit of a section.", default="10"
+        SECONDS, "The lowest learned timeout of a section.", default="10"
     )
     # The time between heartbeats, or outside of sections, is mixed. Its length is hard to predict,
     # so its floor is higher.
     ft_learned_mixed_timeout_floor: float = option(
-        SECONDS, "The lowest learned limit between heartbeats and outside sections.", default="300"
+        SECONDS,
+        "The lowest learned timeout between heartbeats and outside sections.",
+        default="300",
     )
     ft_stopped_timeout: float | None = option(
-        LIMIT, "The limit for a process that a signal has stopped.", default="30"
+        LIMIT, "The timeout for a process that a signal has stopped.", default="30"
     )
     ft_uninterruptible_timeout: float | None = option(
-        LIMIT, "The limit for a process that is blocked on a disk or a driver.", default="600"
+        LIMIT, "The timeout for a process that is blocked on a disk or a driver.", default="600"
     )
     ft_suspect_share: float = option(
-        NUMBER, "The share of its limit after which a rank is reported as suspect.", default="0.5"
+        NUMBER, "The share of its timeout after which a rank is reported as suspect.", default="0.5"
     )
     ft_kill_after: float = option(
         SECONDS, "Seconds from --ft-rank-termination-signal to SIGKILL.", default="10"
     )
     ft_max_no_progress_cycles: int = option(
         COUNT,
-        "Give a group up after this many starts in a row without progress; 0 means never.",
+        "Stop restarting a group after this many attempts in a row without progress; 0 means "
+        "never.",
         default="3",
     )
     ft_restart_policy: str | None = option(RESTART_POLICY, "Another name for --restart-policy.")

@@ -123,7 +123,7 @@ def warn_of_unused_limits(settings: JobSettings, url: str) -> None:
     options = settings.options
     if given := [options.named(name) for name in LIGHTHOUSE_LIMITS if options.is_given(name)]:
         log.warning(
-            "without effect here: %s. The lighthouse at %s has its own limits: give them to the "
+            "without effect here: %s. The lighthouse at %s has its own timeouts: give them to the "
             "command that starts it, such as `everstep lighthouse`",
             ", ".join(given),
             url,
@@ -168,9 +168,9 @@ def _log_how_to_watch(settings: JobSettings, url: str) -> None:
     log.info("to see this job's status, run: %s", shown.command("status"))
     # With a token the page needs a key, which `everstep page` prints.
     if settings.token is None:
-        log.info("web page of this job: %s/jobs/%s", url, quote(settings.job_id, safe=""))
+        log.info("dashboard of this job: %s/jobs/%s", url, quote(settings.job_id, safe=""))
     else:
-        log.info("to get the address of this job's web page, run: %s", shown.command("page"))
+        log.info("to get the address of this job's dashboard, run: %s", shown.command("page"))
 
 
 def finish_hosting(hosted: Hosted, target: LinkTarget) -> None:

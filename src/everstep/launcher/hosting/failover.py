@@ -315,7 +315,8 @@ def _log_how_new_machines_find_job(settings: JobSettings) -> None:
         hosts = dict.fromkeys(host for host, _ in map(host_and_port, addresses))
         log.info(
             "a machine with a new address finds this job only while it has a node at %s. To lift "
-            "that limit, give every node --discovery-dir with a folder or URL that all of them share",
+            "that limit, give every node --discovery-dir with a directory or URL that all of them "
+            "share",
             " or ".join(hosts),
         )
 

@@ -59,7 +59,9 @@ class ListedNodes:
         thread.start()
         try:
             if not self._has_tried.wait(FIRST_READ_TIMEOUT_S):
-                log.warning("%s does not answer yet; this node goes on without it", self._file.url)
+                log.warning(
+                    "%s does not answer yet; this node continues without it", self._file.url
+                )
             yield
         finally:
             stop.set()

@@ -115,7 +115,7 @@ class FinalReport:
         has_stopped_early = code in (CODE_OK, CODE_DRAINED) and not self._groups_with_closed_manager
         if saved_step is not None and has_stopped_early:
             write_line(
-                logging.INFO, f"saved step {saved_step}; the same command goes on from there"
+                logging.INFO, f"saved step {saved_step}; the same command resumes from there"
             )
         # One group may have failed for good while another has completed the training. The job then
         # counts as a success, since a user who allows restarts expects failures.

@@ -190,7 +190,7 @@ class Notifier:
         self._outage_reported_at = now
         title = f"the lighthouse has been gone for {explanation.exact_span(outage_s)}"
         advice = (
-            "Groups that train go on, but no failure is handled, and no group joins, until the "
+            "Groups that train continue, but no failure is handled, and no group joins, until the "
             "lighthouse is back. Start it, or the node that ran it, again."
         )
         if isinstance(self._hosted(), FailoverNode):

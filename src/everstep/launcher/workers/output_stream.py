@@ -55,7 +55,9 @@ class LogFile:
             self._fd = NOT_OPEN
 
     def _fail(self, error: OSError) -> None:
-        log.warning("log file given up, training goes on: %s: %s", self.path, error.strerror)
+        log.warning(
+            "log file no longer written, training continues: %s: %s", self.path, error.strerror
+        )
         self.close()
 
 

@@ -207,7 +207,7 @@ class Starter:
         )
         if affecting_imports:
             log.debug(
-                "the script sets %s before it imports torch: each start is a new interpreter",
+                "the script sets %s before it imports torch: each attempt needs a new interpreter",
                 ", ".join(affecting_imports),
             )
             return

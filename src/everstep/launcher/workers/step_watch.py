@@ -221,7 +221,7 @@ class StepWatch:
         suspect = self._judge.suspect
         if stall is None:
             if self._stall is not None:
-                detail = f"the steps go on, after a pause of {self._stall.for_s:.0f} s"
+                detail = f"the steps continue, after a pause of {self._stall.for_s:.0f} s"
                 log.info("%s", detail)
                 self._client.report(RankReport(news=RankNews.CLEARED, rank=suspect, detail=detail))
             self._has_logged_stacks = False

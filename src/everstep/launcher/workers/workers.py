@@ -179,7 +179,7 @@ class GroupWorkers:
         """Kill the named worker, if it belongs to this start: the job has gone on without it."""
         worker = self._workers.get(name)
         if worker is not None:
-            log.debug("worker fenced worker=%s: the others went on without it", name)
+            log.debug("worker fenced worker=%s: the others continued without it", name)
             # The lighthouse has told the worker too, so the worker may be about to raise an
             # exception. Give it a moment to write its error file. If `_kill_fenced` finds that
             # file, it lets the worker clean up.
@@ -197,7 +197,7 @@ class GroupWorkers:
                 self._node.settings.shutdown_timeout_s, worker.process.signal_group, signal.SIGKILL
             )
         else:
-            worker.process.why_ended = "it did not answer, and the others went on without it"
+            worker.process.why_ended = "it did not answer, and the others continued without it"
             worker.process.signal_group(signal.SIGKILL)
 
     def spare(self, name: str, seconds: float) -> None:

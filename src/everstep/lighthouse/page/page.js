@@ -138,7 +138,7 @@ function detailsButton(group, summary) {
 function restartButton(group, summary) {
   const query = { job: summary.job, group: group.name };
   const question = group.name === ""
-    ? "Restart all workers? They go on from the script's own checkpoint."
+    ? "Restart all workers? They resume from the script's own checkpoint."
     : `Restart group ${group.name}?`;
   return mayOperate && group.can_restart && h("button", { onclick: () => confirmThen(question, "restart", query) }, "restart");
 }
@@ -272,7 +272,7 @@ function incidents(summary) {
 function showJob(summary) {
   if (summary === null) {
     document.title = `${job}: not here`;
-    show(h("h1", {}, "No such job"), h("p", {}, `Nobody has connected for the job ${job} yet. This page waits for it.`));
+    show(h("h1", {}, "No such job"), h("p", {}, `Nobody has connected for the job ${job} yet. The dashboard waits for it.`));
     return;
   }
   const progress = summary.state === "training" ? `${summary.training}/${summary.wanted}` : summary.state;
@@ -288,7 +288,7 @@ function showJob(summary) {
       h("p", { class: "bad" }, `The latest checkpoint was not written: ${summary.save_failure}`),
     ...(summary.about_steps || []).map((line) => h("p", { class: summary.diverged ? "bad" : "" }, line)),
     goodput(summary),
-    summary.slow.slice(0, 5).map(({ group, why: how }) => h("p", { class: "busy" }, `Group ${group} is slow: ${how}`)),
+    summary.slow.slice(0, 5).map(({ group, why: how }) => h("p", { class: "busy" }, `Group ${group} is slow (a straggler): ${how}`)),
     summary.state !== "finished" && inTrouble.slice(0, 5).map((group) => trouble(group, summary)),
     table(summary),
     excluded(summary),
@@ -302,7 +302,7 @@ function showJobs({ jobs, count: total }) {
   document.title = "Everstep";
   if (!jobs.length) {
     show(h("h1", {}, "No job yet"), h("p", {}, "Nobody has connected to this lighthouse. Start a job with ",
-      h("code", {}, `everstep run --lighthouse ${location.host} …`), "; this page shows it then."));
+      h("code", {}, `everstep run --lighthouse ${location.host} …`), "; the dashboard shows it then."));
     return;
   }
   const head = ["job", "started", "state", "groups", "step", "speed", "goodput", "lost", ""].map((name) => h("th", {}, name));
@@ -417,7 +417,7 @@ function showStaleness() {
   const isStale = lastMessageAt > 0 && silence > 5;
   const link = document.getElementById("link");
   link.className = isStale ? "bad" : "";
-  link.textContent = isStale ? `the lighthouse has not answered for ${duration(silence)}; this page shows the state from then` : "";
+  link.textContent = isStale ? `the lighthouse has not answered for ${duration(silence)}; the dashboard shows the state from then` : "";
   // The key goes along only if the reader follows a link.
   const key = sessionStorage.getItem("key");
   const place = location.pathname + (key ? `#key=${encodeURIComponent(key)}` : "");

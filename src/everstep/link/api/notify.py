@@ -306,16 +306,14 @@ def explained(summary: Mapping[str, Any], target: LinkTarget) -> str:
     text += f"\n\n{page_line(target)}"
     if summary.get("ending"):
         report = everstep_command("report", "report.html", job=summary["job"])
-        text += (
-            f"\nIf the lighthouse has ended with the job, `{report}` on its node saves the page."
-        )
+        text += f"\nIf the lighthouse has ended too, `{report}` on its node saves the dashboard."
     return text
 
 
 def page_line(target: LinkTarget) -> str:
     """Return a line with the address of the job's web page, without the secret access key."""
     url = target.urls[0]
-    line = f"page: {url}/jobs/{quote(target.credentials.job_id, safe='')}"
+    line = f"dashboard: {url}/jobs/{quote(target.credentials.job_id, safe='')}"
     if is_loopback(urlsplit(url).hostname or ""):
         line += f" on {socket.gethostname()}"
     if target.credentials.token is not None:

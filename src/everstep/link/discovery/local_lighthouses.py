@@ -164,7 +164,7 @@ def temporary_folder() -> Path:
         return Path(tempfile.gettempdir())
     except FileNotFoundError as error:
         raise ConfigError(
-            "there is no writable folder for temporary files: set TMPDIR to one, or, in "
+            "there is no writable directory for temporary files: set TMPDIR to one, or, in "
             "a container with a read-only root, mount one on /tmp (Kubernetes: an emptyDir; "
             "Docker: --tmpfs /tmp)"
         ) from error
@@ -224,12 +224,12 @@ def _folder() -> Path:
         status = folder.lstat()
     except OSError as error:
         raise ConfigError(
-            f"{folder} cannot be created: {error.strerror}; set TMPDIR to a folder that you own"
+            f"{folder} cannot be created: {error.strerror}; set TMPDIR to a directory that you own"
         ) from error
     is_open_to_others = status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or is_open_to_others:
         raise ConfigError(
-            f"{folder} must be a folder that is yours alone: remove it, or set TMPDIR to another"
+            f"{folder} must be a directory that is yours alone: remove it, or set TMPDIR to another"
         )
     return folder
 

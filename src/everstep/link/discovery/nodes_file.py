@@ -52,7 +52,7 @@ class NodesFile:
         except (ValueError, ImportError) as error:
             raise ConfigError(
                 f"--discovery-dir cannot be at {protocol}:// ({error}): install fsspec's package for "
-                "it, or give a folder that all nodes share"
+                "it, or give a directory that all nodes share"
             ) from error
 
     def read(self) -> tuple[str, ...]:

@@ -83,7 +83,7 @@ def not_a_lighthouse_message(url: str) -> str:
         return f"what answers at {url} is no lighthouse: check the port, and the path if it has one"
     lighthouse = option_words(lighthouse=addresses.shortest(page.lighthouse))
     return (
-        f"{url} is the web page of a job, not the lighthouse's own address: give {lighthouse}, "
+        f"{url} is the dashboard of a job, not the lighthouse's own address: give {lighthouse}, "
         f"and name the job by {option_words(job=page.job_id)}, or for `everstep run` by "
         f"{option_words(rdzv_id=page.job_id)}, or by EVERSTEP_JOB_ID"
     )

@@ -48,8 +48,8 @@ class OutageLog:
             self._warn_of_loss_at = None
             self._has_warned_of_loss = True
             log.warning(
-                "the lighthouse at %s is gone (%s). This process goes on, and connects again when "
-                "it is back; until then no failure is handled",
+                "the lighthouse at %s is gone (%s). This process continues, and connects again "
+                "when it is back; until then no failure is handled",
                 target.url,
                 reason,
             )

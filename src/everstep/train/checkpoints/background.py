@@ -132,15 +132,15 @@ class BackgroundSave:
     def _on_late(self) -> None:
         self.warn_late(
             f"it has waited {self._progress.stalled_s:.0f} s for {self._progress.waiting_for}, and "
-            f"will be given up after {self._timeout_s:.0f} s"
+            f"will time out after {self._timeout_s:.0f} s"
         )
 
     def _on_timeout(self) -> None:
         self.has_timed_out = True
         self._copy.release()
         self._report_failure(
-            f"it was given up after {self._timeout_s:.0f} s of waiting for "
-            f"{self._progress.waiting_for}; Checkpointer(timeout_s=...) sets this limit"
+            f"it timed out after {self._timeout_s:.0f} s of waiting for "
+            f"{self._progress.waiting_for}; Checkpointer(timeout_s=...) sets this timeout"
         )
 
     def _report_failure(self, why: str) -> None:
@@ -154,4 +154,4 @@ class BackgroundSave:
                 "%s was not written (%s), and the job ends without it", self._description, why
             )
         else:
-            log.error("%s was not written (%s); training goes on", self._description, why)
+            log.error("%s was not written (%s); training continues", self._description, why)

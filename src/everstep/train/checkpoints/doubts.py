@@ -40,7 +40,7 @@ def doubt(storage: Storage, ownership: Ownership, steps: Sequence[int]) -> None:
         else:
             log.error(
                 "%s, but %s takes no note of that. If the job ends before its next checkpoint, "
-                "use `everstep rollback STEP` to go on from an earlier one",
+                "use `everstep rollback STEP` to resume from an earlier one",
                 what,
                 storage.url,
             )

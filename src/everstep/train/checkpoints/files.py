@@ -166,7 +166,7 @@ def decode(data: bytes, kind: type[_File], url: str) -> _File:
 def newer_version(url: str, detail: str) -> ConfigError:
     return ConfigError(
         f"{url} was written by a newer version of Everstep: {detail}. Upgrade Everstep, or use "
-        "another folder for checkpoints"
+        "another directory for checkpoints"
     )
 
 

@@ -166,8 +166,9 @@ class Ownership:
         self._has_claimed = True
         if owner and not is_resumed and not agent_notes.is_own_history(owner.history):
             log.warning(
-                "another job, or an earlier start of this one, has written to %s (since %s). "
-                "This one takes the folder over; if that one still runs, it moves to a subfolder",
+                "another job, or an earlier attempt of this one, has written to %s (since %s). "
+                "This one takes the directory over; if that one still runs, it moves to a "
+                "subdirectory",
                 self._storage.url,
                 format_time(owner.made_at),
             )
@@ -189,7 +190,7 @@ class Ownership:
         self._claim_subfolder(owner.number)
         log.warning(
             "%s belongs to another job, which still trains (its lighthouse is at %s). This job "
-            "saves into %s: to go on with it later, give its Checkpointer that folder",
+            "saves into %s: to resume it later, give its Checkpointer that directory",
             self._storage.url,
             url,
             self._storage.url_of(self.fallback_subfolder),
@@ -260,8 +261,8 @@ class Ownership:
         if self._is_first_rank:
             url = self._storage.url_of(self.fallback_subfolder)
             log.warning(
-                "another job has taken %s over%s. This job saves into %s from now on: to go on "
-                "with it later, give its Checkpointer that folder",
+                "another job has taken %s over%s. This job saves into %s from now on: to resume it "
+                "later, give its Checkpointer that directory",
                 self._storage.url,
                 f" (at {format_time(owner.made_at)})" if owner is not None else "",
                 url,
@@ -272,8 +273,8 @@ class Ownership:
             if self._is_first_rank and subfolder not in self._known_subfolders:
                 self._known_subfolders.add(subfolder)
                 log.warning(
-                    "another job saves to the same folder, into %s. Give each job a folder of its "
-                    "own: at their next start both would go on from the same checkpoint",
+                    "another job saves to the same directory, into %s. Give each job a directory "
+                    "of its own: after a restart both would resume from the same checkpoint",
                     self._storage.url_of(subfolder),
                 )
 

@@ -47,9 +47,9 @@ def write_probe(storage: Storage, start_id: str, rank: int = 0) -> bool:
         is_wrong_folder = is_unsupported or isinstance(cause, _WRONG_FOLDER_ERRORS)
         error_type = ConfigError if is_wrong_folder else StorageFailed
         raise error_type(
-            f"checkpoints cannot be written to {storage.url}: {cause or error}. Give a folder in "
-            "which this process may write, rename, list and read files. For a bucket that is "
-            "mounted as a folder, give its URL instead, such as s3://bucket/run"
+            f"checkpoints cannot be written to {storage.url}: {cause or error}. Give a directory "
+            "in which this process may write, rename, list and read files. For a bucket that is "
+            "mounted as a directory, give its URL instead, such as s3://bucket/run"
         ) from error
     return True
 
@@ -84,13 +84,13 @@ def _storage_with(probe: str, storage: Storage, rank: int, leader_url: str) -> S
     if probe not in leader_storage.list():
         raise ConfigError(
             f"rank {rank} does not see what rank 0 writes into {leader_url}. The ranks "
-            "of a replica group write one checkpoint together: give them a folder on a shared "
+            "of a replica group write one checkpoint together: give them a directory on a shared "
             "file system, or a URL such as s3://bucket/run"
         )
     log.warning(
-        "the ranks of this group name different folders for checkpoints: %s on rank %d, %s on "
-        "rank 0. The folder of rank 0 is used. A folder whose name contains the current time "
-        "will not be found at the next start",
+        "the ranks of this group name different directories for checkpoints: %s on rank %d, %s on "
+        "rank 0. The directory of rank 0 is used. A directory whose name contains the current time "
+        "will not be found after a restart",
         storage.url,
         rank,
         leader_url,

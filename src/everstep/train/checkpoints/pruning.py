@@ -140,8 +140,8 @@ class Pruner:
             if proof is not None and proof.history == self._ownership.history:
                 continue
             log.warning(
-                "another job saves to the same folder: there is %s, and this job is at step %d. "
-                "Give each a folder of its own, or one may resume from the other's checkpoint",
+                "another job saves to the same directory: there is %s, and this job is at step %d. "
+                "Give each a directory of its own, or one may resume from the other's checkpoint",
                 checkpoint.url,
                 newest,
             )

@@ -225,7 +225,7 @@ class Checkpoint:
         # A Proof that does not match means damage, unless an earlier release has overwritten the
         # checkpoint and left the old Proof behind.
         if proofs and not dcp_format.is_of_earlier_release(data):
-            raise Damaged(f"{METADATA} does not have the digest that it was saved with")
+            raise Damaged(f"{METADATA} does not have the checksum that it was saved with")
         with self._parsing(METADATA, is_verified=False):
             return _Index(dcp_format.parse_metadata(data), proof=None)
 
@@ -244,7 +244,7 @@ class Checkpoint:
         if index not in places:
             raise ConfigError(
                 f"{self.url} was not saved by a Checkpointer of this or an earlier release: it has "
-                f"no {index.fqn}. Use another folder for checkpoints"
+                f"no {index.fqn}. Use another directory for checkpoints"
             )
         ((_, data),) = self._parts([index])
         with self._parsing(index.fqn):
@@ -287,7 +287,7 @@ class Checkpoint:
             part = data[place.offset - start : place.offset - start + place.length]
             has_proof = self.proof is not None
             if has_proof and files.digest_of(part) != self._digests.get((name, place.offset)):
-                raise Damaged(f"{index.fqn} in {name} does not have the digest it was saved with")
+                raise Damaged(f"{index.fqn} in {name} does not have the checksum it was saved with")
             parts.append((index, part))
         return parts
 

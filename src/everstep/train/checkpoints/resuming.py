@@ -132,7 +132,7 @@ class _Choice:
         if self._damages:
             return _Proposal(
                 error=f"{self._damages[0]}, and no older checkpoint is whole. Restore one, or use "
-                "another folder to begin at step 0"
+                "another directory to begin at step 0"
             )
         # All that are left are doubted. The job begins anew only if it never had another one.
         if self._seen and not self._seen[oldest := min(self._seen)].is_first:
@@ -157,11 +157,11 @@ class _Choice:
         later = {step: standing for step, standing in self._seen.items() if step > chosen}
         for step, standing in later.items():
             why = _DOUBTED if standing.is_doubted else describe_nonfinite(standing.nonfinite or ())
-            log.warning("%s is passed over: %s", self._url(step), why)
+            log.warning("%s is skipped: %s", self._url(step), why)
         if later:
-            log.warning("to go on from the newest all the same: %s", self._command(max(later)))
+            log.warning("to resume from the newest all the same: %s", self._command(max(later)))
         if nonfinite := self._seen.get(chosen, Standing()).nonfinite:
-            text = "%s in %s, and the job goes on from it all the same"
+            text = "%s in %s, and the job resumes from it all the same"
             log.warning(text, describe_nonfinite(nonfinite), self._url(chosen))
 
     def _standings(self) -> Iterator[tuple[int, Standing]]:
@@ -197,7 +197,7 @@ def _candidates(
     if expected_step is not None and (newest is None or newest < expected_step):
         raise RecoveryFailed(
             f"the job was to begin at step {expected_step}, but {storage.url} has no checkpoint of "
-            "that step. All replica groups must see the same folder. Restart this group"
+            "that step. All replica groups must see the same directory. Restart this group"
         )
     if newest is not None:
         yield newest
@@ -227,8 +227,8 @@ def warn_of_later_checkpoints(storage: Storage, step: int) -> None:
         newest = _first_complete(storage, dict.fromkeys(steps, subfolder))
         if newest is not None and newest > step:
             log.warning(
-                "%s has a checkpoint of step %d, from a job that shared this folder with another. "
-                "To go on with that job, give the Checkpointer that subfolder",
+                "%s has a checkpoint of step %d, from a job that shared this directory with "
+                "another. To resume that job, give the Checkpointer that subdirectory",
                 storage.url_of(subfolder),
                 newest,
             )

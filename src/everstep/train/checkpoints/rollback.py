@@ -92,7 +92,7 @@ class CheckpointFolder:
             raise ConfigError(
                 f"{chosen.url} has no es.DistributedSampler or es.ShardedLoader, and Everstep "
                 "cannot skip the data of a loader of the script's own. Leave out --skip-steps, and "
-                "let the script pass over those batches"
+                "let the script skip those batches"
             )
         storage.delete(f"{chosen.folder}/{files.LEFT_OUT}")
         rollback = Rollback(files.VERSION, chosen.index_digest, skip_steps)
@@ -132,9 +132,7 @@ class CheckpointFolder:
         complete = (it for it in nearest_first if Checkpoint.at(self._storage, "", it).is_complete)
         shown = sorted(itertools.islice(complete, _STEPS_SHOWN_MAX))
         if not shown:
-            return (
-                "It has no other either: --folder takes the folder that es.Checkpointer was given"
-            )
+            return "It has no other either: --folder takes the directory that es.Checkpointer was given"
         return f"The nearest are of the steps {', '.join(map(str, shown))}"
 
     def _set_aside_after(self, step: int, say: Callable[[str], None]) -> None:
@@ -147,7 +145,7 @@ class CheckpointFolder:
             if checkpoint.was_completed:
                 new_folder = files.step_folder(aside, later)
                 self._move(checkpoint, new_folder)
-                say(f"step {later} is set aside, in {storage.url_of(new_folder)}")
+                say(f"step {later} is moved to {storage.url_of(new_folder)}")
             elif files.intents_among(checkpoint.size_by_file):
                 # A save that is about to end may not notice the new owner any more.
                 for history in claimants_among(names)[:-1]:

@@ -170,8 +170,9 @@ class Storage:
             if len(sizes) > S3_ENTRIES_MAX:
                 raise ConfigError(
                     f"{self.url_of(folder)} has more than {S3_ENTRIES_MAX:,} entries, which is the "
-                    "limit for a folder of checkpoints on S3. Give the Checkpointer a folder of "
-                    f"its own, such as {self.url_of('checkpoints')}, and a smaller `keep`"
+                    "limit for a directory of checkpoints on S3. Give the Checkpointer a "
+                    f"directory of its own, such as {self.url_of('checkpoints')}, and a smaller "
+                    "`keep`"
                 )
             if not page.get("IsTruncated"):
                 break

@@ -266,8 +266,8 @@ def decode(data: bytes, url: str) -> Manifest:
         )
     if version < VERSION:
         raise ConfigError(
-            f"{url} has a tree of version {version}, which no release of Everstep has written. Go "
-            "on with the version that saved it, or use another folder for checkpoints"
+            f"{url} has a tree of version {version}, which no release of Everstep has written. "
+            "Resume with the version that saved it, or use another directory for checkpoints"
         )
     # `manifests.decode` accepts only `manifests.VERSION`, which is not related to a tree's version.
     # The tree's version has been checked above, so it is replaced before decoding.
@@ -285,7 +285,7 @@ def check_same_script(manifest: Manifest, script_state: Mapping[str, object], ur
     ):
         raise ConfigError(
             f"{url} was saved by another script, or before this one was changed: {detail}. Start "
-            "the script as it was then, or use another folder for checkpoints"
+            "the script as it was then, or use another directory for checkpoints"
         )
 
 

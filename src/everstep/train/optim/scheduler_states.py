@@ -36,13 +36,13 @@ FURTHER = "further_schedulers"
 _STEP_COUNTERS = ("last_epoch", "_step_count")
 
 _GOES_ON = (
-    "the script's %s goes on at count %d, as in the job's state. If it should begin a new cycle, "
+    "the script's %s continues at count %d, as in the job's state. If it should begin a new cycle, "
     "end each cycle with `del scheduler`"
 )
 _NEXT_CYCLE = "the script's %s begins a new cycle, since the job's ran as long as the one before it"
 _BEGINS_ANEW = (
     "the schedule of the script's %s begins at count 0, since the job's state has no such "
-    "scheduler with the same settings. If it should go on, and the script does not see to that, "
+    "scheduler with the same settings. If it should continue, and the script does not see to that, "
     "step it to the job's count once (`everstep help schedulers`)"
 )
 _NOT_MADE = (

@@ -145,5 +145,5 @@ def test_a_failure_while_no_lighthouse_led_is_told_by_the_next_as_the_agent_saw_
         print(stage.run(line))
     (incident,) = stage.chronicle.incidents
     group = stage.chronicle.groups["c"]
-    assert incident.sentence.startswith("group c failed: SIGKILL; others go on")
+    assert incident.sentence.startswith("group c failed: SIGKILL; others continue")
     assert (group.failure, group.restarts) == ("SIGKILL", 1)

@@ -53,7 +53,7 @@ def test_one_that_all_others_wait_for_is_asked_at_its_limit_and_judged_by_its_an
     progress.beat(A, computing(10.51), 13.51)
     stuck = progress.verdict(A, 13.51)
     assert stuck is not None
-    assert stuck.detail.startswith("no progress for 10.5 s (limit 10.0 s) while others wait")
+    assert stuck.detail.startswith("no progress for 10.5 s (timeout 10.0 s) while others wait")
 
 
 def test_what_all_do_for_long_convicts_nobody_when_the_first_is_done() -> None:

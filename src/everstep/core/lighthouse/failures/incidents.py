@@ -219,9 +219,9 @@ class Incidents:
 
 def _without_survivors(failed: WorkersFailed, knows_checkpoint: bool) -> str:
     """Say what becomes of the training when the last group that had its state has died."""
-    who = "the job" if failed.is_restarted else "a new start"
+    who = "the job" if failed.is_restarted else "the next attempt"
     if knows_checkpoint:
-        return f"no other group is left, so {who} goes on from the newest checkpoint"
+        return f"no other group is left, so {who} resumes from the newest checkpoint"
     # The group may have saved after its last heartbeat, or without Everstep.
     return (
         f"no other group is left and no checkpoint is known, so {who} begins again at step 0 "

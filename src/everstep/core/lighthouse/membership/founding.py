@@ -27,7 +27,7 @@ JOB_FINISHED = Refused(
     "For a new run, start it again",
 )
 GIVEN_UP = (
-    "the operator gave up the state that this group holds: start it again, from its checkpoint"
+    "the operator discarded the state that this group holds: start it again, from its checkpoint"
 )
 # A Cause says why a member is suspected of having failed. These four point to a dead process,
 # rather than a silent, slow or faulty one. PROCESS_EXITED and LEFT count as proof of the death. The

@@ -175,7 +175,7 @@ class Proposer:
             state.evict(member)
             state.holders.note_gone(member.replica_id)
             refusal = Refused(
-                RefusalCode.DRAINED, "the others went on without it, as requested", member
+                RefusalCode.DRAINED, "the others continued without it, as requested", member
             )
             announcements += self._roster.send(refusal, [member])
         # Persist first: the journal must list joiners as members before they get the state.

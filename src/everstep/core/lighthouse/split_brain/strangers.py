@@ -219,7 +219,7 @@ class Strangers:
             # End the process. If it were evicted, it would found a new history itself, with the
             # stale weights that it has in memory.
             return Refused(RefusalCode.JOB_ENDED, "the job ended while this group was away"), []
-        detail = f"the job has gone on without the state of {member}; it recovers and joins again"
+        detail = f"the job has continued without the state of {member}; it recovers and joins again"
         out: list[Effect] = [of_member(EventKind.MEMBER_EVICTED, member, evidence=detail)]
         incarnation = state.new_incarnation(out)  # may append a Persist to `out`
         return Refused(RefusalCode.EVICTED, detail, member, incarnation), out

@@ -33,7 +33,7 @@ def branch_to_adopt(state: JobState, now: float) -> tuple[Branch | None, str]:
     branch = newest_branches(strangers)[0]
     quorum = quorum_of(state, branch)
     members_unheard = (
-        f"the lighthouse goes on from quorum {branch.newest} "
+        f"the lighthouse continues from quorum {branch.newest} "
         "once it has heard from all of that quorum's members"
     )
     if quorum is None:

@@ -152,14 +152,14 @@ def how_to_give_up(config: JobConfig, group: str) -> str:
     return (
         "Bring its process back if it may still be alive: restarting the group discards the state "
         "that it holds. If it is gone for good, "
-        f"`{_command(config, 'drain', group)}` gives it up. {how_to_begin_anew(config)}"
+        f"`{_command(config, 'drain', group)}` stops the wait for it. {how_to_begin_anew(config)}"
     )
 
 
 def how_to_begin_anew(config: JobConfig) -> str:
     return (
-        f"`{_command(config, 'new-history')}` gives up all that the groups have in memory, and the "
-        "job goes on from its newest checkpoint, or from step 0 without one"
+        f"`{_command(config, 'new-history')}` discards all that the groups have in memory, and the "
+        "job resumes from its newest checkpoint, or from step 0 without one"
     )
 
 

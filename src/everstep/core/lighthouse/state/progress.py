@@ -207,7 +207,7 @@ class ProgressJudge:
         stood_s = laggard.beat.activity_s
         place = f"{laggard.beat.place[:DETAIL_CHARS_MAX]}: " if laggard.beat.place else ""
         detail = (
-            f"{place}no progress for {stood_s:.1f} s (limit {limit:.1f} s) while others wait; "
+            f"{place}no progress for {stood_s:.1f} s (timeout {limit:.1f} s) while others wait; "
             f"{REMEDY}, or raise --stuck-timeout"
         )
         reprieve_s = kill_limit_s(limit, self._kill_timeout_s) - limit
@@ -251,7 +251,7 @@ class ProgressJudge:
             return None
         self._times_left_out[member.replica_id] = times + 1
         detail = (
-            f"the others have waited {waited_s:.1f} s for its first steps, and go on without it "
+            f"the others have waited {waited_s:.1f} s for its first steps, and continue without it "
             "until it is done"
         )
         return Stuck(member, detail, Cause.WARMING_UP)

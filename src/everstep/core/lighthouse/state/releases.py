@@ -19,7 +19,7 @@ from everstep.core.types import Log, MemberId, RefusalCode
 OUTLIVED = Refused(
     RefusalCode.JOB_ENDED,
     "this group was kept out because the job's workers ran another release, and they are gone now: "
-    "start it again, so that it goes on from their newest checkpoint",
+    "start it again, so that it resumes from their newest checkpoint",
 )
 
 
