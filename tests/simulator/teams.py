@@ -204,6 +204,8 @@ class Script:
         self._rng = random.Random(f"script {seed}")
         # which take turns, a step each: together they are an iteration
         self.optimizers = optimizers
+        # If set, those turns are an epoch's steps, and the last is the empty attempt at a top.
+        self.has_epochs = False
         self._faults = faults
         # by the norm over all ranks of its group, before the vote
         self.clips = self._rng.random() < 0.5

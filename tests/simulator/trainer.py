@@ -303,13 +303,18 @@ class Trainer(Party):
             stage = self._catch_up.stage()
             if self._world.trouble is Trouble.SCRIPT_OBJECTS:
                 objection = "its own loss"
+        script = self._world.script
+        is_last_turn = self._turn + 1 == script.optimizers
+        if script.has_epochs and is_last_turn:
+            objection = "the top of an epoch"
         return Ballot(
             objection=objection,
             reduced_in=first.quorum_id,
             contributors=len(first.batches),
             samples=samples,
             shares=samples,
-            ends_iteration=self._turn + 1 == self._world.script.optimizers,
+            ends_iteration=is_last_turn or script.has_epochs,
+            holds_joiners=script.has_epochs and not is_last_turn,
             stage=stage,
         )
 
@@ -428,6 +433,8 @@ class Trainer(Party):
         if not replica.is_learner:
             if self._computed_for == replica.attempt_id:
                 raise Violation(f"R7 {self.name} serves its state in the middle of a step")
+            if self._world.script.has_epochs and self._turn:
+                raise Violation(f"T4d {self.name} serves its state in the middle of an epoch")
             self.offer = Offer(quorum.id, self.memory)
             self._world.checkers.served(self.name, plan.lineage, self.weights)
             self._world.faults.reached("Served", self)

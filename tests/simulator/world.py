@@ -259,7 +259,7 @@ class World:
         is_well = self.lighthouse.config.min_replicas == 1 and (
             self.ranks == 1 or not self.script.divides
         )
-        if is_well and "veto" not in self.faults.done:
+        if is_well and "veto" not in self.faults.done and not self.script.has_epochs:
             raise Violation(f"{who} lost the computed step {step + 1}")
 
     # ---- the schedule

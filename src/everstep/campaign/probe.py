@@ -36,6 +36,7 @@ import xxhash
 from everstep.campaign.judge import snapshots
 from everstep.campaign.judge.records import Abort, Batch, Step, WorkerRecord, line_of
 from everstep.campaign.suspects import Suspects
+from everstep.settings.worker_environment import place_in_group
 
 if TYPE_CHECKING:
     import torch
@@ -208,6 +209,7 @@ class Probe:
             return
         self._digest_after = _digest(parameters)
         is_sharded = any(hasattr(it, "to_local") for it in parameters)
+        group_rank, group_size = place_in_group()
         step = Step(
             at=time.monotonic(),
             node=self._node,
@@ -218,10 +220,9 @@ class Probe:
             loss=None if self._loss is None else float(self._loss),
             samples=self._samples,
             counts=self._vote.counts,
-            # WORLD_SIZE is the number of workers in one group.
-            contributors=self._vote.groups * int(os.environ.get("WORLD_SIZE", "1")),
+            contributors=self._vote.groups * group_size,
             number=self._vote.number,
-            part=int(os.environ.get("RANK", "0")) if is_sharded else 0,
+            part=group_rank if is_sharded else 0,
             skipped=self._suspects.skipped,
             has_set_aside=self._suspects.has_set_aside,
             is_ruined=self._suspects.has_spoilt and not _are_finite(parameters),

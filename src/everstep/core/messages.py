@@ -268,6 +268,10 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     pause: Pause | None = None
     # This process has resumed from a checkpoint that `everstep rollback` has chosen.
     is_rolled_back: bool = False
+    # The script's own timeout: it may keep the others waiting for this long. 0 says nothing.
+    patience_s: Seconds = 0.0
+    # The script lets joiners in only at places that it names, which may be hours apart.
+    may_hold_joiners: bool = False
 
 
 class Drain(msgspec.Struct, frozen=True, tag="drain"):

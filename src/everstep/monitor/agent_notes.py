@@ -12,6 +12,8 @@ import zlib
 from everstep.settings.worker_environment import agent_folder, show_once_scope, steps_path
 
 _WANTS_GROUPS = "wants-groups"
+_WANTS_JOB_RANKS = "wants-job-ranks"
+_WAITS_PREFIX = "waits-"
 _LAST_LINE = "last-line"
 _UNSAVED = "unsaved"
 _SAVED = "saved"
@@ -28,6 +30,16 @@ def ask_for_groups() -> bool:
     By default the agent starts them as one torch.distributed world (engine/ranks/regrouping.py).
     """
     return _write(_WANTS_GROUPS, "")
+
+
+def ask_for_job_ranks() -> bool:
+    """Ask for job ranks at all later starts, and say that this worker waits for the next one.
+
+    Return False if that fails.
+    """
+    # The name of its steps file identifies the worker.
+    own_note = _WAITS_PREFIX + os.path.basename(steps_path())
+    return _write(_WANTS_JOB_RANKS, "") and _write(own_note, "")
 
 
 def leave_last_line(text: str) -> bool:
@@ -111,6 +123,17 @@ def _write(name: str, text: str) -> bool:
 def wants_groups(folder: os.PathLike[str]) -> bool:
     """Return whether a worker has asked to be started again in a replica group."""
     return os.path.exists(os.path.join(folder, _WANTS_GROUPS))
+
+
+def wants_job_ranks(folder: os.PathLike[str]) -> bool:
+    """Return whether any worker has asked for a RANK and a WORLD_SIZE that cover the whole job."""
+    return os.path.exists(os.path.join(folder, _WANTS_JOB_RANKS))
+
+
+def waits_for_job_ranks(steps_file: os.PathLike[str]) -> bool:
+    """Return whether the worker with this steps file has asked for them."""
+    folder, name = os.path.split(steps_file)
+    return os.path.exists(os.path.join(folder, _WAITS_PREFIX + name))
 
 
 def last_line(folder: os.PathLike[str]) -> str:

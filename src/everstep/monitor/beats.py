@@ -223,6 +223,10 @@ class Beats:
         """The agent's `--ft-safety-factor` (page.py), or None if there is no agent."""
         return self.words[page.W_SAFETY_FACTOR] / page.FACTOR_UNIT or None
 
+    def note_patience(self, seconds: float) -> None:
+        """Tell the agent that no limit that it learns for this process may be shorter."""
+        self.words[page.W_PATIENCE_MS] = int(seconds * 1e3)
+
     def turn_monitoring_off(self) -> None:
         """Tell the agent to stop watching this process."""
         self.words[page.W_FLAGS] = page.FLAG_MONITORING_OFF

@@ -62,6 +62,8 @@ W_SAVE = 16
 W_SAVING_UNTIL = 17
 # The agent sets this word before it sends the signal that asks the worker to end.
 W_SIGNALLED = 18
+# The script's own timeout in milliseconds, or 0. No learned limit of this worker is shorter.
+W_PATIENCE_MS = 19
 # These words hold a pthread_mutex_t, which has 40 or 48 bytes (life_mutex.py).
 W_LIFE_MUTEX = 24
 LIFE_MUTEX_WORDS = 8

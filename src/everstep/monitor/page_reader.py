@@ -124,6 +124,7 @@ class PageReader:
             observed=_observed(intervals),
             state=state,
             cpu_s=cpu_s,
+            patience_s=words[page.W_PATIENCE_MS] / 1e3,
             is_monitoring_off=bool(words[page.W_FLAGS] & page.FLAG_MONITORING_OFF),
         )
 

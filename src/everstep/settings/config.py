@@ -33,7 +33,7 @@ from everstep.settings.nccl_variables import NCCL_VARIABLES, missing_nccl_defaul
 from everstep.settings.networks import NETWORK_VARIABLES
 from everstep.settings.receiver import Receiver, receiver
 from everstep.settings.tokens import check_token, read_token_file, token_in
-from everstep.settings.worker_environment import Grouping, grouping
+from everstep.settings.worker_environment import Grouping, grouping, names_of_place_in_group
 
 REPLICA_GROUPS_MAX = 100_000
 GROUP_RANKS_MAX = 10_000
@@ -355,10 +355,11 @@ def own_group(
             f"group_rank={rank} and group_size={size} belong together: give both, or neither"
         )
     if rank is None or size is None:
-        if not (env.get("RANK") and env.get("WORLD_SIZE")):
+        rank_name, size_name = names_of_place_in_group(env)
+        if not (env.get(rank_name) and env.get(size_name)):
             return GroupSettings()
-        rank = count_in(env, "RANK")
-        size = count_in(env, "WORLD_SIZE")
+        rank = count_in(env, rank_name)
+        size = count_in(env, size_name)
     store = None
     has_agent_store = env.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     if has_agent_store and env.get("MASTER_ADDR") and env.get("MASTER_PORT"):

@@ -3,6 +3,9 @@
 The agent (`everstep run`) sets them. config.py reads all other variables. This module imports next
 to nothing.
 
+RANK and WORLD_SIZE usually cover one replica group. For `es.init_process_group` they are *job
+ranks*, which cover the whole job, and two variables of our own hold the place within the group.
+
 This module also changes RANK and WORLD_SIZE for an `es.restartable` function, whose rank may differ
 from one call to the next.
 """
@@ -12,8 +15,16 @@ import enum
 import os
 from collections.abc import Iterator, Mapping
 
+# These two are set only together with job ranks.
+RANK_IN_GROUP = "EVERSTEP_RANK_IN_GROUP"
+GROUP_SIZE = "EVERSTEP_GROUP_SIZE"
+# The agent sets this if it would start the worker again with job ranks, when it is asked to.
+OFFERS_JOB_RANKS = "EVERSTEP_OFFERS_JOB_RANKS"
+# The names of torchrun's ranks, each with that of its size. Its "group" is a node.
+_SIZE_OF = {"RANK": "WORLD_SIZE", "GROUP_RANK": "GROUP_WORLD_SIZE", "ROLE_RANK": "ROLE_WORLD_SIZE"}
+
 # These variables tell a process its place among the ranks.
-_RANK_VARIABLES = ("RANK", "WORLD_SIZE")
+_RANK_VARIABLES = (*_SIZE_OF, *_SIZE_OF.values(), RANK_IN_GROUP, GROUP_SIZE, OFFERS_JOB_RANKS)
 
 # These variables, and all with the prefixes below, tie a worker to its job (see `without_job`).
 _JOB_VARIABLES = (
@@ -57,8 +68,62 @@ def agent_folder() -> str:
 def group_and_rank() -> tuple[str, int]:
     """Return the replica group that an agent has started this worker for, or "", and its rank."""
     group = os.environ.get("REPLICA_GROUP_ID", "") if agent_folder() else ""
-    rank = os.environ.get("RANK", "")
-    return group, int(rank) if rank.isdecimal() else 0
+    rank, _ = place_in_group()
+    return group, rank
+
+
+def names_of_place_in_group(environ: Mapping[str, str]) -> tuple[str, str]:
+    """Return the names of the variables with the rank within the replica group, and its size."""
+    return (RANK_IN_GROUP, GROUP_SIZE) if environ.get(GROUP_SIZE) else ("RANK", "WORLD_SIZE")
+
+
+def place_in_group() -> tuple[int, int]:
+    """Return this worker's rank within its replica group, and the group's size."""
+    rank_name, size_name = names_of_place_in_group(os.environ)
+    return _number(os.environ, rank_name), _number(os.environ, size_name) or 1
+
+
+def _number(environ: Mapping[str, str], name: str) -> int:
+    text = environ.get(name, "")
+    return int(text) if text.isdecimal() else 0
+
+
+def are_job_ranks_offered() -> bool:
+    return bool(os.environ.get(OFFERS_JOB_RANKS))
+
+
+def job_rank_variables(
+    environ: Mapping[str, str], rank: int, world_size: int, group_rank: int, group_size: int
+) -> dict[str, str]:
+    """Return the variables that give a worker with this environment its job ranks."""
+    numbers = {RANK_IN_GROUP: group_rank, GROUP_SIZE: group_size}
+    # This is 1, unless the environment has job ranks already.
+    groups_covered = max(1, _number(environ, "WORLD_SIZE") // group_size)
+    for rank_name, size_name in _SIZE_OF.items():
+        if per_group := _number(environ, size_name) // groups_covered:
+            within_group = _number(environ, rank_name) % per_group
+            numbers[rank_name] = rank // group_size * per_group + within_group
+            numbers[size_name] = world_size // group_size * per_group
+    numbers |= {"RANK": rank, "WORLD_SIZE": world_size}
+    return {name: str(number) for name, number in numbers.items()}
+
+
+def show_job_ranks(rank: int, world_size: int, group_rank: int, group_size: int) -> None:
+    """Set the job ranks in this process. Warn if the script may have read other values before."""
+    before = (_number(os.environ, "RANK"), _number(os.environ, "WORLD_SIZE") or 1)
+    os.environ.update(job_rank_variables(os.environ, rank, world_size, group_rank, group_size))
+    if before != (rank, world_size) and group_rank == 0:
+        # This is imported late, since it would slow down the start of every worker.
+        import logging
+
+        logging.getLogger("everstep").warning(
+            "RANK and WORLD_SIZE were %d and %d when this process began, and are %d and %d from "
+            "now on. Call es.init_process_group() before anything reads them, or let `everstep "
+            "run` number the groups, as with --replica-groups auto",
+            *before,
+            rank,
+            world_size,
+        )
 
 
 def show_once_scope() -> str:
@@ -93,8 +158,7 @@ def grouping() -> Grouping:
 
 def local_rank() -> int:
     """Return LOCAL_RANK, which is also the index of this worker's GPU, or 0 if it is not set."""
-    text = os.environ.get("LOCAL_RANK", "")
-    return int(text) if text.isdecimal() else 0
+    return _number(os.environ, "LOCAL_RANK")
 
 
 def has_lighthouse() -> bool:
@@ -130,6 +194,9 @@ def master_address() -> str:
 
 def set_rank(rank: int, world_size: int) -> None:
     """Set RANK and WORLD_SIZE in this process, as a launcher would."""
+    # These ranks are within the group, and the agent cannot know them at a start.
+    for name in (RANK_IN_GROUP, GROUP_SIZE, OFFERS_JOB_RANKS):
+        os.environ.pop(name, None)
     os.environ["RANK"] = str(rank)
     os.environ["WORLD_SIZE"] = str(world_size)
 

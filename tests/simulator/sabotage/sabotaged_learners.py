@@ -43,10 +43,8 @@ class CountsLearners(Replica):
 
 
 class _TakesEveryMemberForFull(Proposals):
-    def choose(
-        self, quorum: Quorum, learners: dict[int, CatchUpStage], *, ends_iteration: bool
-    ) -> QuorumId:
-        return super().choose(quorum, {}, ends_iteration=ends_iteration)
+    def choose(self, quorum: Quorum, learners: dict[int, CatchUpStage], ballot: Ballot) -> QuorumId:
+        return super().choose(quorum, {}, ballot)
 
 
 class LeavesOnlyLearners(Replica):

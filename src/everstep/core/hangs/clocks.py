@@ -103,6 +103,12 @@ def running_clocks(
         if limit_s is not None:
             clocks.append(Clock(mechanism, since, limit_s, section))
 
+    def limit_of(key: str, is_hard_to_predict: bool = False) -> float | None:
+        limit_s = limits.limit(key, is_hard_to_predict)
+        if limit_s is not None and limits.is_left_to_learning(key):
+            return max(limit_s, view.patience_s)
+        return limit_s
+
     if view.state == STATE_STOPPED:
         add(Mechanism.STOPPED, state_since, policy.stopped_s)
     if view.state == STATE_UNINTERRUPTIBLE:
@@ -118,7 +124,7 @@ def running_clocks(
     if not view.has_shown_life:
         add(Mechanism.INITIAL, spawned_at, policy.initial_s)
     if (heartbeat_since := _heartbeat_since(view, limits)) is not None:
-        add(Mechanism.HEARTBEAT, heartbeat_since, limits.limit(HEARTBEAT))
+        add(Mechanism.HEARTBEAT, heartbeat_since, limit_of(HEARTBEAT))
     for section in view.sections:
         # This is the row that stands for all sections that have found no room in the page.
         if section.has_own_timeout:
@@ -126,10 +132,10 @@ def running_clocks(
         # A *cold* section is still warming up: the process has opened it only a few times. Mixed
         # and cold sections get a higher minimum for a learned limit.
         is_hard_to_predict = section.is_mixed or section.is_cold
-        limit_s = limits.limit(section.name, is_hard_to_predict=is_hard_to_predict)
+        limit_s = limit_of(section.name, is_hard_to_predict=is_hard_to_predict)
         add(Mechanism.SECTION, section.since, limit_s, section.name)
     if view.outside_since is not None:
-        add(Mechanism.OUTSIDE, view.outside_since, limits.limit(OUTSIDE))
+        add(Mechanism.OUTSIDE, view.outside_since, limit_of(OUTSIDE))
     return clocks
 
 

@@ -58,6 +58,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     cpu_s: float = 0.0
     # The script has turned the monitoring of this rank off.
     is_monitoring_off: bool = False
+    # The script's own timeout, or 0. No learned limit of this rank is shorter.
+    patience_s: float = 0.0
 
     @property
     def waits_since(self) -> float | None:

@@ -366,6 +366,7 @@ class LighthouseMachine:
         # computes, or while it is away.
         was_not_ready = peer.is_away or is_busy_in_script(peer.heartbeat)
         has_become_ready = was_not_ready and not (beat.is_away or is_busy_in_script(beat))
+        begins_to_hold = beat.may_hold_joiners and not peer.heartbeat.may_hold_joiners
         peer.heartbeat = beat
         peer.is_away = beat.is_away
         self._books.heard(peer.member.replica_id, peer.hello.nonce, beat.spent, now)
@@ -373,7 +374,8 @@ class LighthouseMachine:
         # that state afterwards, the lighthouse learns of it only from a heartbeat.
         if beat.step > 0 and not beat.is_partial:
             peer.holds_state = True
-        if has_become_ready and peer.member in self._joiners:
+        is_leaver_held = begins_to_hold and peer.member in state.leaving
+        if is_leaver_held or (has_become_ready and peer.member in self._joiners):
             out += self._proposer.propose(now)
         # The step of a member that is recovering says nothing about the job's pace.
         shows_pace = beat.activity is not Activity.RECOVERING and not beat.is_partial

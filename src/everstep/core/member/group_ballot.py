@@ -26,6 +26,7 @@ def group_ballot(by_rank: Mapping[int, Ballot]) -> Ballot:
         stage=min(ballot.stage for ballot in ballots),
         # This tells whether a joiner wants to read the state of any rank.
         is_asked=any(ballot.is_asked for ballot in ballots),
+        holds_joiners=any(ballot.holds_joiners for ballot in ballots),
     )
 
 

@@ -114,6 +114,8 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=
     stage: CatchUpStage = CatchUpStage.FULL
     # A group that has not joined yet wants to read this rank's state.
     is_asked: bool = False
+    # The script names the places where others may join, and none follows this step (T4d).
+    holds_joiners: bool = False
 
 
 class VoteCast(msgspec.Struct, frozen=True):

@@ -7,6 +7,7 @@ name the same proposal, they adopt it. The member's state machine (replica.py) i
 import dataclasses
 
 from everstep.core.member.learners import CatchUpStage
+from everstep.core.member.moves import Ballot
 from everstep.core.member.replica_events import VoteEnded
 from everstep.core.types import LocalProtocolError, Quorum, QuorumId
 
@@ -22,6 +23,8 @@ class Proposals:
     # For how many steps the member has put off a proposal with joiners, because its script was in
     # the middle of an iteration (T4b).
     joiners_waited_steps: int = 0
+    # Whether any ballot has held joiners, so that they may have to wait for hours (T4d).
+    may_hold_joiners: bool = False
 
     def __bool__(self) -> bool:
         return bool(self._by_id)
@@ -46,28 +49,32 @@ class Proposals:
     def have_joiners_waited_too_long(self) -> bool:
         return self.joiners_waited_steps >= JOINER_WAIT_STEPS_MAX
 
-    def choose(
-        self, quorum: Quorum, learners: dict[int, CatchUpStage], *, ends_iteration: bool
-    ) -> QuorumId:
+    def choose(self, quorum: Quorum, learners: dict[int, CatchUpStage], ballot: Ballot) -> QuorumId:
         """Return the quorum to vote for: the newest proposal, or else the current quorum.
 
         `quorum` is the current one, and `learners` has the quorum ranks of its learners.
 
-        The member puts a proposal off, by voting for the current quorum, in two cases:
+        The member puts a proposal off, by voting for the current quorum, in three cases:
 
         - The proposal keeps only learners, so nobody would hold the state. The proposal
           waits until one of them has become a full member (P4).
         - The proposal has joiners, and the script is in the middle of an iteration, such as between
           the two optimizers of a GAN. A joiner's script starts at the top of its loop, so the
           proposal waits for the iteration's end, or for JOINER_WAIT_STEPS_MAX steps (T4b).
+        - The proposal has joiners, and the ballot holds them, as in the middle of an epoch of
+          `manager.epochs()`. This wait has no limit (T4d).
         """
+        if ballot.holds_joiners:
+            self.may_hold_joiners = True
         newest = max((quorum.id, *self._by_id))
         if newest == quorum.id:
             return newest
         proposal = self._by_id[newest]
         if learners and not _keeps_a_full_member(proposal, full_members=quorum.without(learners)):
             return quorum.id
-        if ends_iteration or self.have_joiners_waited_too_long:
+        if ballot.holds_joiners:
+            return quorum.id if has_joiners(proposal, quorum) else newest
+        if ballot.ends_iteration or self.have_joiners_waited_too_long:
             return newest
         if not has_joiners(proposal, quorum):
             return newest

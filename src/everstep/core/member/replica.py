@@ -657,9 +657,7 @@ class Replica(ReplicaState):
         self.tag = LineageEntry(
             self.step + 1, self.attempt, ballot.reduced_in, ballot.contributors, ballot.samples
         )
-        self.voted_for = self._proposals.choose(
-            self.quorum, self.learners, ends_iteration=ballot.ends_iteration
-        )
+        self.voted_for = self._proposals.choose(self.quorum, self.learners, ballot)
         self._change_phase(Transition.VOTE_CAST)
         # The ballot says whether a group that has not joined yet wants to read this group's state.
         self.joining.is_state_requested = ballot.is_asked
@@ -884,6 +882,7 @@ class Replica(ReplicaState):
             or self.joining.is_away
             or self.departure.has_left
             or not self._link.is_up
+            or self.patience_s > 0
         ):
             return False
         # `pace_s` is how long the full members compute between two collectives, or 0 if unknown.

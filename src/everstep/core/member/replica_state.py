@@ -94,6 +94,8 @@ class ReplicaState:
         # Who fetches the state from whom. It follows from the members' claims in the barrier.
         self.plan: RecoveryPlan | None = None
         self.min_replicas = config.min_replicas
+        # How long the script says that it may keep the others waiting, or 0 if it has not (G3d).
+        self.patience_s = 0.0
         # The quorum's learners, by rank. Replace this dict, and never change it in place:
         # other objects, such as the result of `beginning()`, keep a reference to it.
         self.learners: dict[int, CatchUpStage] = {}
@@ -471,6 +473,8 @@ class ReplicaState:
             # past the job's end.
             may_overrun=self.departure.counts_by_itself and self.has_returned,
             is_partial=self.is_learner,
+            patience_s=self.patience_s,
+            may_hold_joiners=self._proposals.may_hold_joiners,
             is_away=self._must_not_be_proposed,
             stays_out_for=self.joining.setbacks.stays_out_for,
             lends_at=self.joining.serves_at if self.joining.has_allowed_late else (),

@@ -68,6 +68,7 @@ from everstep.core.pause import Pause
 from everstep.core.recovery import RecoveryPlan, RecoveryReport
 from everstep.core.types import (
     DETAIL_CHARS_MAX,
+    SECONDS_MAX,
     Lineage,
     Log,
     MemberId,
@@ -103,6 +104,7 @@ from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.client import LinkClient
 from everstep.link.websocket.dial import LinkTarget
 from everstep.logs import JobLog, announce
+from everstep.monitor.beats import here
 from everstep.monitor.error_file import (
     forget_error,
     handled_error,
@@ -553,6 +555,13 @@ class MemberRuntime:
         """Tell the lighthouse whether this script's loop may run past the job's end."""
         with self.changed:
             self.replica.departure.counts_by_itself = may_overrun
+
+    def note_patience(self, seconds: float) -> None:
+        """Make the script's own timeout the least limit that the lighthouse and the agent learn."""
+        seconds = min(seconds, SECONDS_MAX)
+        here.note_patience(seconds)
+        with self.changed:
+            self.replica.patience_s = seconds
 
     def log_if_back(self, step: int, contributors: Collection[MemberId]) -> None:
         """Log that this group is back, at its first committed contribution after rejoining."""

@@ -94,10 +94,19 @@ class Proposer:
             return {}
         joiners = self._members_to_add(current)
         staying = {m.id: m for m in current.members if m.id not in self._state.leaving}
+        has_leavers = len(staying) < len(current.members)
+        if joiners and staying and has_leavers and self._may_hold_joiners(current):
+            # The leavers cannot wait for as long as the joiners may have to, so they go first.
+            return staying
         # If all members want to leave, they all stay for as long as a successor may take over.
         if not staying and (joiners or self.handover.expects_successor(now)):
             staying = {m.id: m for m in current.members}
         return staying | joiners
+
+    def _may_hold_joiners(self, current: Quorum) -> bool:
+        """Return whether the members may put off a proposal with joiners without a limit (T4d)."""
+        peers = map(self._state.roster.of, current.member_ids)
+        return any(peer is not None and peer.heartbeat.may_hold_joiners for peer in peers)
 
     def _members_to_add(self, current: Quorum) -> dict[MemberId, Member]:
         """Return the joiners that can be proposed now."""

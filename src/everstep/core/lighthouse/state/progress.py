@@ -3,7 +3,7 @@
 Heartbeats say what a member's training thread is doing, and for how long. A member that is not
 waiting for the others is a *laggard*. Its *limit* is how long it may keep them waiting. The usual
 limit is learned: ten times the longest time that any member has lately computed between two
-collectives (core/hangs/learning.py).
+collectives (core/hangs/learning.py). It is at least the timeout that the script has given.
 
 Two times must both reach the limit: how long the laggard has stood still, and how long every
 waiting member has waited. When both seem to have reached it, the laggard is asked for a fresh
@@ -237,6 +237,9 @@ class ProgressJudge:
         laggard = self._laggards.get(member)
         if laggard is None or not self._learned.has_reports or len(self._laggards) > LAGGARDS_MAX:
             return None
+        # A script with a timeout of its own may have to wait a whole epoch to join again (G3d).
+        if laggard.beat.patience_s:
+            return None
         # A newcomer is left out only if newcomers alone cause the wait.
         if not all(map(_is_newcomer, self._laggards.values())):
             return None
@@ -262,7 +265,8 @@ class ProgressJudge:
         Usually that is the learned limit. A member that may be at work which takes longer than a
         step gets at least `initial_s`.
         """
-        usual = self._timeout_s or self._learned.seconds(FACTOR, self._floor_s)
+        floor_s = max(self._floor_s, beat.patience_s)
+        usual = self._timeout_s or self._learned.seconds(FACTOR, floor_s)
         # In its first steps, it may still be importing, compiling or loading its first batches.
         is_warming_up = beat.steps < STEPS_ENOUGH
         # In an evaluation, the limit applies to each forward pass.

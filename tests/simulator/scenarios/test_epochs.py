@@ -1,0 +1,213 @@
+"""A script lets groups in only at the top of an epoch (T4d), and has a timeout of its own (G3d)."""
+
+import dataclasses
+
+import msgspec
+import pytest
+
+from everstep.core.lighthouse.lighthouse import DrainGroup, LighthouseMachine
+from everstep.core.member.proposals import JOINER_WAIT_STEPS_MAX
+from everstep.core.member.replica import Replica
+from everstep.core.messages import Activity
+from tests.simulator.budgets import Climate, Faults
+from tests.simulator.checkers import Violation
+from tests.simulator.network import Delays
+from tests.simulator.process import Process
+from tests.simulator.world import World
+
+STEP_S = 15.0
+HOUR_IN_STEPS = 250
+TIMEOUT_S = 600.0
+CLIMATE = Climate(
+    name="epochs",
+    delays=Delays(compute=(STEP_S, STEP_S)),
+    heartbeat_timeout_s=20.0,
+    has_default_limits=True,
+)
+
+
+class Patient(Replica):
+    def __init__(self, config):
+        super().__init__(config)
+        self.patience_s = TIMEOUT_S
+
+
+class HoldsOnlyForAWhile(Patient):
+    """T4d dropped: an epoch counts as a long iteration."""
+
+    def cast_vote(self, ballot):
+        is_top = not ballot.holds_joiners
+        ballot = msgspec.structs.replace(ballot, holds_joiners=False, ends_iteration=is_top)
+        return super().cast_vote(ballot)
+
+
+class HidesThatItHolds(Patient):
+    """The lighthouse proposes leavers and joiners together, as one of release 0.3 does."""
+
+    def heartbeat(self, now):
+        return msgspec.structs.replace(super().heartbeat(now), may_hold_joiners=False)
+
+
+class Saves(Process):
+    """Its next computation takes `extra_s` longer, in no section."""
+
+    extra_s = 0.0
+
+    def wait_for(self, what, delay, then):
+        if what == ("compute",):
+            delay += self.extra_s
+            self.extra_s = 0.0
+        super().wait_for(what, delay, then)
+
+
+class Job:
+    """Three groups, which have made ten steps."""
+
+    def __init__(self, replica=Patient, *, epoch=HOUR_IN_STEPS, runs_along=False, **config):
+        def lighthouse(drawn, *args, **more):
+            given = dataclasses.replace(drawn, **{"min_replicas": 1, **config})
+            return LighthouseMachine(given, *args, **more)
+
+        world = self.world = World(
+            0,
+            groups=3,
+            steps=20,
+            faults=Faults(),
+            climate=CLIMATE,
+            optimizers=epoch + 1,
+            replica_type=replica,
+            process_type=Saves,
+            lighthouse_type=lighthouse,
+            runs_along=runs_along,
+        )
+        world.proactive_recovery = True
+        world.script.has_epochs = True
+        world.lighthouse.start()
+        for group in ("g0", "g1", "g2"):
+            world.start_process(group)
+        assert self.reaches(lambda: self["g0"].step == 10)
+
+    def __getitem__(self, group):
+        return self.world.processes[group].replica
+
+    def reaches(self, condition, within_s=5000.0):
+        return self.world._run_until(condition, self.world.now + within_s)
+
+    def replace_g2(self):
+        self.world.processes["g2"].kill()
+        self.world.restart("g2")
+        assert self.reaches(lambda: self["g0"].newest_proposal is not None)
+
+    def step_of_entry(self):
+        assert self.reaches(lambda: self["g2"].lineage is not None)
+        assert not any(process.replica.evictions for process in self.world.living())
+        return self["g2"].step
+
+    def is_left_out(self, group, *, slow_for_s):
+        self.world.processes[group].extra_s = slow_for_s
+        goal = max(self["g1"].step, 20) + 5
+        assert self.reaches(lambda: self["g1"].step >= goal)
+        return self[group].evictions > 0
+
+
+def random_schedule(seed):
+    world = World(
+        seed, groups=3, steps=12, optimizers=5, ranks=1 + seed % 2, runs_along=seed % 4 >= 2
+    )
+    world.script.has_epochs = True
+    return world.run()
+
+
+@pytest.mark.parametrize("seed", range(24))
+def test_through_any_failures_groups_get_the_state_at_a_top_and_nowhere_else(seed):
+    outcome = random_schedule(seed)
+    assert outcome.is_ok, str(outcome)
+
+
+def test_a_joiner_is_held_for_an_hour_and_enters_at_the_top():
+    job = Job()
+    job.replace_g2()
+    assert job.step_of_entry() == HOUR_IN_STEPS > 10 + JOINER_WAIT_STEPS_MAX
+
+
+def test_with_the_limit_of_iterations_it_would_enter_within_the_epoch():
+    job = Job(HoldsOnlyForAWhile)
+    job.replace_g2()
+    with pytest.raises(Violation, match="T4d"):
+        job.step_of_entry()
+
+
+def is_drain_prompt(job):
+    job.replace_g2()
+    job.world.lighthouse.ask(DrainGroup("g1"))
+    return job.reaches(lambda: job["g1"].departure.has_left, 2 * STEP_S)
+
+
+def test_a_drain_does_not_wait_with_a_held_joiner():
+    job = Job(epoch=20)
+    assert is_drain_prompt(job)
+    assert job.step_of_entry() == 20
+
+
+def test_in_one_proposal_with_the_joiner_it_would():
+    assert not is_drain_prompt(Job(HidesThatItHolds))
+
+
+def test_the_last_members_that_an_operator_drains_hand_over_at_the_top():
+    job = Job(epoch=40)
+    job.replace_g2()
+    for group in ("g0", "g1"):
+        job.world.lighthouse.ask(DrainGroup(group))
+    assert job.step_of_entry() == 40
+    assert job.reaches(lambda: job["g0"].departure.has_left and job["g1"].departure.has_left)
+
+
+def test_a_stop_ends_the_job_within_a_step_and_lets_no_held_joiner_in():
+    job = Job()
+    job.replace_g2()
+    for group in job.world.lighthouse.machine.members():
+        job.world.lighthouse.ask(DrainGroup(group, is_stop=True))
+    members = (job["g0"], job["g1"])
+    assert job.reaches(lambda: all(it.departure.has_left for it in members), 2 * STEP_S)
+    assert job["g2"].lineage is None
+    assert job["g0"].lineage == job["g1"].lineage
+
+
+def test_too_few_members_commit_nothing_up_to_the_top_and_go_on_with_the_joiner():
+    job = Job(min_replicas=3)
+    job.replace_g2()
+    assert job.step_of_entry() == 10
+    assert job.reaches(lambda: job["g2"].step == 12)
+
+
+@pytest.mark.parametrize(
+    ("replica", "config", "slow_for_s", "is_left_out"),
+    [
+        (Patient, {}, TIMEOUT_S - 30, False),
+        (Patient, {}, TIMEOUT_S + 30, True),
+        (Patient, {"stuck_timeout_s": 100.0}, 200.0, True),
+        (Replica, {}, TIMEOUT_S - 30, True),
+    ],
+)
+def test_a_member_has_its_scripts_timeout_unless_the_operator_gives_one(
+    replica, config, slow_for_s, is_left_out
+):
+    assert Job(replica, **config).is_left_out("g0", slow_for_s=slow_for_s) == is_left_out
+
+
+@pytest.mark.parametrize("runs_along", [False, True])
+@pytest.mark.parametrize(("replica", "is_left_out"), [(Patient, False), (Replica, True)])
+def test_a_slow_newcomer_with_a_timeout_is_not_left_out(replica, is_left_out, runs_along):
+    job = Job(replica, epoch=20, runs_along=runs_along)
+    job.replace_g2()
+    assert job.is_left_out("g2", slow_for_s=250.0) == is_left_out
+
+
+@pytest.mark.parametrize(("replica", "is_left_out"), [(Patient, False), (Replica, True)])
+def test_nor_is_it_left_out_for_a_leaver(replica, is_left_out):
+    job = Job(replica, epoch=20)
+    job.replace_g2()
+    job.world.processes["g2"].extra_s = 100.0
+    assert job.reaches(lambda: job["g2"].stopwatch.doing[0] is Activity.COMPUTING)
+    job.world.lighthouse.ask(DrainGroup("g0"))
+    assert job.is_left_out("g2", slow_for_s=0.0) == is_left_out
