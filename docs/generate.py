@@ -19,7 +19,7 @@ import everstep
 from everstep import cli, exit_codes
 from everstep.commands import declaration
 from everstep.commands.job_options import JOB_OPTIONS
-from everstep.core import messages, types
+from everstep.core import events, messages, types
 from everstep.core.lighthouse.failures import agents
 from everstep.core.lighthouse.failures.decision import resolve
 from everstep.core.lighthouse.state import roster, worker_book
@@ -236,6 +236,12 @@ def _exit_codes() -> Iterator[str]:
     yield from _table(("code", "`ExitCode`", "meaning"), [*rows, ("128+n", "", signals)])
 
 
+def _event_kinds() -> Iterator[str]:
+    no_longer_sent = ("GROUP_HELD", "GROUP_LEFT_OUT")
+    kinds = [kind for kind in _choices(events.EventKind) if kind[0] not in no_longer_sent]
+    yield from _table(("kind", "meaning"), [(f"`{value}`", comment) for _, value, comment in kinds])
+
+
 # ---- the protocol
 
 
@@ -404,6 +410,7 @@ BLOCKS: dict[str, Callable[[], Iterator[str]]] = {
     "torchrun_options": _torchrun_options,
     "ft_launcher_options": lambda: _options_of("ft_launcher"),
     "commands": _commands,
+    "event_kinds": _event_kinds,
     "loops": _loops,
     "phases": _phases,
     "transitions": _transitions,

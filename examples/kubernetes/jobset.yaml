@@ -14,7 +14,7 @@ spec:
           completions: 2 # --nnodes
           parallelism: 2
           backoffLimit: 1000 # a pod that fails is replaced; the other groups never notice
-          # With this policy the pod of a node that has lost its power waits for an operator: docs/kubernetes.md.
+          # With this policy the pod of a node that has lost its power waits for an operator: docs/reference/kubernetes.md.
           podFailurePolicy:
             rules:
               - action: Ignore

@@ -6,7 +6,7 @@
 #SBATCH --cpus-per-task=64
 #SBATCH --time=24:00:00
 #SBATCH --output=%x-%j.log
-# The job outlives its nodes. Two minutes before its time is over it saves, is queued again, and goes on with its log.
+# The job outlives its nodes. Two minutes before its time is over it saves, is requeued, and appends to its log.
 #SBATCH --no-kill
 #SBATCH --signal=TERM@120
 #SBATCH --requeue
@@ -25,10 +25,12 @@ unset EVERSTEP_LIGHTHOUSE
 
 [ $# -gt 0 ] || set -- examples/train.py --epochs 1000 --checkpoints "$folder/checkpoints"
 
-train() { # the script; on each node, with a replica group for each GPU
-  groups=${SLURM_GPUS_ON_NODE:-1} nodes=$SLURM_STEP_NUM_NODES
-  export NUM_REPLICA_GROUPS=$((groups * nodes))
-  exec everstep run --failover --replica-groups "$groups" --max-restarts 100 --term-timeout 110 --tee 3 --log-dir "$folder/$SLURMD_NODENAME" "$@"
+train() { # the script; each node is a replica group, with a worker for each GPU
+  nodes=$SLURM_STEP_NUM_NODES
+  # The job expects all nodes, but a bad one must not keep the majority from starting.
+  [ "$nodes" = 1 ] || export NUM_REPLICA_GROUPS=$nodes
+  exec everstep run --replica-groups auto --nnodes "$((nodes / 2 + 1)):$nodes" --nproc-per-node "${SLURM_GPUS_ON_NODE:-1}" \
+    --term-timeout 110 --tee 3 --log-dir "$folder/$SLURMD_NODENAME" "$@"
 }
 
 on_each_node() { # train, and again if `everstep run` is killed

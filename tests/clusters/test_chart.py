@@ -3,6 +3,7 @@
 import json
 import re
 import signal
+from pathlib import Path
 
 import pytest
 import yaml
@@ -10,6 +11,8 @@ import yaml
 from everstep.link.operate import ask, job_status
 from everstep.link.websocket.dial import LinkTarget
 from tests.clusters.kubernetes import EXAMPLES, Kubernetes
+from tests.clusters.typed_commands import type_commands
+from tests.manual import guide
 
 pytestmark = pytest.mark.extra
 
@@ -28,6 +31,32 @@ def helm(cluster: Kubernetes, verb: str, **values: object) -> str:
 def install(cluster: Kubernetes, **values: object) -> LinkTarget:
     helm(cluster, "install", **values)
     return cluster.target("demo-lighthouse", "demo-token", "demo")
+
+
+def test_the_guide_runs_as_it_is_written(cluster: Kubernetes, tmp_path: Path) -> None:
+    (tmp_path / "examples").symlink_to(EXAMPLES)
+
+    def run(command: str) -> str:
+        # The emulated kubelet serves neither `exec` nor `logs`, so these go straight to the pod.
+        match command.split():
+            case ["kubectl", "exec" | "logs" as verb, owner, *words]:
+                name = cluster.kubectl("get", owner, "--output=jsonpath={.metadata.name}")
+                pods = cluster.pods(name)
+                assert pods, f"{owner} has no pod yet"
+                if verb == "logs":
+                    return pods[-1].log
+                before = len(pods[-1].log)
+                assert pods[-1].execute(words[1:]).wait() == 0
+                return pods[-1].log[before:]
+        return cluster.plane.run("sh", "-c", f"cd {tmp_path} && {command}")
+
+    for step in guide.steps_of(EXAMPLES.parent / "docs/kubernetes.md"):
+        if step.verb == "file":
+            (tmp_path / step.argument).write_text(step.block)
+        else:
+            type_commands(step, run)
+    cluster.wait("all pods are gone", lambda: not cluster.listed_pods())
+    assert any("saved step" in pod.log for pod in cluster.pods("night"))
 
 
 def test_a_group_is_back_by_itself_after_a_kill_a_deletion_and_a_power_cut(
@@ -123,7 +152,7 @@ def test_an_excluded_node_is_tainted_and_its_group_moves_to_another(cluster: Kub
     assert list(job_status(job)["excluded_nodes"]) == ["n1"]
 
     (undo,) = re.findall(r"`(kubectl taint .*)`", "".join(pod.log for pod in cluster.pods("")))
-    manual = (EXAMPLES.parent / "docs/kubernetes.md").read_text()
+    manual = (EXAMPLES.parent / "docs/reference/kubernetes.md").read_text()
     (unset,) = re.findall(r"^kubectl patch node .*", manual, flags=re.MULTILINE)
     cluster.plane.run("sh", "-c", f"{undo} && {unset.replace('NODE', 'n1')}")
     node = cluster.plane.request("GET", "/api/v1/nodes/n1")

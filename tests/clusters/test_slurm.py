@@ -1,4 +1,4 @@
-"""examples/slurm/train.sbatch on a real Slurm cluster: what its README promises is what happens."""
+"""examples/slurm/train.sbatch on a real Slurm cluster: what the manual promises is what happens."""
 
 import os
 import re
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.extra
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = ROOT / "examples/slurm/train.sbatch"
-README = ROOT / "examples/slurm/README.md"
+REFERENCE = ROOT / "docs/reference/slurm.md"
 FUNCTION = re.compile(r"^train\(\) \{.*?^\}\n", re.MULTILINE | re.DOTALL)
 SMALL = (
     "--gpus-per-node=1",
@@ -98,8 +98,8 @@ def test_an_agent_that_is_killed_starts_again_on_its_node(slurm: Slurm) -> None:
 
 
 def test_a_spare_node_takes_a_place_in_whichever_group_lost_one(slurm: Slurm) -> None:
-    """The README's function for groups on several nodes, and a script that shards its model over them."""
-    found = FUNCTION.search(README.read_text())
+    """The manual's function for groups on several nodes, and a script that shards its model over them."""
+    found = FUNCTION.search(REFERENCE.read_text())
     assert found is not None
     train = found[0].replace("--nproc-per-node gpu", "--nproc-per-node 1")
     (slurm.home / "spare.sbatch").write_text(
@@ -113,17 +113,17 @@ def test_a_spare_node_takes_a_place_in_whichever_group_lost_one(slurm: Slurm) ->
     job.expect("groups 2$", START_S)
 
 
-def test_a_spare_node_takes_the_place_of_one_whose_groups_lie_within_it(slurm: Slurm) -> None:
-    """As the README says."""
+def test_a_spare_node_takes_the_place_of_one_that_is_a_whole_group(slurm: Slurm) -> None:
+    """As the manual says."""
     text = (slurm.home / "train.sbatch").read_text()
     assert text.count("nodes=$SLURM_STEP_NUM_NODES") == 1
     (slurm.home / "whole.sbatch").write_text(text.replace("nodes=$SLURM_STEP_NUM_NODES", "nodes=2"))
     job = submit(slurm, "--nodes=2-3", *SMALL, "--gpus-per-node=2", "whole.sbatch")
-    job.expect(r"^n[13] .*this node is a spare", START_S)  # the later of the two
+    spare = job.expect(r"^(n\d) .*spare", START_S)[1]  # the last to come
     job.expect(EPOCH, START_S)
-    slurm.fail("n2")
-    job.expect(r"^n[13] .* it goes to group [23]$")
-    job.expect(r"^n[13] .*copied the state", START_S)
+    slurm.fail("n3" if spare == "n2" else "n2")
+    job.expect(rf"^{spare} .*this node is replica group [01]")
+    job.expect(rf"^{spare} .*copied the state", START_S)
     job.expect(EPOCH)
 
 
@@ -230,22 +230,22 @@ def test_a_job_that_is_done_ends_also_in_an_interactive_allocation(slurm: Slurm)
     train = ("train.sbatch", f"{ROOT}/examples/train.py", "--epochs")
     job = submit(slurm, "--nodes=2", *SMALL, *train, "1")
     job.expect_state("COMPLETED")
-    command = (*_salloc_of_the_readme(), "bash", *train, "2")
+    command = (*_salloc_of_the_manual(), "bash", *train, "2")
     said = slurm.run(
         "env", "EVERSTEP_NO_STANDBY=1", "OMP_NUM_THREADS=1", *command, timeout_s=START_S
     )
     assert re.search(EPOCH, said)
 
 
-def test_the_readmes_interactive_allocation_gives_the_workers_all_cpus(slurm: Slurm) -> None:
+def test_the_manuals_interactive_allocation_gives_the_workers_all_cpus(slurm: Slurm) -> None:
     (slurm.home / "cpus.py").write_text(
         "import os; print('CPUs:', os.environ['SLURM_CPUS_ON_NODE'])"
     )
-    said = slurm.run(*_salloc_of_the_readme(), "bash", "train.sbatch", "cpus.py", timeout_s=START_S)
+    said = slurm.run(*_salloc_of_the_manual(), "bash", "train.sbatch", "cpus.py", timeout_s=START_S)
     assert re.findall(r"CPUs: (\d+)", said) == ["2", "2"]
 
 
-def _salloc_of_the_readme() -> list[str]:
+def _salloc_of_the_manual() -> list[str]:
     """Return its words, for nodes with two CPUs and one GPU."""
-    (line,) = re.findall(r"`(salloc .*?)`", README.read_text())
+    (line,) = re.findall(r"`(salloc .*?)`", REFERENCE.read_text())
     return line.replace("-node=8", "-node=1").replace("-task=64", "-task=2").split()

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.clusters.slurm import Job, Slurm, slurm_cluster, submit
+from tests.clusters.typed_commands import type_commands
+from tests.manual import guide
 
 pytestmark = pytest.mark.extra
 
@@ -37,6 +39,20 @@ def start_lighthouse(slurm: Slurm) -> Job:
     return lighthouse
 
 
+def test_the_guide_runs_as_it_is_written(slurm: Slurm) -> None:
+    (slurm.home / "examples").symlink_to(ROOT / "examples")
+    on_small_nodes = f"sbatch {' '.join(SMALL)} --gpus-per-node=1 --cpus-per-task=1 "
+
+    def run(command: str) -> str:
+        return slurm.run("sh", "-c", re.sub("^sbatch ", on_small_nodes, command))
+
+    for step in guide.steps_of(ROOT / "docs/slurm.md"):
+        if step.verb == "power-off":
+            slurm.fail(step.argument)
+        type_commands(step, run)
+    Job(slurm, "1").expect_state("CANCELLED")
+
+
 def test_jobs_that_are_submitted_one_for_each_group_train_together(slurm: Slurm) -> None:
     """They even share a node, so its name would not tell them apart."""
     start_lighthouse(slurm)
@@ -56,7 +72,7 @@ def test_jobs_that_are_submitted_one_for_each_group_train_together(slurm: Slurm)
 
 
 def test_the_manuals_batch_script_saves_before_its_time_is_over(slurm: Slurm) -> None:
-    found = re.search(r"```bash\n(#!/bin/bash\n.*?)```", (ROOT / "docs/slurm.md").read_text(), re.S)
+    found = re.search(r"```bash\n(#!/bin/bash\n.*?)```", (ROOT / "docs/reference/slurm.md").read_text(), re.S)
     assert found is not None
     assert "#SBATCH --signal=USR1@120" in found[1]
     script = found[1].replace("train.py", TRAIN).replace("-node gpu", "-node 2")

@@ -58,7 +58,7 @@ def ask(port: int, path: str, **query: str) -> Any:
 def start_prometheus(spawn: Spawner, folder: Path, target: str) -> int:
     """Configure it as the manual says, and return its port."""
     assert shutil.which("prometheus"), "prometheus is missing: apt-get install prometheus"
-    manual = (ROOT / "docs/observability.md").read_text()
+    manual = (ROOT / "docs/reference/metrics.md").read_text()
     (block,) = re.findall(r"```yaml\n(scrape_configs:.*?)```", manual, flags=re.DOTALL)
     settings = yaml.safe_load(block.replace("lighthouse:29520", target))
     settings["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}

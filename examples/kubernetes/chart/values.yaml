@@ -12,9 +12,9 @@ env: []
 
 # Each replica group holds one copy of the model. A job needs two to survive a failure.
 groups: 2
-# A group has so many pods.
+# The number of pods in each group.
 nodesPerGroup: 1
-# A pod has so many GPUs, and a worker for each. With 0 it has one worker on the CPU.
+# The number of GPUs in a pod, with a worker for each. With 0 a pod has one worker on the CPU.
 gpusPerNode: 8
 # A pod's other requests and limits, such as {requests: {cpu: 64, memory: 512Gi}}.
 # A `nvidia.com/gpu` among them wins over `gpusPerNode`. A smaller one also means fewer workers.
@@ -32,7 +32,7 @@ serviceAccountName: ""
 extraVolumes: []
 extraVolumeMounts: []
 
-# The job's working folder, with its checkpoints. All pods write to it, so it needs ReadWriteMany.
+# The job's working directory, with its checkpoints. All pods write to it, so it needs ReadWriteMany.
 # `helm uninstall` leaves it, and the next release of the same name resumes from it.
 volume:
   size: 100Gi
@@ -44,11 +44,11 @@ volume:
 # that only render the chart, such as Argo CD, need yours: they would make a new token each time.
 tokenSecret: ""
 
-# The pods of a node are replaced so long after Kubernetes has found the node to be lost.
+# How long Kubernetes waits before it replaces the pods of a node that it has found to be lost.
 lostNodeSeconds: 30
-# A pod that must leave has so long to finish its step and to save.
+# How long a terminating pod has to finish its step and to save.
 terminationSeconds: 120
-# So many nodes that the job excludes are tainted. Above 0, the pods get the right to change nodes.
+# How many of the job's excluded nodes are tainted. Above 0, the pods get the right to change nodes.
 cordonNodes: 0
 # Only the job's own pods may connect to its workers, since Gloo and NCCL check no token.
 networkPolicy: true

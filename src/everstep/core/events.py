@@ -39,6 +39,7 @@ class EventKind(str, enum.Enum):
     # The log cannot continue the reader's cursor. `evidence` says why, and `snapshot` has the
     # current state.
     RESYNC = "resync"
+    # A lighthouse has begun to serve this job.
     LIGHTHOUSE_STARTED = "lighthouse-started"
     # A group has connected, and waits to be let in.
     MEMBER_WAITING = "member-waiting"

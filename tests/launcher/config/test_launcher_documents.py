@@ -23,7 +23,7 @@ from tests.support.ports import reserved_port
 ROOT = Path(__file__).parents[3]
 SBATCH = ROOT / "examples/slurm/train.sbatch"
 VARIABLE = re.compile(r"\$\{?(\w+)\}?|\$(\d)")
-ENVIRONMENT = {"folder": "/shared", "groups": "8"}
+ENVIRONMENT = {"folder": "/shared"}
 TYPED_IN = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
 
 
@@ -55,15 +55,17 @@ def test_the_sbatch_script_is_one() -> None:
     assert {"nodes", "gpus-per-node", "no-kill", "signal", "requeue"} <= set(directives)
 
 
-def test_each_gpu_of_the_slurm_job_is_a_group_of_its_own() -> None:
-    """The example's model is whole on each rank, and nothing is averaged between the ranks of one group."""
-    (words,) = commands(SBATCH.read_text(), "run")
+def test_each_node_of_the_slurm_job_is_a_group_and_a_majority_may_start() -> None:
+    found = re.search(r"^train\(\) \{.*?^\}\n", SBATCH.read_text(), flags=re.MULTILINE | re.DOTALL)
+    assert found is not None
+    shown = found[0].replace("exec everstep run", "echo --num-replica-groups $NUM_REPLICA_GROUPS")
+    script = f"{shown}SLURM_STEP_NUM_NODES=4 SLURM_GPUS_ON_NODE=8 train my.py"
+    words = subprocess.check_output(["bash", "-c", script], text=True, timeout=30).split()
     exported = {
         "PET_RDZV_BACKEND": "c10d",
         "PET_RDZV_ENDPOINT": "node0:20077",
         "EVERSTEP_TOKEN": "the token of this test",
         "EVERSTEP_JOB_ID": "77",
-        "NUM_REPLICA_GROUPS": "32",
     }
     nodes = [
         typed(
@@ -73,13 +75,13 @@ def test_each_gpu_of_the_slurm_job_is_a_group_of_its_own() -> None:
         )
         for n in range(4)
     ]
-    assert [node.replica_groups for node in nodes] == [
-        tuple(str(8 * n + i) for i in range(8)) for n in range(4)
-    ]
+    assert [node.node.infrastructure_rank for node in nodes] == [0, 1, 2, 3]
+    assert {(node.node.min_nodes, node.node.max_nodes) for node in nodes} == {(3, 4)}
     assert {(node.endpoints.lighthouse, node.job_id) for node in nodes} == {
         ("http://node0:20077", "77")
     }
-    assert {(node.replica_groups_total, node.node.local_world_size) for node in nodes} == {(32, 1)}
+    assert {node.options.num_replica_groups for node in nodes} == {4}
+    assert {(it.options.replica_groups, it.node.local_world_size) for it in nodes} == {("auto", 8)}
     assert {node.endpoints.failover for node in nodes} == {Failover.ON}
 
 
