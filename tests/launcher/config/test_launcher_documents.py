@@ -22,8 +22,8 @@ from tests.support.ports import reserved_port
 
 ROOT = Path(__file__).parents[3]
 SBATCH = ROOT / "examples/slurm/train.sbatch"
-VARIABLE = re.compile(r"\$\{?(\w+)\}?|\$(\d)")
-ENVIRONMENT = {"folder": "/shared"}
+VARIABLE = re.compile(r"\$\{?(\w+)\}?|\$(@)")
+ENVIRONMENT = {"folder": "/shared", "1": "1", "@": "train.py"}
 TYPED_IN = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
 
 
@@ -36,7 +36,7 @@ def commands(text: str, name: str) -> list[list[str]]:
 
 
 def _value(match: re.Match[str]) -> str:
-    return ENVIRONMENT.get(match[1] or "", "value")
+    return ENVIRONMENT.get(match[1] or match[2], "value")
 
 
 def typed(words: list[str], environ: dict[str, str], devices: int) -> JobSettings:
@@ -204,6 +204,10 @@ def test_the_command_lines_of_a_document_are_understood(path: Path) -> None:
     for block in blocks:
         exported = dict(re.findall(r"(EVERSTEP_LIGHTHOUSE)=(\S+)", block))
         environ = exported | {"EVERSTEP_TOKEN": "a token of a job"}
+        if block.startswith("train() {"):
+            # The Slurm example and srun set these for that function.
+            environ |= {"PET_RDZV_BACKEND": "c10d", "PET_RDZV_ENDPOINT": "node0:20077"}
+            environ |= {"SLURM_NODEID": "0", "SLURM_PROCID": "0", "SLURM_NTASKS": "4"}
         for words in commands(block, "run"):
             assert typed(words, environ, devices=8).options.script.endswith(".py")
 
