@@ -154,6 +154,7 @@ class Engine:
             self._comparison,
             self._contribution,
             self._gate.ends_iteration,
+            self._gate.needs_entry_vote,
             self.inquest,
         )
         divergence = DivergenceWatch(runtime, self._comparison, participant.is_main)
@@ -316,6 +317,7 @@ class Engine:
     def add_optimizer(self, name: str, optimizer: WrappedOptimizer) -> str:
         """Note a wrapped optimizer, and return the `turn` that identifies it to `decide`."""
         self.registry.wrapped_optimizers[name] = optimizer
+        self._gate.top.optimizer_order.add(name)
         return self._gate.optimizer_order.add(name)
 
     def set_checkpoints(self, checkpoints: Checkpoints) -> None:
@@ -471,7 +473,7 @@ class Engine:
             self.inquest.probes.end_attempt()
         else:
             decision = self._vote(session, objection)
-        self._gate.step_decided(decision)
+        self._gate.step_decided(decision, turn)
         self.participant.step_decided(decision)
         if decision.committed:
             self._note_commit(decision)
@@ -487,7 +489,8 @@ class Engine:
         # back, and the modules keep their buffers as if the step had committed.
         is_skipped = bool(objection) and not decision.is_left_out
         # The script goes on to update its weights, or to its own code at the end of an iteration.
-        if decision.committed or (not is_skipped and self._gate.ends_iteration()):
+        may_end_iteration = self._gate.needs_entry_vote() or self._gate.ends_iteration()
+        if decision.committed or (not is_skipped and may_end_iteration):
             self.rescuing.state.forget()
         self.uneven_passes.step_decided(is_committed=decision.committed)
         self.modules.step_decided(keeps_buffers=decision.committed or is_skipped)
@@ -635,6 +638,7 @@ class Engine:
             "inquest": self.inquest.state(),
             "turns": self._gate.optimizer_order.state_dict(),
             "entrances": self._gate.iteration_starts.state_dict(),
+            "loop_top": self._gate.top.state_dict(),
             "time": self.participant.saved_time(),
             "announces_passes": self.uneven_passes.are_announced,
             "first_members": self.uneven_passes.first_members,
@@ -654,7 +658,9 @@ class Engine:
             # - `makes_optional` is False if the groups made different numbers of passes. But the
             #   script may have been fixed since.
             self.uneven_passes.first_members = []
+            self._gate.top.load_state_dict(None)
         else:
+            self._gate.top.load_state_dict(state.get("loop_top"))
             self.uneven_passes.first_members = state.get("first_members", [])
             self._gate.iteration_starts.load_state_dict(state.get("entrances", {}))
             self.advice.has_named_running_along = state.get("has_named_running_along", False)

@@ -17,6 +17,7 @@ from everstep.collectives.torch_private.optimizer_steps import before_optimizer_
 from everstep.core.member.learners import Setback
 from everstep.engine.advice import SkipReason
 from everstep.engine.divergence.optimizer_settings import has_zero_rate
+from everstep.engine.loop.loop_top import Start
 from everstep.engine.loop.optimizer_order import ANY_OPTIMIZER, ONLY_REDUCTIONS
 from everstep.engine.loop.own_count import OwnCount
 from everstep.engine.loop.stale_gradients import StaleGradients
@@ -114,6 +115,25 @@ class ScriptLoop:
     # `be_in_step` is the method that begins a step. The others here stand for places in the
     # script's loop, and call `be_in_step` if the step should begin at that place.
 
+    def reach_start(self, start: Start) -> None:
+        """Let waiting joiners in, if this call is the top of the loop (loop/loop_top.py)."""
+        so_far = self.step_so_far
+        top = self.gate.top
+        # A step with gradients stays open: the script may accumulate.
+        if so_far.has_gradients or not top.arrive(
+            start, has_reduced=so_far.has_script_reduction, has_forward=so_far.has_forward
+        ):
+            return
+        if top.is_entry_vote_due:
+            self.save_after_epoch()
+            # If this group turns out to be left out, it joins again here, and no vote is due.
+            self.get_ready()
+        if top.is_entry_vote_due:
+            self._decide(objection=SkipReason.BETWEEN_STEPS.value, turn=ONLY_REDUCTIONS)
+        elif start in (Start.STEPS, Start.DRAW) or self.gate.sits_out:
+            self.skip_open_step()
+        self.gate.leave_top()
+
     def start_step(self) -> None:
         """Begin a step at an iteration start, such as a draw from the sampler."""
         if not self._participant.has_open_step:
@@ -142,8 +162,16 @@ class ScriptLoop:
         1000`.
         """
         self.own_count.has_asked = True
-        may_be_start = self._participant.is_running and not self._participant.has_open_step
-        if may_be_start and self.gate.iteration_starts.is_condition():
+        is_top_ahead = self.gate.top.is_ahead
+        may_be_start = is_top_ahead or not self._participant.has_open_step
+        is_condition = (
+            self._participant.is_running
+            and may_be_start
+            and self.gate.iteration_starts.is_condition(is_top_ahead=is_top_ahead)
+        )
+        if is_condition:
+            self.reach_start(Start.CONDITION)
+        if is_condition and not self._participant.has_open_step:
             self.gate.iteration_starts.note_start()
             # Only a transfer needs the step to begin right here. Otherwise it may begin later.
             if self._is_transfer_due:
@@ -316,6 +344,8 @@ class ScriptLoop:
 
         `manager.steps(count)` calls this before each iteration.
         """
+        if self._participant.known_step() < count:
+            self.reach_start(Start.STEPS)
         if not self.step_so_far.has_gradients:
             # If the script has reduced something for its log after `step()`, that has opened a
             # step, which ends here. A step with gradients stays open: the script may accumulate.

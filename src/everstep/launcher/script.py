@@ -41,6 +41,7 @@ from everstep.monitor.error_file import write_error
 from everstep.monitor.life_mutex import hold_for_life
 from everstep.monitor.lost_peer import line_for_lost_peer
 from everstep.monitor.page import show_stacks_on_request
+from everstep.monitor.script_end import SCRIPT_END
 from everstep.monitor.step_hook import count_steps
 
 READY = b"S"
@@ -288,8 +289,10 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     except BaseException as error:
         script_traceback = error.__traceback__.tb_next if error.__traceback__ else None
         write_error(error, script_traceback)
+        SCRIPT_END.note(error)
         _show_with_traceback(error, script_traceback)
         raise
+    SCRIPT_END.note(None)
     if code is not None:
         _forget_file(namespace)
     del old_main

@@ -3,8 +3,6 @@
 This file holds the methods that users call, and their documentation. engine/ does the work.
 """
 
-import atexit
-import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
@@ -19,7 +17,9 @@ from everstep.compat.former_methods import FormerMethods
 from everstep.core.batches.evidence import Objection
 from everstep.engine.divergence.comparison import WITHIN_STEPS
 from everstep.engine.engine import Engine
+from everstep.engine.loop.loop_top import Start
 from everstep.engine.reductions.step_result import StepResult as StepResult
+from everstep.engine.script_exit import leave_at_exit
 from everstep.engine.state.live_state import Stateful
 from everstep.engine.state.registry import Part
 from everstep.engine.step.script_reductions import AllReduce as AllReduce
@@ -188,10 +188,12 @@ class Manager(FormerMethods):
     def leave_with_script(self) -> None:
         """Leave the job when the script exits. Use this after `start()`, in place of `with`.
 
-        The other groups train on, as after `shutdown()`, even if the script exits with an error.
+        Under `everstep run`, the group has finished the training if the script reaches its end or
+        calls `sys.exit(0)`, so groups that have returned end too. After an exception, another exit
+        code, a drain or a signal, the other groups train on. They also do under other launchers,
+        where the exit code is not known.
         """
-        # Python sets `sys.last_value` only if an uncaught exception has ended the script.
-        atexit.register(lambda: self._engine.end(getattr(sys, "last_value", None)))
+        leave_at_exit(self._engine)
 
     def drain(self) -> None:
         """Ask to leave the job at a step boundary. Any thread may call this.
@@ -229,6 +231,7 @@ class Manager(FormerMethods):
         The sampler, `zero_grad()` and the forward pass do this, too. If a step has begun already,
         it returns at once. Called at the top of the loop, it marks where joining groups enter.
         """
+        self._engine.loop.reach_start(Start.START_STEP)
         self._engine.loop.start_step()
 
     def allreduce(self, tensor: torch.Tensor, op: str = "avg") -> AllReduce:

@@ -21,6 +21,7 @@ from typing import Any
 
 import torch
 
+from everstep.engine.loop.loop_top import Start
 from everstep.engine.reductions.header import Contribution, Contributions
 from everstep.engine.reductions.sample_sources import LeftOut
 from everstep.engine.reductions.step_result import StepResult
@@ -184,6 +185,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 if epoch < count:
                     # If the script has left the epoch by `break`, its other samples are given up.
                     self._skip_to(epoch)
+                    self._reach_start(epoch)
                     self._engine.loop.start_step()
                     epoch = max(epoch, self._progress.epoch)
             # A checkpoint may have waited for the script's end-of-epoch code. Write it now.
@@ -316,6 +318,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def _accept_batch(self) -> bool:
         """Return whether the script gets the batch that the loader has just delivered."""
+        self._reach_start(self._loop_epoch)
         if not self._engine.samples.have_drawn:
             # No sampler or loader has drawn a batch since the previous step, so this batch should
             # begin a new step. But a step is open already if the script has meanwhile reduced a
@@ -331,6 +334,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if len(self._blocks.used) == 2 and not torch.is_grad_enabled():
             self._warn_of_validation_loop()
         return True
+
+    def _reach_start(self, epoch: int) -> None:
+        """Tell the engine that an iteration starts, unless the end of `epoch` comes first."""
+        if not self._engine.samples.have_drawn and self._progress.epoch <= epoch:
+            self._engine.loop.reach_start(Start.DRAW)
 
     def _warn_of_validation_loop(self) -> None:
         """Warn once that this sampler seems to be used for validation."""
@@ -368,6 +376,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 "members"
             )
         while not self._try_end_epoch():
+            self._reach_start(self._loop_epoch)
             self._engine.loop.start_step()
             # `set_epoch` may have put the loop's epoch ahead of the job's.
             self._skip_to(self._loop_epoch)

@@ -15,6 +15,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
 from everstep.core.batches.sample_stream import slots_of
+from everstep.engine.loop.loop_top import Start
 from everstep.engine.reductions.header import Contribution
 from everstep.engine.reductions.sample_sources import LeftOut
 from everstep.engine.reductions.step_result import StepResult
@@ -198,6 +199,8 @@ class ShardedLoader(Generic[Shard]):
         while True:
             if self._path is None:
                 if not self._engine.samples.have_drawn:
+                    if not self._queue.has_ended:
+                        self._engine.loop.reach_start(Start.DRAW)
                     # No sampler or loader has drawn a batch since the last step. If the script has
                     # reduced a tensor since then, such as a loss for its log, that has opened a
                     # step. Abort that step, so that the next batch begins a new one.

@@ -62,6 +62,8 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True):
     is_asked: bool = False
     # Some group of the quorum has returned after a failure.
     has_returned_members: bool = False
+    # All members have asked for a vote at the top of the script's loop, to let joiners in (T4b).
+    is_entry_vote_due: bool = False
 
     @property
     def has_lost_state(self) -> bool:

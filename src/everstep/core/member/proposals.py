@@ -49,6 +49,13 @@ class Proposals:
     def have_joiners_waited_too_long(self) -> bool:
         return self.joiners_waited_steps >= JOINER_WAIT_STEPS_MAX
 
+    def awaits_iteration_end(self, quorum: Quorum) -> bool:
+        """Return whether joiners wait, whom only a vote at an iteration's end would let in."""
+        newest = self.newest
+        if newest is None or self.have_joiners_waited_too_long:
+            return False
+        return has_joiners(newest, quorum)
+
     def choose(self, quorum: Quorum, learners: dict[int, CatchUpStage], ballot: Ballot) -> QuorumId:
         """Return the quorum to vote for: the newest proposal, or else the current quorum.
 

@@ -247,6 +247,10 @@ class ReplicaState:
         return self._proposals.newest
 
     @property
+    def do_joiners_await_iteration_end(self) -> bool:
+        return self.quorum is not None and self._proposals.awaits_iteration_end(self.quorum)
+
+    @property
     def has_current_news(self) -> bool:
         """Whether the lighthouse is in reach, and no failure awaits its decision."""
         return self._link.is_up and not self.is_frozen and not self.is_in_doubt

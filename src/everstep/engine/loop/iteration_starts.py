@@ -75,7 +75,7 @@ class IterationStarts:
         # How often `declines_entry` has returned True.
         self._declines = 0
 
-    def is_condition(self) -> bool:
+    def is_condition(self, *, is_top_ahead: bool) -> bool:
         """Return whether this call of `current_step()` is a loop's condition.
 
         A script may also call `current_step()` anywhere else, as for its log, and only the call
@@ -83,13 +83,15 @@ class IterationStarts:
         the loop, or before the loop. So its stack is recorded, and later calls with the same stack
         count as the loop's condition.
 
-        Once the step has begun at an iteration start, later calls in that step do not count.
+        Once the step has begun at an iteration start, later calls in that step do not count. The
+        exception is `is_top_ahead`: that step then has only reductions that follow an optimizer's.
         """
         if self._is_before_first_pass:
             if len(self._condition_stacks) < STACKS_MAX:
                 self._condition_stacks.add(_current_stack())
             return True
-        if self._passage is _Passage.ENTERED or not self._condition_stacks:
+        has_entered = self._passage is _Passage.ENTERED and not is_top_ahead
+        if has_entered or not self._condition_stacks:
             return False
         return _current_stack() in self._condition_stacks
 

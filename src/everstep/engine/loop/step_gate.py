@@ -19,6 +19,7 @@ asks it before it reduces or votes. The gate itself talks to no other group.
 from types import CodeType
 
 from everstep.engine.loop.iteration_starts import IterationStarts
+from everstep.engine.loop.loop_top import LoopTop
 from everstep.engine.loop.optimizer_order import STEPS_KEPT, OptimizerOrder
 from everstep.engine.reductions.step_result import StepResult
 
@@ -32,7 +33,8 @@ class StepGate:
     """Follows one script's loop, and holds its steps back. Only the training thread uses it."""
 
     def __init__(self) -> None:
-        # These two find out where an iteration of the loop ends.
+        # These three find out where an iteration of the loop ends.
+        self.top = LoopTop()
         self.optimizer_order = OptimizerOrder()
         self.iteration_starts = IterationStarts()
         self._has_made_step = False
@@ -51,6 +53,7 @@ class StepGate:
 
     def manager_starts(self) -> None:
         """Forget any transfer that is still due from an earlier start of the Manager."""
+        self.top.is_entry_vote_due = False
         self._are_joiners_waiting = False
         self._was_left_out = False
         self.awaits_iteration_start = False
@@ -74,12 +77,29 @@ class StepGate:
 
         The most recent step is the one that `step_made` has counted, even if its vote is still to
         come. The iteration starts give the answer if they can. Otherwise it comes from the order in
-        which the optimizers step.
+        which the optimizers step. Neither is asked if the script reduces between its steps, and the
+        top of its loop is known.
         """
+        if self.top.decides_entry:
+            return self.top.admits_joiners
         by_starts = self.iteration_starts.ends_iteration()
         return self.optimizer_order.ends_iteration() if by_starts is None else by_starts
 
+    def needs_entry_vote(self) -> bool:
+        """Return whether only a vote at the top of the loop lets joiners in."""
+        return self.top.decides_entry
+
+    @property
+    def _may_join_again(self) -> bool:
+        return self.top.is_between_iterations if self.top.decides_entry else self.ends_iteration()
+
     # ---- before a step begins
+
+    def leave_top(self) -> None:
+        """Note that the script goes on from the top of its loop, and stop sitting out."""
+        self.top.leave()
+        if self.top.decides_entry and self._may_join_again:
+            self._steps_to_sit_out = 0
 
     def note_zero_grad(self, place: tuple[CodeType, int]) -> bool:
         """Return whether a step may begin at the `zero_grad()` in the script's line `place`.
@@ -133,7 +153,7 @@ class StepGate:
 
         The ScriptLoop calls this when it is about to begin a step, and finds this group left out.
         """
-        if not self.ends_iteration() and not self.sits_out:
+        if not self._may_join_again and not self.sits_out:
             self._steps_to_sit_out = SIT_OUT_STEPS_MAX
 
     def step_begins(self) -> None:
@@ -168,9 +188,10 @@ class StepGate:
         """
         self._steps_to_sit_out = SIT_OUT_STEPS_MAX
 
-    def step_decided(self, decision: StepResult) -> None:
+    def step_decided(self, decision: StepResult, turn: str) -> None:
         """Stop sitting out if the iteration has ended, and note whether a transfer is due."""
-        if self.sits_out and self.ends_iteration():
+        self.top.step_decided(turn, have_all_asked=decision.is_entry_vote_due)
+        if self.sits_out and self._may_join_again:
             self._steps_to_sit_out = 0
         # `lets_in` says that the vote has admitted joiners.
         self._are_joiners_waiting = decision.lets_in

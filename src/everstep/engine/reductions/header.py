@@ -71,6 +71,8 @@ _SLOTS = 2
 _WEIGHT = 5
 # How many numbers one member's row has.
 ROW_NUMBERS = _COLUMNS * _LIMBS
+# No slot needs its highest limb. A member sets it to 1 to ask for an entry vote (loop/loop_top.py).
+_ASKS_FOR_ENTRY = (_SLOT + 1) * _LIMBS - 1
 _INVALID_SUM = "the step header's sum holds numbers that no member writes"
 
 
@@ -232,6 +234,10 @@ class StepHeader:
         # These are empty until the header has been reduced.
         self.contributions = Contributions()
         self._digest = b""
+        self.do_all_ask_for_entry = False
+
+    def ask_for_entry_vote(self) -> None:
+        self._own_row[_ASKS_FOR_ENTRY] = 1
 
     # ---- appended to a bucket
 
@@ -244,6 +250,14 @@ class StepHeader:
 
     def read(self, room: torch.Tensor) -> None:
         content = bytes_of(room.cpu())
+        numbers = array.array(_TYPE_CODES[room.dtype], content)
+        requests = numbers[_ASKS_FOR_ENTRY::ROW_NUMBERS]
+        self.do_all_ask_for_entry = requests.count(1) == len(requests)
+        if 1 in requests:
+            # The requests are no part of the contributions, nor of the lineage.
+            zeros = array.array(numbers.typecode, [0]) * len(requests)
+            numbers[_ASKS_FOR_ENTRY::ROW_NUMBERS] = zeros
+            content = numbers.tobytes()
         self._digest = xxhash.xxh3_128_digest(content)
         self.contributions = Contributions(self._members, content, room.dtype)
 

@@ -43,6 +43,8 @@ class StepResult:
     first_reduction_groups: int = dataclasses.field(default=0, repr=False, compare=False)
     # The step's learners: the groups that have run along in it.
     listeners: tuple[MemberId, ...] = dataclasses.field(default=(), repr=False, compare=False)
+    # All members have asked for a vote at the top of the script's loop, to let joiners in.
+    is_entry_vote_due: bool = dataclasses.field(default=False, repr=False, compare=False)
 
     def __bool__(self) -> bool:
         return self.committed

@@ -107,6 +107,7 @@ class Stepper:
         comparison: Comparison,
         contribution: Callable[[bool], tuple[Contribution, Reduction | None]],
         ends_iteration: Callable[[], bool],
+        needs_entry_vote: Callable[[], bool],
         inquiry: Inquiry,
     ) -> None:
         """`contribution` and `ends_iteration` call back into the Engine and the gate.
@@ -115,6 +116,7 @@ class Stepper:
         rank has drawn, and an extra reduction to make together with the header, or None.
 
         `ends_iteration()` returns whether the step ends an iteration of the script's loop.
+        `needs_entry_vote()` returns whether joiners need a vote of their own (loop/loop_top.py).
         """
         self._runtime = runtime
         self._replica = runtime.replica  # read under `runtime.changed`
@@ -122,6 +124,7 @@ class Stepper:
         self._recovery = recovery
         self._comparison = comparison
         self._contribution = contribution
+        self._needs_entry_vote = needs_entry_vote
         self._inquiry = inquiry
         self.along = RunningAlong(runtime, recovery)
         self._voter = Voter(runtime, self.along, comparison, recovery, ends_iteration)
@@ -399,6 +402,10 @@ class Stepper:
         if extra_reduction is not None:
             self._reduction_log.append(extra_reduction)
         header = StepHeader(contribution, is_of_backward=is_of_backward)
+        if self._needs_entry_vote():
+            with self._runtime.changed:
+                if self._replica.do_joiners_await_iteration_end:
+                    header.ask_for_entry_vote()
         self._attempt.headers.append(header)
         return header
 
@@ -644,6 +651,7 @@ class Stepper:
             lets_in=lets_in,
             is_asked=is_state_requested,
             has_returned_members=any(member.has_returned for member in members),
+            is_entry_vote_due=self._attempt.headers[-1].do_all_ask_for_entry,
         )
         # In a group of several ranks, every rank takes the leader's outcome.
         outcome = self._runtime.agree_on_outcome(own_outcome)
@@ -676,6 +684,7 @@ class Stepper:
             ran_along=begun.is_learner,
             lets_in=outcome.lets_in,
             listeners=begun.learner_ids,
+            is_entry_vote_due=outcome.is_entry_vote_due and not outcome.has_lost_state,
         )
 
     def _first_reduction_groups(self) -> int:

@@ -1,0 +1,46 @@
+"""Ends a Manager that has no `with` block, when its process exits.
+
+A clean exit counts as the end of the training, which also ends the groups that have returned
+(core/lighthouse/state/ending.py). So it needs proof, and only `everstep run` can give that.
+"""
+
+import atexit
+import os
+import threading
+
+from everstep.engine.engine import Engine
+from everstep.errors import GroupDrained
+from everstep.monitor import saves
+from everstep.monitor.error_file import is_failure
+from everstep.monitor.script_end import SCRIPT_END
+
+_END_UNKNOWN = (
+    "this process exits, and it is not known whether its training has finished. So a group that "
+    "has returned after a failure trains on, if its loop counts by itself. Start the script with "
+    "`everstep run`, or use `with es.Manager()`; under accelerate, call accelerator.end_training()"
+)
+
+
+def leave_at_exit(engine: Engine) -> None:
+    """Have the engine leave the job when this process exits."""
+    is_on_main_thread = threading.current_thread() is threading.main_thread()
+    atexit.register(_leave, engine, os.getpid(), is_on_main_thread=is_on_main_thread)
+
+
+def _leave(engine: Engine, pid: int, *, is_on_main_thread: bool) -> None:
+    # A forked child inherits the exit handlers, but is no member.
+    if os.getpid() != pid or not engine.participant.is_running:
+        return
+    error = SCRIPT_END.error
+    if error is not None and (is_failure(error) or isinstance(error, GroupDrained)):
+        engine.end(error)
+        return
+    session = engine.participant.session
+    # A script may catch GroupDrained, or handle the signal itself, and then exit with code 0.
+    was_asked_to_end = session.runtime.view().is_departing or saves.has_agent_signalled()
+    # The script's end says nothing of a training on another thread, which may have failed.
+    is_known = SCRIPT_END.is_known and is_on_main_thread
+    may_leave_returned_behind = session.stepper.has_returned_members and not was_asked_to_end
+    if not is_known and may_leave_returned_behind and engine.participant.is_main():
+        session.runtime.log.warning(_END_UNKNOWN)
+    engine.end(None, has_finished=is_known and not was_asked_to_end)

@@ -1,0 +1,140 @@
+"""A group enters at the next start of an iteration, whatever the script reduces between steps."""
+
+import random
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.utils.data import DataLoader
+
+import everstep as es
+from tests.engine.loop.test_odd_loops import weights_of
+from tests.kit.groups import Processes
+from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
+from tests.kit.returns import DIES_AFTER, said, with_a_return
+from tests.loops.returns import wait_for_joiner
+
+
+def over_steps(manager):
+    return manager.steps(10_000)
+
+
+def by_start_step(manager):
+    while True:
+        manager.start_step()
+        yield
+
+
+def by_condition(manager):
+    while manager.current_step() < 10_000:
+        yield
+
+
+def over_epochs(manager):
+    sampler = es.DistributedSampler(manager, range(10), batch_size=2)
+    loader = DataLoader(range(10), batch_sampler=sampler)
+    for _ in sampler.epochs(10_000):
+        yield from sampler.batches(loader)
+
+
+def over_shards(manager):
+    return es.ShardedLoader(manager, range(4), lambda _: range(10_000))
+
+
+def rarely(step):
+    return step in (2, 5)
+
+
+def at_random(step):
+    return step == 2 or random.Random(step).random() < 0.7
+
+
+def reduce_step(manager, step):
+    """Fail unless all groups reduce for the same step."""
+    extremes = torch.tensor([step, -step])
+    dist.all_reduce(extremes, dist.ReduceOp.MAX, group=manager.process_group)
+    assert extremes.tolist() == [step, -step]
+
+
+def note_and_await_return(run, result):
+    if run.note(result).participants == 1 and result.step == DIES_AFTER + 2:
+        wait_for_joiner(run.manager)
+
+
+def reduces_after_step(run, iterations, is_due):
+    net = torch.nn.Linear(4, 1)
+    model, optimizer = wrap(run.manager, net)
+    for _ in iterations(run.manager):
+        result = make_step(model, optimizer, run.batch(4, 4))
+        note_and_await_return(run, result)
+        if result.step >= run.end:
+            break
+        if is_due(result.step):
+            reduce_step(run.manager, result.step)
+    return weights_of(net)
+
+
+def assert_entered_at_once(lives, steps_per_iteration=1):
+    assert_same_weights([life.seen for life in lives])
+    lives[0].assert_lost_no_step()
+    # The group is ready after step DIES_AFTER + 2. The others may have begun one more iteration.
+    first_step, *_ = lives[-1].steps[0]
+    assert first_step <= DIES_AFTER + 3 + steps_per_iteration
+
+
+@pytest.mark.parametrize("join", ["wait", "run_along"])
+@pytest.mark.parametrize("is_due", [rarely, at_random])
+@pytest.mark.parametrize(
+    "iterations", [over_steps, by_start_step, by_condition, over_epochs, over_shards]
+)
+def test_a_group_enters_at_the_next_iteration(iterations, is_due, join, caplog):
+    assert_entered_at_once(with_a_return(reduces_after_step, iterations, is_due, join=join))
+    assert not said(caplog, "aside")
+
+
+def test_so_does_a_group_of_two_ranks():
+    on = Processes(ranks=2)
+    assert_entered_at_once(with_a_return(reduces_after_step, over_steps, rarely, on=on))
+
+
+def test_so_does_a_group_without_which_no_step_commits():
+    def script(run):
+        run.end_at(DIES_AFTER + 2)
+        return reduces_after_step(run, over_steps, rarely)
+
+    lives = with_a_return(script, min_replicas=2)
+    assert_same_weights([life.seen for life in lives])
+    assert sum(not committed for _, committed, *_ in lives[0].steps) <= 2
+
+
+def test_a_group_enters_before_a_validation_at_the_top_of_the_loop():
+    def script(run):
+        net = torch.nn.Linear(4, 1)
+        model, optimizer = wrap(run.manager, net)
+        for step in over_steps(run.manager):
+            if at_random(step):
+                reduce_step(run.manager, step)
+            note_and_await_return(run, make_step(model, optimizer, run.batch(4, 4)))
+            if step + 1 >= run.end:
+                break
+        return weights_of(net)
+
+    assert_entered_at_once(with_a_return(script, join="wait"))
+
+
+def test_a_group_does_not_enter_at_the_start_of_a_second_optimizers_step():
+    def script(run):
+        net = torch.nn.Linear(4, 1)
+        model, first = wrap(run.manager, net)
+        second = es.Optimizer(run.manager, sgd(net, lr=0.01), name="second")
+        while True:
+            for optimizer in (first, second):
+                run.manager.start_step()
+                result = make_step(model, optimizer, run.batch(4, 4))
+                note_and_await_return(run, result)
+                if result.step >= run.end:
+                    return weights_of(net)
+                if at_random(result.step):
+                    reduce_step(run.manager, result.step)
+
+    assert_entered_at_once(with_a_return(script, join="wait"), steps_per_iteration=2)

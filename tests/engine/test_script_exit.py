@@ -1,0 +1,79 @@
+"""A script without a `with` block has finished if, and only if, it provably exits cleanly."""
+
+import pytest
+import torch
+
+import everstep as es
+from tests.engine.test_the_end import DIES_AT, die_soon, train_on
+from tests.kit.agents import ROOT, script, start_agent, stderr_of
+from tests.kit.groups import Crash
+from tests.kit.loop import wrap
+from tests.launcher.workers.test_step_watch import PATIENCE_S, lighthouse
+
+__all__ = ["lighthouse"]
+
+OLDER_GROUP = f"""
+import contextlib, os, signal, sys, threading
+import torch
+import everstep as es
+from tests.engine.test_the_end import train_on, train_until_joined
+from tests.kit.loop import wrap
+
+manager = es.Manager(lighthouse=sys.argv[1], job_id="job", replica_group_id=0, replica_groups=2)
+manager.start().leave_with_script()
+model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
+print("started", flush=True)
+train_until_joined(manager, model, optimizer, {DIES_AT})
+"""
+CATCHES_DRAIN = """
+manager.drain()
+with contextlib.suppress(es.GroupDrained):
+    train_on(model, optimizer)
+"""
+HANDLES_SIGNAL = """
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+os.kill(os.getppid(), signal.SIGTERM)
+threading.Event().wait()
+"""
+
+
+def does_returned_group_train_on(older, lighthouse):
+    older.expect_line(lambda line: "started" in line, PATIENCE_S)
+    place = {"lighthouse": lighthouse.url, "job_id": "job", "replica_groups": 2}
+    with pytest.raises(Crash), es.Manager(replica_group_id=1, **place) as manager:
+        die_soon(*wrap(manager, torch.nn.Linear(4, 1)))
+    try:
+        with es.Manager(replica_group_id=1, **place) as manager:
+            return bool(train_on(*wrap(manager, torch.nn.Linear(4, 1))))
+    except es.GroupDrained:
+        return False
+    finally:
+        older.wait(PATIENCE_S)
+
+
+@pytest.mark.parametrize(
+    ("last_lines", "is_clean"),
+    [
+        pytest.param("", True, id="end"),
+        pytest.param("sys.exit(1)", False, id="exit 1"),
+        pytest.param("sys.exit(0)", True, id="exit 0", marks=pytest.mark.soak),
+        pytest.param("raise ValueError", False, id="exception", marks=pytest.mark.soak),
+        pytest.param(CATCHES_DRAIN, False, id="drain", marks=pytest.mark.soak),
+        pytest.param(HANDLES_SIGNAL, False, id="signal", marks=pytest.mark.soak),
+    ],
+)
+def test_only_a_clean_exit_ends_a_returned_group(last_lines, is_clean, spawn, tmp_path, lighthouse):
+    path = script(tmp_path, OLDER_GROUP + last_lines)
+    options = ("--lighthouse", lighthouse.url, "--rdzv-id=node", "--no-standby", "--max-restarts=0")
+    older = start_agent(spawn, tmp_path, *options, path, lighthouse.url)
+    assert does_returned_group_train_on(older, lighthouse) != is_clean
+
+
+@pytest.mark.soak
+def test_without_the_launcher_no_exit_is_taken_for_clean_and_the_log_says_so(
+    spawn, tmp_path, lighthouse
+):
+    path = script(tmp_path, OLDER_GROUP + "sys.exit(1)")
+    older = spawn([path, lighthouse.url], env={"PYTHONPATH": str(ROOT)})
+    assert does_returned_group_train_on(older, lighthouse)
+    assert "it is not known whether its training has finished" in stderr_of(older)
