@@ -169,7 +169,7 @@ def _shown(default: object) -> object:
 
 def _our_options() -> Iterator[str]:
     ours = [option for option in OPTIONS if option.tool == "everstep"]
-    rows = [(_flags(it), f"`{it.variable}`", _default(it), it.full_help) for it in ours]
+    rows = [(_flags(it), f"`{it.variable}`", _default(it), it.help) for it in ours]
     yield from _table(("option", "variable", "default", "meaning"), rows)
 
 
@@ -181,7 +181,7 @@ def _torchrun_options() -> Iterator[str]:
 
 def _options_of(owner: str) -> Iterator[str]:
     options = [option for option in OPTIONS if option.tool == owner and option.has_effect]
-    rows = [(_flags(it), _default(it), it.full_help) for it in options]
+    rows = [(_flags(it), _default(it), it.help) for it in options]
     yield from _table(("option", "default", "meaning"), rows)
 
 

@@ -1,8 +1,12 @@
 """FSDP2 over replica groups that may die: each group of ranks holds one copy of the model, sharded.
 
-Two groups of two ranks on this machine, on GPUs if there are any; kill a worker, and its group comes back:
+Each node is a replica group. Run this on two nodes, or in two terminals with localhost for node0
+(`everstep help run` shows how to make the token). Kill a worker, and its group comes back.
 
-    everstep run --replica-groups 2 --nproc-per-node 2 --max-restarts 10 examples/fsdp.py
+    everstep run --replica-groups auto --nnodes 2 --nproc-per-node 2 --token-file token \
+        --rdzv-backend c10d --rdzv-endpoint node0:29400 examples/fsdp.py
+
+It uses GPUs if there are any. Two terminals then need different CUDA_VISIBLE_DEVICES.
 """
 
 import os

@@ -1,6 +1,6 @@
 """Hugging Face's Trainer through failures: a pretrained GPT-2 learns from text files. Kill any worker while it trains.
 
-everstep run --replica-groups 2 --max-restarts 10 examples/huggingface.py tuned docs/*.md
+everstep run --replica-groups auto --nproc-per-node 2 examples/huggingface.py tuned docs/*.md
 """
 
 import sys

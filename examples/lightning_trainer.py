@@ -1,6 +1,6 @@
 """Lightning through failures: a small transformer learns to count. Kill any worker while it trains.
 
-everstep run --replica-groups 2 --max-restarts 10 examples/lightning_trainer.py
+everstep run --replica-groups auto --nproc-per-node 2 examples/lightning_trainer.py
 """
 
 import sys

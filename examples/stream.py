@@ -1,6 +1,6 @@
 """A small GPT learns to write Python from a stream of files, byte by byte. Kill any of its processes.
 
-    everstep run --replica-groups 2 --max-restarts 10 examples/stream.py
+    everstep run --replica-groups auto --nproc-per-node 2 examples/stream.py
 
 Each file is read once, whoever dies. Each step has 8 batches, however many groups there are: the loss falls as it would
 have without the death. Without `everstep run` the script trains alone, on the same steps.

@@ -1,6 +1,6 @@
 """torchtitan through failures: a small Llama learns to write Python, byte by byte, on GPUs. Kill any of its processes.
 
-everstep run --replica-groups 2 --max-restarts 10 -m torchtitan.train \
+everstep run --replica-groups auto --nproc-per-node 2 -m torchtitan.train \
     --module everstep.integrations.torchtitan --config examples.torchtitan_bytes.llama
 """
 

@@ -1,6 +1,6 @@
 """A training script as people have them: a progress bar, a log, validation and checkpoints.
 
-    everstep run --nproc-per-node 2 examples/train.py --steps 20000
+    everstep run --replica-groups auto --nproc-per-node 2 examples/train.py --steps 20000
 
 Kill any part of it, or all of it: the same command resumes from the newest checkpoint. Without
 `everstep run` the script trains alone. The bar needs tqdm, and the log needs tensorboard.

@@ -1,6 +1,6 @@
 """The demo's model as a job to play with: it trains until Ctrl-C, and any worker may be killed.
 
-everstep run --replica-groups 3 --max-restarts 1 -m everstep.demo.worker
+everstep run --replica-groups auto --nproc-per-node 3 -m everstep.demo.worker
 """
 
 import torch

@@ -24,7 +24,7 @@ METRICS = {
     "step": ("gauge", "Committed optimizer steps."),
     "steps_per_second": ("gauge", "Committed steps a second, over the last 15 s."),
     "seconds_since_step": ("gauge", "Time since the last committed step was heard of."),
-    "loss": ("gauge", "The last that a script has told."),
+    "loss": ("gauge", "The latest loss that the script has reported."),
     "goodput": (
         "gauge",
         "Part of the time since the job's first step that went into steps which count.",

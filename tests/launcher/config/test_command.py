@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from everstep.exit_codes import ExitCode
+from everstep.launcher.config.command_line import parse
 from everstep.launcher.config.option_table import OPTIONS
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import quickest
@@ -21,7 +22,7 @@ CLEAN = {
 }
 
 
-def test_the_help_has_examples_then_our_options_on_two_screens_and_is_quick(spawn: Spawner) -> None:
+def test_the_help_explains_just_the_options_of_its_examples_and_is_quick(spawn: Spawner) -> None:
     shown: list[Spawned] = []
 
     def took_s() -> float:
@@ -33,15 +34,15 @@ def test_the_help_has_examples_then_our_options_on_two_screens_and_is_quick(spaw
     assert quickest(took_s, HELP_TIME_MAX_S) < HELP_TIME_MAX_S
     text = shown[0].stdout_path.read_text()
     assert len(text.splitlines()) <= 2 * SCREEN_LINES
-    examples, _, rest = text.partition("Everstep's options:")
-    ours, _, torchruns = rest.partition("All of torchrun's options")
-    assert examples.count("  everstep run ") == 2
-    usual = [option for option in OPTIONS if option.has_effect and not option.is_rare]
-    flags = [option.flag for option in usual if option.tool == "everstep"]
-    assert re.findall(r"^  (--[\w-]+)", ours, flags=re.MULTILINE) == flags
-    assert ours.count("Default:") == len(flags)
-    assert "--nproc-per-node" in torchruns.splitlines()[0]
-    assert "--help-all" in torchruns
+    examples, _, rest = text.partition("Options for a first job:")
+    commands = re.findall(r"^  everstep run (.*)", examples.replace("\\\n", ""), re.MULTILINE)
+    assert len(commands) == 2
+    for command in commands:
+        assert parse(command.split(), "everstep run")["replica_groups"] == "auto"
+    explained = set(re.findall(r"^  (--[\w-]+)", rest, flags=re.MULTILINE))
+    assert explained == set(re.findall(r"--[\w-]+", " ".join(commands)))
+    assert "--replica-groups N" not in text
+    assert "--help-all" in rest
 
 
 def test_help_all_names_every_option(spawn: Spawner) -> None:

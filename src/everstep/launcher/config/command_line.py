@@ -21,15 +21,26 @@ HELP_COLUMN = 26
 HELP_WIDTH_MIN = 60
 HELP_WIDTH_MAX = 110
 EXAMPLES = """\
-Two replica groups on this machine; one trains on while the other restarts:
-  everstep run --replica-groups 2 --max-restarts 10 train.py --lr 3e-4
-On each of several machines, one group with all its GPUs:
-  everstep run --lighthouse HOST:PORT --token-file token --replica-groups 1 \\
-      --nproc-per-node gpu --max-restarts 10 train.py"""
+On one node. If a worker fails, the other seven keep training while it restarts:
+  everstep run --replica-groups auto --nproc-per-node 8 train.py
+On each of four nodes. If a node fails, the other three keep training:
+  everstep run --replica-groups auto --nproc-per-node 8 --nnodes 4 \\
+      --rdzv-backend c10d --rdzv-endpoint node0:29400 --token-file token \\
+      train.py"""
+# The short help explains the options of the examples, and only in the form that they have there.
+FIRST_OPTIONS = {
+    "--replica-groups auto": "Make each node a replica group, or each worker if there is one node. "
+    "A group holds one copy of the model, and fails and restarts as a unit. Leave this out for a "
+    "script that does not use Everstep.",
+    "--nproc-per-node N": "The number of workers on each node, or gpu for one per GPU. Default: 1.",
+    "--nnodes N|MIN:MAX": "The number of nodes. Default: 1.",
+    "--rdzv-backend c10d": "Number the nodes automatically, so that all can run the same command.",
+    "--rdzv-endpoint HOST:PORT": "One of the nodes and a free port on it, where all nodes meet.",
+    "--token-file PATH": "A file with a secret that all nodes share, with mode 0600. A job on one "
+    "node needs none.",
+}
 SHOW_INTRODUCTION = "--json prints one JSON object; with --origin it says where each value is from."
-TORCHRUN_IN_ONE_LINE = (
-    "All of torchrun's options work: --nnodes, --nproc-per-node, --tee and the rest."
-)
+TORCHRUN_IN_ONE_LINE = "All of torchrun's options work, such as --log-dir and --tee."
 WHERE_TO_READ_ON = f"{HELP_ALL} explains every option, and `everstep help run` prints the manual."
 
 
@@ -82,13 +93,15 @@ class _Parser(AbbreviatingParser):
     def format_help(self) -> str:
         introduction = SHOW_INTRODUCTION if self.prog == SHOW_COMMAND else EXAMPLES
         parts = [self.format_usage().strip(), introduction]
-        parts.append(_section("Everstep's options", "everstep", in_full=self._shows_all))
         if self._shows_all:
-            parts.append(_section("torchrun's options", "torchrun", in_full=True))
-            parts.append(_section("Rank monitoring", "ft_launcher", in_full=True))
+            parts.append(_section("Everstep's options", "everstep"))
+            parts.append(_section("torchrun's options", "torchrun"))
+            parts.append(_section("Rank monitoring", "ft_launcher"))
             ignored = ", ".join(option.flag for option in OPTIONS if not option.has_effect)
             parts.append(_wrapped(f"Accepted without effect: {ignored}"))
         else:
+            entries = [_columns(usage, text) for usage, text in FIRST_OPTIONS.items()]
+            parts.append("\n".join(["Options for a first job:", *entries]))
             parts.append(f"{TORCHRUN_IN_ONE_LINE}\n{WHERE_TO_READ_ON}")
         return "\n\n".join(parts) + "\n"
 
@@ -147,7 +160,7 @@ def explanation(key: str) -> str:
         name = f"ft_{name}"
     check_key(prefix="", key=name, known=known)
     option = known[name]
-    lines = [_entry(option, in_full=True)]
+    lines = [_entry(option)]
     if not option.has_effect:
         lines.append(f"{'':{HELP_COLUMN}}It is accepted without effect.")
     if option.variable:
@@ -155,21 +168,23 @@ def explanation(key: str) -> str:
     return "\n".join(lines)
 
 
-def _section(title: str, tool: str, in_full: bool) -> str:
+def _section(title: str, tool: str) -> str:
     """Return the help for the options of one tool: "everstep", "torchrun" or "ft_launcher"."""
     shown = [option for option in OPTIONS if option.tool == tool and option.has_effect]
-    if not in_full:
-        shown = [option for option in shown if not option.is_rare]
-    return "\n".join([f"{title}:", *(_entry(option, in_full) for option in shown)])
+    return "\n".join([f"{title}:", *(_entry(option) for option in shown)])
 
 
-def _entry(option: Option, in_full: bool) -> str:
+def _entry(option: Option) -> str:
     """Return the help for one option, with its flags on the left and its text on the right."""
-    text = option.full_help if in_full else option.help
+    text = option.help
     default = "off" if option.is_switch else (option.default_in_words or option.default)
     if default and "Default:" not in text:
         text += f" Default: {default}."
-    head = f"  {', '.join(option.usual_flags)} {option.metavar}".rstrip()
+    return _columns(f"{', '.join(option.usual_flags)} {option.metavar}".rstrip(), text)
+
+
+def _columns(usage: str, text: str) -> str:
+    head = f"  {usage}"
     indent = " " * HELP_COLUMN
     if len(head) + 2 > HELP_COLUMN:
         return f"{head}\n{_wrapped(text, indent, indent)}"

@@ -46,15 +46,11 @@ class Option:
     metavar: str = ""
     # The default behaviour in words, for the help, where `default` does not explain it.
     default_in_words: str = ""
-    # Further help text, which only `--help-all` and the pages in docs/ show.
-    more_help: str = ""
     # False for an option that is accepted but ignored. Giving such an option causes a warning.
     # The warning quotes `help`, which then says why the option is not needed.
     has_effect: bool = True
     # The value of a secret option is never printed.
     is_secret: bool = False
-    # Few people need this option, so the short help leaves it out.
-    is_rare: bool = False
 
     @property
     def flag(self) -> str:
@@ -95,11 +91,6 @@ class Option:
         # FLAG is the kind for true or false. A FLAG without a default does take a value, because
         # the user must be able to say "false", which then differs from "not given".
         return self.kind is FLAG and self.default is not None
-
-    @property
-    def full_help(self) -> str:
-        """Return the help text that `--help-all` shows."""
-        return f"{self.help} {self.more_help}".strip()
 
 
 @overload

@@ -52,9 +52,9 @@ class EverstepOptions:
 
     replica_groups: int | Literal["auto"] | None = option(
         kinds.COUNT_OR_AUTO,
-        "Replica groups on this node, which split its GPUs. With auto, each node is a group, "
-        "or each worker if there is one node.",
-        metavar="N|auto",
+        "With auto, each node is a replica group, or each worker if there is one node. With N, "
+        "this node runs N groups, which split its GPUs.",
+        metavar="auto|N",
         # "One world" means a job without replica groups, as under torchrun.
         default_in_words="auto if the script trains copies of one model, else one world",
     )
@@ -67,10 +67,10 @@ class EverstepOptions:
     )
     num_replica_groups: int | None = option(
         COUNT,
-        "How many groups the first step waits for, on all nodes together.",
+        "How many groups the first step waits for, on all nodes together. "
         # Nodes "have ranks" when --node-rank or a scheduler numbers them. If the job needs 4 nodes
         # for its groups and 6 are started, nodes 4 and 5 wait as spares (named_groups.py).
-        more_help="If nodes have ranks, groups beyond this number are spares.",
+        "If nodes have ranks, groups beyond this number are spares.",
         metavar="N",
         default_in_words="the groups of this node, if it is the only one",
     )
@@ -84,8 +84,8 @@ class EverstepOptions:
     )
     health_check: str | None = option(
         kinds.HEALTH_CHECK,
-        "A command that exits with 0 if this node is healthy.",
-        more_help="It runs before the node joins, and after each failure of a worker here. If it "
+        "A command that exits with 0 if this node is healthy. "
+        "It runs before the node joins, and after each failure of a worker here. If it "
         "fails, the node is excluded until `everstep nodes admit`. `off` also turns off the quick "
         "checks of disk, shared memory and GPUs.",
         metavar="COMMAND",
@@ -93,31 +93,29 @@ class EverstepOptions:
     )
     max_node_failures: int = option(
         COUNT,
-        "Exclude this node after N failures within an hour; 0 means never.",
-        more_help="This includes failures of its workers and crashes of the node.",
+        "Exclude this node after N failures within an hour; 0 means never. "
+        "This includes failures of its workers and crashes of the node.",
         metavar="N",
         default="0",
     )
     cordon_nodes: int = option(
         COUNT,
-        "Have Slurm or Kubernetes keep new work off the first N nodes that the job excludes.",
-        more_help="Slurm drains such a node, and on Kubernetes it gets a taint and a condition.",
-        is_rare=True,
+        "Have Slurm or Kubernetes keep new work off the first N nodes that the job excludes. "
+        "Slurm drains such a node, and on Kubernetes it gets a taint and a condition.",
         metavar="N",
         default="0",
     )
     node_name: str | None = option(
         NAME,
-        "This machine's name in the status and among the excluded nodes.",
-        more_help="In a pod, set it to the name of the pod's node.",
-        is_rare=True,
+        "This machine's name in the status and among the excluded nodes. "
+        "In a pod, set it to the name of the pod's node.",
         metavar="NAME",
         default_in_words="--local-addr, or the host's name",
     )
     lighthouse: str | None = option(
         kinds.LIGHTHOUSES,
-        "The address of a lighthouse that is already running.",
-        more_help="A plain number is a port on this machine.",
+        "The address of a lighthouse that is already running. "
+        "A plain number is a port on this machine.",
         metavar="HOST:PORT",
         default_in_words="a node of the job runs one",
     )
@@ -126,24 +124,21 @@ class EverstepOptions:
     # `default="0"` is here only because a FLAG without a default would need a value after it.
     failover: bool = option(
         FLAG,
-        "If the lighthouse's node is lost, another of three or more nodes takes over.",
-        more_help="`everstep help failover` says how.",
+        "If the lighthouse's node is lost, another of three or more nodes takes over. "
+        "`everstep help failover` says how.",
         default="0",
         default_in_words="on for --replica-groups auto from three nodes on",
-        is_rare=True,
     )
     no_failover: bool = option(
         FLAG,
         "Keep the lighthouse on the first node, as EVERSTEP_FAILOVER=0 does.",
         default="0",
-        is_rare=True,
     )
     discovery_dir: str | None = option(
         kinds.FOLDER_OR_URL,
-        "A shared directory or URL where the job lists its nodes, so that new machines find it.",
-        more_help="It turns failover on. Give every node the same.",
+        "A shared directory or URL where the job lists its nodes, so that new machines find it. "
+        "It turns failover on. Give every node the same.",
         metavar="DIR",
-        is_rare=True,
     )
     # The next five are the LIGHTHOUSE_LIMITS.
     heartbeat_timeout: float | None = option(
@@ -151,35 +146,30 @@ class EverstepOptions:
         "How long a group may be silent.",
         metavar="SECONDS",
         default_in_words="2",
-        is_rare=True,
     )
     node_timeout: float | None = option(
         SECONDS,
         "How long a node's agent may be silent.",
         metavar="SECONDS",
         default_in_words="6, or --heartbeat-timeout if that is longer",
-        is_rare=True,
     )
     stuck_timeout: float | None = option(
         SECONDS,
         "How long one group may keep all others waiting.",
         metavar="SECONDS",
         default_in_words="learned",
-        is_rare=True,
     )
     stuck_kill_timeout: float | None = option(
         SECONDS,
         "When a group that has kept the others waiting is killed.",
         metavar="SECONDS",
         default_in_words="six times --stuck-timeout, and at least 60",
-        is_rare=True,
     )
     join_timeout: float | None = option(
         SECONDS,
         "How long a job's first step waits for missing groups.",
         metavar="SECONDS",
         default_in_words="10",
-        is_rare=True,
     )
     token_file: str | None = option(
         PATH,
@@ -195,8 +185,8 @@ class EverstepOptions:
     )
     notify: str | None = option(
         VERBATIM,
-        "A webhook or a shell command that is told when the job needs a person, or has ended.",
-        more_help="The command reads the text from its standard input. Other users of a machine "
+        "A webhook or a shell command that is told when the job needs a person, or has ended. "
+        "The command reads the text from its standard input. Other users of a machine "
         "can read a command line, so give a URL in the variable.",
         metavar="URL|COMMAND",
         default_in_words="none",
@@ -207,12 +197,11 @@ class EverstepOptions:
         "Notify when the goodput of the last hour falls below this; 0 means never.",
         metavar="SHARE",
         default="0.8",
-        is_rare=True,
     )
     restart_on_hang: bool = option(
         FLAG,
-        "Restart the workers when a script without a Manager hangs.",
-        more_help="This makes 3 the default of --max-restarts.",
+        "Restart the workers when a script without a Manager hangs. "
+        "This makes 3 the default of --max-restarts.",
         default="0",
     )
     # Without this option, --restart-on-hang tells a hang from long work, such as a validation.
@@ -224,17 +213,15 @@ class EverstepOptions:
         "The time without an optimizer step after which --restart-on-hang acts.",
         metavar="SECONDS",
         default_in_words="when no rank has made progress for a minute, or after 30 minutes",
-        is_rare=True,
     )
     no_step_watch: bool = option(
         FLAG,
         "Do not count the optimizer steps of a script without a Manager, and report no stalls.",
         default="0",
-        is_rare=True,
     )
     # A "spare interpreter" is a standby (starter.py).
     no_standby: bool = option(
-        FLAG, "Keep no spare interpreters, which makes restarts slower.", default="0", is_rare=True
+        FLAG, "Keep no spare interpreters, which makes restarts slower.", default="0"
     )
     preload: tuple[str, ...] = option(
         ITEMS,
@@ -242,12 +229,11 @@ class EverstepOptions:
         metavar="A,B",
         default="",
         default_in_words="none",
-        is_rare=True,
     )
     log_level: str = option(
         choice("debug", "info", "warning", "error"),
-        "debug, info, warning or error.",
-        more_help="It applies to the agent. debug adds the messages between groups, nodes and the "
+        "debug, info, warning or error. "
+        "It applies to the agent. debug adds the messages between groups, nodes and the "
         "lighthouse.",
         metavar="LEVEL",
         default="info",

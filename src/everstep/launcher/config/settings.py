@@ -343,10 +343,7 @@ def _restart_policy(options: ParsedOptions, groups: tuple[str, ...]) -> RestartP
     if text is None:
         return RestartPolicyName.GROUP if groups else RestartPolicyName.ANY_FAILED
     if text == RestartPolicyName.GROUP.value and not groups and options.replica_groups != AUTO:
-        raise ConfigError(
-            "--restart-policy=group needs replica groups: give --replica-groups or "
-            "--replica-group-id"
-        )
+        raise ConfigError("--restart-policy=group needs replica groups: add --replica-groups auto")
     return RestartPolicyName(text)
 
 

@@ -302,7 +302,7 @@ function showJobs({ jobs, count: total }) {
   document.title = "Everstep";
   if (!jobs.length) {
     show(h("h1", {}, "No job yet"), h("p", {}, "Nobody has connected to this lighthouse. Start a job with ",
-      h("code", {}, `everstep run --lighthouse ${location.host} …`), "; the dashboard shows it then."));
+      h("code", {}, `everstep run --replica-groups auto --lighthouse ${location.host} …`), "; the dashboard shows it then."));
     return;
   }
   const head = ["job", "started", "state", "groups", "step", "speed", "goodput", "lost", ""].map((name) => h("th", {}, name));
