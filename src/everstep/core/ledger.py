@@ -183,13 +183,18 @@ class JobTime(msgspec.Struct, frozen=True, array_like=True):
         """Return the fraction of the time up to `at` that went into steps which count."""
         return min(1.0, self.training_s / max(at - self.began_at, 1e-3))
 
-    def lost(self, at: float) -> dict[str, float]:
-        """Return what the rest of the time up to `at` went to, in fractions of the whole."""
+    def lost(self, at: float, final_failure_s: float = 0.0) -> dict[str, float]:
+        """Return what the rest of the time up to `at` went to, in fractions of the whole.
+
+        `final_failure_s` is what the failure that ended the job has cost. It is in no total.
+        """
         wall_s = max(at - self.began_at, 1e-3)
         parts = {
             "missing groups": self.missing_s / wall_s,
             "failures and waits": self.disturbed_s / wall_s,
         }
+        if final_failure_s:
+            parts["the final failure"] = final_failure_s / wall_s
         return {
             **parts,
             "restarts of the whole job": max(0.0, 1 - self.goodput(at) - sum(parts.values())),

@@ -260,3 +260,27 @@ def test_a_first_step_of_minutes_is_no_stall(silence_s, waited_s, is_stalled):
     ]
     job = {"pace": {"step_s_ago": silence_s, "usual_steps_per_s": None}, "members": members}
     assert bool(stall_of_members(job)) == is_stalled
+
+
+def ended_with(code, saved_s_ago):
+    """The job has trained for 40 s without a loss, and its last group has died 7 s later."""
+    book = book_of("0")
+    book.heard(0, NodeNews(exit_code=code, why="the reason"), 0.0)
+    pace = PACE | {"step_s_ago": 10.0, "saved_s_ago": saved_s_ago}
+    pace["time"] = pace["time"] | {"missing_s": 0.0}
+    return seen(job(agents=book.status(0.0), pace=pace), died("0"))
+
+
+@pytest.mark.parametrize(("saved_s_ago", "lost_s"), [(40.0, 37.0), (5.0, 7.0)])
+def test_a_failed_job_has_lost_its_unsaved_steps_and_the_time_after_them(saved_s_ago, lost_s):
+    shown = ended_with(1, saved_s_ago)
+    assert (shown["wall_s"], shown["lost_s"]) == (47.0, lost_s)
+    assert shown["goodput"] == round(1 - lost_s / 47, 4)
+    assert {cause: part for cause, part in shown["lost"].items() if part} == {
+        "the final failure": round(lost_s / 47, 4)
+    }
+
+
+def test_a_failed_job_without_a_known_checkpoint_claims_no_goodput():
+    assert ended_with(1, saved_s_ago=None)["goodput"] is None
+    assert ended_with(0, saved_s_ago=None)["goodput"] == 1.0

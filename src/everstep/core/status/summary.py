@@ -118,19 +118,39 @@ def summary(
     until = job_time.until
     if entries["ending"] is not None:
         entries["groups"] = [after_the_end(row, job) for row in rows]
+        # If the quorum has ended on purpose, a script that fails afterwards costs no step.
+        if entries["ending"]["outcome"] == "failed" and not job["ended"]:
+            failed_at = max((record.failed_at for record in records), default=0.0)
+            return entries | _goodput_of_failed_job(job_time, pace, failed_s_ago=at - failed_at)
     elif state not in (OverallState.TRAINING, OverallState.FINISHED) and not job_time.is_stopped:
         until += pace["step_s_ago"] or 0.0
     return entries | _goodput_entries(job_time, until)
 
 
-def _goodput_entries(job_time: JobTime, until: float) -> dict[str, object]:
+def _goodput_of_failed_job(
+    job_time: JobTime, pace: Mapping[str, Any], failed_s_ago: float
+) -> dict[str, object]:
+    """Count the steps after the newest checkpoint as lost, and the time up to the last failure."""
+    if not job_time.began_at or pace["saved_s_ago"] is None:
+        # The script may have saved without Everstep, so nobody knows which steps are kept.
+        return _goodput_entries(JobTime(), until=0.0)
+    unsaved_s = min(max(0.0, pace["saved_s_ago"] - pace["step_s_ago"]), job_time.training_s)
+    idle_s = max(0.0, pace["step_s_ago"] - failed_s_ago)
+    kept = msgspec.structs.replace(job_time, training_s=job_time.training_s - unsaved_s)
+    return _goodput_entries(kept, job_time.until + idle_s, final_failure_s=unsaved_s + idle_s)
+
+
+def _goodput_entries(
+    job_time: JobTime, until: float, final_failure_s: float = 0.0
+) -> dict[str, object]:
     if not job_time.began_at:
         return {"goodput": None, "lost": {}, "wall_s": 0.0, "lost_s": 0.0}
     wall_s = max(0.0, until - job_time.began_at)
     goodput = job_time.goodput(until)
+    lost = job_time.lost(until, final_failure_s)
     return {
         "goodput": round(goodput, 4),
-        "lost": {cause: round(part, 4) for cause, part in job_time.lost(until).items()},
+        "lost": {cause: round(part, 4) for cause, part in lost.items()},
         "wall_s": round(wall_s, 1),
         "lost_s": round(wall_s * (1 - goodput), 1),
     }
