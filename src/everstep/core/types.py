@@ -329,7 +329,7 @@ class RefusalCode(str, enum.Enum):
     After EVICTED, BUSY and STRANGER the process goes on.
     """
 
-    # A Grant left the member out. The process goes on under a new incarnation, without state.
+    # A Grant left the member out. The process continues under a new incarnation, without state.
     EVICTED = "evicted"
     # Another live process has this replica_id.
     REPLICA_ID_TAKEN = "replica-id-taken"
@@ -343,9 +343,9 @@ class RefusalCode(str, enum.Enum):
     BAD_TOKEN = "bad-token"
     # Settings contradict each other, or the journal cannot be used.
     BAD_CONFIG = "bad-config"
-    # The others went on without the member, at its own request or the operator's.
+    # The others continued without the member, at its own request or the operator's.
     DRAINED = "drained"
-    # The member's training thread has stood still for too long. The process ends.
+    # The member's training thread has made no progress for too long. The process ends.
     STUCK = "stuck"
     # The lighthouse has no room for another job, or the job is just starting again. The process
     # tries again.
@@ -410,7 +410,7 @@ class Cause(str, enum.Enum):
     SILENT = "silent"
     # A newer incarnation of the same group sent Hello.
     SUPERSEDED = "superseded"
-    # The member sent Goodbye while the others go on.
+    # The member sent Goodbye while the others continue.
     LEFT = "left"
     # A member sent Failed. This does not prove that anybody has died.
     COLLECTIVE_FAILED = "collective-failed"
@@ -420,8 +420,8 @@ class Cause(str, enum.Enum):
     BROKEN_PATH = "broken-path"
     # The member's training thread makes no progress while the others wait for it.
     STUCK = "stuck"
-    # A new member's first steps take too long, so the others go on without it. It finishes its slow
-    # computation alone, and then joins again.
+    # A new member's first steps take too long, so the others continue without it. It finishes its
+    # slow computation alone, and then joins again.
     WARMING_UP = "warming-up"
     # The member's weights differ from those of the other members.
     DIVERGED = "diverged"
