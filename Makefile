@@ -191,7 +191,7 @@ bench-rival: bench-venv ## the benchmarks that compare Everstep with torchft, bo
 
 # `make campaign CAMPAIGN="--failures 15 --model tiny --rivals"` is a short one; --help lists the options.
 CAMPAIGN ?=
-campaign: bench-venv ## fault injection: a language model through 100 failures, and torchft and torchrun through 25; results in build/campaign
+campaign: bench-venv ## fault injection: a language model through injected faults, in turns with torchft and torchrun; results in build/campaign
 	$(if $(findstring gpt2,$(CAMPAIGN)),.venv-bench/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt transformers)
 	rm -rf build/campaign
 	.venv-bench/bin/python bench/language_model $(CAMPAIGN)

@@ -1,6 +1,8 @@
 """The judge, on records that are written by hand. Weights are words, and a step takes a second."""
 
 import ast
+import dataclasses
+import runpy
 import sys
 from pathlib import Path
 from xml.etree import ElementTree
@@ -27,7 +29,10 @@ from everstep.campaign.judge.records import (
 )
 from everstep.campaign.judge.verdict import Retraining, judge
 from everstep.campaign.picture import picture
+from everstep.campaign.plan import Plan
+from everstep.campaign.results import Results
 from everstep.campaign.table import tables
+from tests.campaigns.test_campaigns import LANGUAGE_MODEL
 
 
 class Run:
@@ -328,6 +333,34 @@ def test_contenders_are_compared_on_the_failures_that_all_have_met(run):
     assert "| the same 1 failures" in tables(verdicts)
     marks = ElementTree.fromstring(picture(verdicts)).findall(".//{*}g/{*}circle")
     assert len(marks) == 2 * 2  # contenders and panels
+
+
+def test_the_rounds_of_make_campaign_give_the_spread_of_the_goodput(run, tmp_path):
+    summary = runpy.run_path(str(LANGUAGE_MODEL / "rounds.py"))["summary"]
+    run.fail("node", "c")
+    run.train(6, 9)
+    (cost,) = run.verdict.costs
+
+    def losing(*seconds):
+        costs = [dataclasses.replace(cost, window_s=10.0, time_lost_s=it) for it in seconds]
+        return dataclasses.replace(run.verdict, costs=costs)
+
+    # The rival runs first in one round, meets fewer faults in another, and is absent in the last.
+    rounds = [
+        {"rival": losing(5.0), "Everstep": losing(1.0)},
+        {"Everstep": losing(6.0), "rival": losing(3.0)},
+        {"Everstep": losing(2.0, 9.0), "rival": losing(4.0)},
+        {"Everstep": losing(0.0)},
+    ]
+    directories = [tmp_path / f"round-{number}" for number in range(len(rounds))]
+    for directory, verdicts in zip(directories, rounds, strict=True):
+        directory.mkdir()
+        results = Results(Plan(script=("train.py",), results=directory))
+        results.verdicts = verdicts
+        results.write()
+    text = " ".join(summary(directories).split())
+    assert "maximum | 40 / 80 / 90 % | 50 / 60 / 70 % |" in text
+    assert "round 4, 0 faults (a usual step) | not compared |" in text
 
 
 @pytest.mark.parametrize(("pause", "is_true"), [("4.0 s", True), ("11 ms", False), ("9 s", False)])

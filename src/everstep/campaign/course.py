@@ -40,16 +40,22 @@ _RUINED = (
 )
 
 
-def run(plan: Plan, environ: Mapping[str, str], baselines: Sequence[Contender] = ()) -> int:
-    """Carry the plan out, and return the exit code: 0 if Everstep's run has passed."""
+def run(
+    plan: Plan, environ: Mapping[str, str], baselines: Sequence[Contender] = (), *, first: int = 0
+) -> int:
+    """Carry the plan out, and return the exit code: 0 if Everstep's run has passed.
+
+    Everstep and the baselines run one after another. `first` is the index of the one that begins.
+    """
     plan.check()
     # This starts the whole program again within the sandbox, and returns only in that new process.
     sandbox.enter(environ)
     _print(plan.about_checkpoints)
     _check_replay_file(plan)
     results = Results(plan)
+    contenders = [plan.everstep, *baselines]
     try:
-        for contender in (plan.everstep, *baselines):
+        for contender in contenders[first:] + contenders[:first]:
             is_baseline = contender in baselines
             try:
                 _put_through_failures(plan, contender, environ, results)

@@ -12,7 +12,7 @@ from everstep.campaign.table import tables
 
 class Results:
     def __init__(self, plan: Plan) -> None:
-        # The keys are the names of the launchers under test, with Everstep first. A `Retraining`
+        # The keys are the names of the launchers under test, in the order of their runs. A `Retraining`
         # holds the results of replaying a run and of training without failures, for comparison.
         # It is empty until those are done.
         self.retrainings: dict[str, Retraining] = {}
@@ -37,7 +37,10 @@ class Results:
         for name, retraining in self.retrainings.items():
             self.verdicts[name] = judge(self.folder_of(name), retraining)
         # A run that has not made a step yet has an empty curve, and is left out.
-        verdicts = {name: verdict for name, verdict in self.verdicts.items() if verdict.curve}
+        names = [name for name, verdict in self.verdicts.items() if verdict.curve]
+        # The tables and the picture show Everstep first, whichever launcher ran first.
+        names.sort(key=lambda name: (name != self._plan.everstep.name, name))
+        verdicts = {name: self.verdicts[name] for name in names}
         if not verdicts:
             return ""
         text = tables(verdicts)

@@ -32,7 +32,7 @@ def tables(verdicts: dict[str, Verdict]) -> str:
             f"is {_goodput(verdict.costs)}.\n"
         )
         findings = [(it.claim, HOLDS[it.holds], it.detail) for it in verdict.findings]
-        parts.append(_table(("claim", "holds", "found"), findings))
+        parts.append(markdown(("claim", "holds", "found"), findings))
         parts.append(_by_cause(verdict.costs))
     parts.append("`everstep help campaign` explains the claims and the columns.\n")
     return "\n".join(parts)
@@ -48,24 +48,31 @@ def _side_by_side(verdicts: dict[str, Verdict]) -> str:
     columns = []
     for verdict in verdicts.values():
         costs = verdict.costs[:count]
-        # A total failure takes all nodes down at once. A partial one leaves some node alive.
-        of_all_nodes = [cost for cost in costs if cost.is_total]
-        partial = [cost for cost in costs if not cost.is_total]
         broken = [it.claim for it in verdict.findings if it.holds is False]
         wrong = [text for claim, text in WRONG_RESULTS.items() if claim in broken]
-        partial_label = f"Steps lost or aborted in the {len(partial)} that leave a node alive"
-        all_nodes_label = f"Steps lost in the {len(of_all_nodes)} that take all nodes"
         column = {
             "Goodput": _goodput(costs),
             "A usual step": f"{verdict.usual_step_s:.2f} s",
-            partial_label: _wasted_steps(partial),
-            "The median pause in those": _median_s([cost.pause_s for cost in partial]),
-            all_nodes_label: _wasted_steps(of_all_nodes),
+            **losses(costs),
             "Wrong results": ", ".join(wrong) or "none found",
         }
         columns.append(column)
     rows = [(label, *(column[label] for column in columns)) for label in columns[0]]
-    return _table((f"the same {count} failures", *verdicts), rows)
+    return markdown((f"the same {count} failures", *verdicts), rows)
+
+
+def losses(costs: list[Cost]) -> dict[str, str]:
+    """Return the cells on lost steps and pauses, by the labels of their rows."""
+    # A total failure takes all nodes down at once. A partial one leaves some node alive.
+    of_all_nodes = [cost for cost in costs if cost.is_total]
+    partial = [cost for cost in costs if not cost.is_total]
+    partial_label = f"Steps lost or aborted in the {len(partial)} that leave a node alive"
+    all_nodes_label = f"Steps lost in the {len(of_all_nodes)} that take all nodes"
+    return {
+        partial_label: _wasted_steps(partial),
+        "The median pause in those": _median_s([cost.pause_s for cost in partial]),
+        all_nodes_label: _wasted_steps(of_all_nodes),
+    }
 
 
 def _by_cause(costs: list[Cost]) -> str:
@@ -83,14 +90,19 @@ def _by_cause(costs: list[Cost]) -> str:
             )
             rows.append(row)
     head = ("failure", "times", "steps lost", "aborted", "pause", "all are back", "time lost")
-    return _table(head, rows)
+    return markdown(head, rows)
 
 
-def _goodput(costs: list[Cost]) -> str:
+def goodput_percent(costs: list[Cost]) -> float:
     """Return the percentage of the measured time that was not lost to failures."""
     seconds = sum(cost.window_s for cost in costs)
     lost_s = sum(cost.time_lost_s for cost in costs)
-    return f"{100 * (1 - lost_s / seconds):.0f} %" if seconds else "unknown"
+    return 100 * (1 - lost_s / seconds)
+
+
+def _goodput(costs: list[Cost]) -> str:
+    is_measured = any(cost.window_s for cost in costs)
+    return f"{goodput_percent(costs):.0f} %" if is_measured else "unknown"
 
 
 def _wasted_steps(costs: list[Cost]) -> str:
@@ -101,7 +113,7 @@ def _median_s(seconds: list[float]) -> str:
     return f"{statistics.median(seconds):.1f} s" if seconds else "-"
 
 
-def _table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def markdown(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Return a table whose columns line up in a terminal too. The last column is ragged."""
     widths = [max(map(len, column)) for column in zip(head, *rows, strict=True)]
     # The last column may hold long texts, so it is padded only to the width of its heading.
