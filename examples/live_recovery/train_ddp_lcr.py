@@ -12,6 +12,9 @@ from torch.utils.data import DataLoader, TensorDataset
 import everstep as es
 
 SHOW_EVERY_S = 2.0
+SHOWN_BEFORE_S = 5.0
+# Each step sleeps this long, in place of a real model's work on a GPU.
+COMPUTE_S = 0.2
 GROUPS = 2
 STEPS_DRAWN = 2000  # of each group, at most
 
@@ -44,27 +47,23 @@ class StepTimes:
 
 
 def draw(path: Path, table: torch.Tensor, title: str) -> None:
-    """Step times of all groups around the join. The first rank is the one that was there before."""
+    """Draw the step times of the group that was there first, around the join."""
     import matplotlib
 
     matplotlib.use("Agg")
     from matplotlib import pyplot
 
     figure, axes = pyplot.subplots(figsize=(8, 3.6), layout="constrained")
-    pause_s = max(took for end, took in table[0].tolist() if took and abs(end) < 1e-6)
-    window_s = max(2.0, 1.5 * pause_s)
-    axes.axvspan(-pause_s, 0.0, color="0.92")
-    for rank, (rows, mark) in enumerate(zip(table.tolist(), ("o", "x"), strict=True)):
-        ends, tooks = zip(*((end, took * 1e3) for end, took in rows if took), strict=True)
-        axes.plot(ends, tooks, mark, markersize=4, alpha=0.6, label=f"group {rank}")
-    axes.set(
-        yscale="log",
-        xlim=(-pause_s - window_s, window_s),
-        title=f"{title}: group 0 waits {pause_s:.2f} s",
-    )
-    axes.set(
-        xlabel="seconds since the first step that both groups committed", ylabel="step time in ms"
-    )
+    first, second = ([row for row in rows if row[1]] for rows in table.tolist())
+    # The second group's first step includes most of the copy.
+    first_end, first_took = second[0]
+    began = first_end - first_took
+    axes.axvspan(began, 0.0, color="0.92", label="group 1 connects and copies the state")
+    shown = [(end, took * 1e3) for end, took in first if end > began - SHOWN_BEFORE_S]
+    ends, times_ms = zip(*shown, strict=True)
+    axes.plot(ends, times_ms, "o", markersize=4, label="a step of group 0")
+    axes.set(title=title, ylim=(0, 1.4 * max(times_ms)), ylabel="step time in ms")
+    axes.set(xlabel="seconds since the first step that both groups committed")
     axes.legend(loc="upper left")
     figure.savefig(path, dpi=100)
 
@@ -72,7 +71,7 @@ def draw(path: Path, table: torch.Tensor, title: str) -> None:
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
-        "--steps-together", type=int, default=200, help="end this many steps after the second came"
+        "--steps-together", type=int, default=30, help="end this many steps after the second came"
     )
     parser.add_argument(
         "--transport", choices=("http", "process_group"), default="http", help="of the live state"
@@ -84,8 +83,15 @@ def parse() -> argparse.Namespace:
         help="state beside the model's, the same in all groups",
     )
     parser.add_argument(
-        "--plot", type=Path, metavar="PNG", help="draw all groups' step times around the join"
+        "--plot", type=Path, metavar="PNG", help="draw the step times around the join"
     )
+    parser.add_argument(
+        "--join",
+        choices=("run_along", "wait"),
+        default="run_along",
+        help="whether the first group keeps training during the copy, or pauses",
+    )
+    parser.add_argument("--log-level", default="INFO", help="DEBUG shows each part of the join")
     args = parser.parse_args()
     if args.plot is not None:
         try:
@@ -97,9 +103,8 @@ def parse() -> argparse.Namespace:
 
 def main() -> None:
     args = parse()
-    es.configure_logging(level="DEBUG")  # to see what the groups do
-    # Group 0 is to pause for the copy, so that the plot shows how long the transport takes.
-    with es.Manager(join="wait", recovery_transport=args.transport) as manager:
+    es.configure_logging(level=args.log_level)
+    with es.Manager(join=args.join, recovery_transport=args.transport) as manager:
         table = train(manager, args.state_gib, args.steps_together)
     if args.plot is not None:  # the others do not wait for it
         draw(
@@ -129,15 +134,17 @@ def train(manager: es.Manager, state_gib: float, steps_together: int) -> torch.T
         for x, y in sampler.batches(loader):
             optimizer.zero_grad()
             loss = torch.nn.functional.mse_loss(model(x), y)
+            time.sleep(COMPUTE_S)
             loss.backward()
             is_last = manager.current_step() + 1 == last_step
             table = times.table(manager.participating_rank() or 0) if is_last else torch.empty(0)
-            if (
-                is_last
-            ):  # a part of the step like the gradients: once it commits every group has all times
+            # This sum is a part of the step, so after the commit every group has all times.
+            if is_last:
                 manager.allreduce(table, op="sum")
             result = optimizer.step()
             times.step_ended()
+            if result.ran_along:
+                log.info("this group catches up; its gradients do not count yet")
             if not last_step and result.participants == GROUPS:
                 last_step = result.step + steps_together
                 times.joined()

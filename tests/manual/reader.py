@@ -14,7 +14,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -25,7 +25,7 @@ from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 240.0
-DRAFT_PATIENCE_S = 45.0
+DRAFT_PATIENCE_S = 90.0
 LOOK_S = 0.1
 SHOWN_LINES = 60
 
@@ -94,6 +94,12 @@ class Reader:
         self.terminals: list[Terminal] = []
 
     def follow(self) -> None:
+        with self.following():
+            pass
+
+    @contextlib.contextmanager
+    def following(self) -> Iterator[None]:
+        """Follow the page. What it leaves running is killed at the end of the block."""
         steps = guide.steps_of(self._page)
         self._nodes = guide.nodes_of(steps)
         self._home.mkdir()
@@ -104,6 +110,8 @@ class Reader:
                     self._take(step)
             except AssertionError as error:
                 raise AssertionError(f"{self._page.name}:{step.line}: {error}") from None
+            else:
+                yield
             finally:
                 for terminal in self.terminals:
                     terminal.kill()

@@ -18,7 +18,11 @@ from everstep.settings.config import LighthouseSettings
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 90.0
 PROACTIVE = ROOT / "examples" / "ddp_proactive" / "README.md"
-LIVE = ROOT / "examples" / "live_recovery" / "README.md"
+# test_guides.py follows the README of this example. Here it runs with a join that pauses.
+LIVE = (
+    "EVERSTEP_LIGHTHOUSE=localhost:29520 NUM_REPLICA_GROUPS=1 "
+    "python examples/live_recovery/train_ddp_lcr.py --join wait --log-level DEBUG"
+)
 
 
 def commands(readme: Path) -> list[str]:
@@ -95,19 +99,18 @@ def outputs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, list
                     )
                     for i, block in enumerate(blocks)
                 ]
-            _, *blocks, drawn = commands(LIVE)
+            blocks = [f"REPLICA_GROUP_ID=0 {LIVE}", f"sleep 10; REPLICA_GROUP_ID=1 {LIVE}"]
             shells["live"] = [
                 Shell(block, running.address, "live", path / f"live-{i}")
                 for i, block in enumerate(blocks)
             ]
             for transport in ("http", "process_group"):
-                block = drawn.replace("--state-gib 1", f"--state-gib 0.125 --transport {transport}")
-                block = block.replace("gigabyte", transport).replace(
-                    "step_times", f"{path}/{transport}"
+                group = f"{LIVE} --state-gib 0.125 --transport {transport}"
+                block = (
+                    f"REPLICA_GROUP_ID=0 {group} --plot {path}/{transport}.png & "
+                    f"sleep 20; REPLICA_GROUP_ID=1 {group}; wait"
                 )
-                shells[transport] = [
-                    Shell(block, running.address, "set by the block", path / transport)
-                ]
+                shells[transport] = [Shell(block, running.address, transport, path / transport)]
             yield shells
         finally:
             for shell in (shell for pair in shells.values() for shell in pair):

@@ -19,7 +19,7 @@ EXEC = "import os, sys; os.execvp(sys.argv[1], sys.argv[1:])"
 def readme_options():
     """Return the options of the README's command, for three nodes of two workers."""
     readme = (ROOT / "README.md").read_text()
-    (options,) = re.findall(r"^everstep run (--nnodes .*) train\.py", readme, re.MULTILINE)
+    (options,) = re.findall(r"^everstep run (.*--nnodes .*) train\.py", readme, re.MULTILINE)
     return options.replace("--nnodes 4", "--nnodes 3").replace("node 8", "node 2")
 
 

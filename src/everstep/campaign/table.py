@@ -34,7 +34,7 @@ def tables(verdicts: dict[str, Verdict]) -> str:
         findings = [(it.claim, HOLDS[it.holds], it.detail) for it in verdict.findings]
         parts.append(markdown(("claim", "holds", "found"), findings))
         parts.append(_by_cause(verdict.costs))
-    parts.append("`everstep help campaign` explains the claims and the columns.\n")
+    parts.append("`everstep help reference/campaign` explains the claims and the columns.\n")
     return "\n".join(parts)
 
 

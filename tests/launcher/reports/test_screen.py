@@ -68,8 +68,10 @@ def one(lines, pattern):
 
 
 def test_the_readmes_example_shows_a_kill_a_drain_and_a_stop_as_they_happened(tmp_path):
-    readme = (ROOT / "README.md").read_text().splitlines()
+    readme = (ROOT / "examples/README.md").read_text().splitlines()
     command = one(readme, r"everstep run .* examples/train.py --steps \d+")[0]
+    # Without the option, the screen also has the launcher's second start.
+    command = command.replace("--replica-groups auto ", "")
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     with tmux(tmp_path) as terminal:
         session = Session(terminal, tmp_path)
