@@ -6,7 +6,7 @@ site_dir: build/site
 theme:
   name: material
   font: false # nothing is loaded from elsewhere
-  features: [navigation.tabs, navigation.top, content.code.copy, search.highlight]
+  features: [navigation.tabs, navigation.sections, navigation.top, content.code.copy, search.highlight]
   palette:
     - { media: "(prefers-color-scheme: light)", scheme: default, primary: indigo }
     - { media: "(prefers-color-scheme: dark)", scheme: slate, primary: indigo }
@@ -23,41 +23,80 @@ validation: { links: { anchors: warn } }
 nav:
   - Start:
       - README.md
+      - docs/install.md
+      - docs/tutorial.md
       - docs/how-it-works.md
-  - Write a script:
+      - docs/is-it-for-me.md
+      - examples/README.md
+  - "Guides: your script":
+      - docs/convert.md
       - docs/training-loop.md
+      - docs/sharded.md
       - docs/data.md
       - docs/checkpoints.md
-      - docs/sharded.md
-      - docs/memory-and-traffic.md
+      - docs/log-and-validate.md
+      - docs/bad-data.md
+      - docs/huggingface.md
+      - docs/lightning.md
+      - docs/torchtitan.md
       - docs/diloco.md
-      - docs/trainers.md
       - docs/restart-in-process.md
-  - Run a job:
+  - "Guides: your job":
       - docs/run.md
+      - docs/gpu.md
       - docs/slurm.md
       - docs/kubernetes.md
-      - docs/gpu.md
-      - docs/failover.md
-      - docs/lighthouse.md
+      - docs/spot.md
       - docs/observability.md
-  - When something fails:
-      - docs/failures.md
-      - docs/bad-data.md
-      - docs/hangs.md
-      - docs/time-limits.md
+      - docs/timeouts.md
       - docs/campaign.md
-      - docs/troubleshooting.md
-  - Look up:
-      - docs/command-line.md
-      - docs/api.md
-      - docs/versions.md
-      - SECURITY.md
-      - docs/benchmarks.md
-      - docs/from-torchft.md
-      - docs/from-torchrun-and-nvidia.md
-      - CHANGELOG.md
-  - Change Everstep:
+      - docs/lighthouse.md
+      - docs/upgrade.md
+  - Concepts:
+      - docs/replica-groups.md
+      - docs/steps.md
+      - docs/rejoining.md
+      - docs/batch-and-loss.md
+      - docs/failover.md
+      - docs/security.md
+  - Reference:
+      - Your script:
+          - docs/api.md
+          - docs/reference/torchrun-world.md
+          - docs/reference/loops.md
+          - docs/reference/data.md
+          - docs/reference/checkpoints.md
+          - docs/reference/sharded.md
+          - docs/reference/bad-data.md
+          - docs/trainers.md
+          - docs/reference/diloco.md
+          - docs/reference/restart-in-process.md
+          - docs/memory-and-traffic.md
+      - Your job:
+          - docs/command-line.md
+          - docs/troubleshooting.md
+          - docs/failures.md
+          - docs/hangs.md
+          - docs/time-limits.md
+          - docs/reference/run.md
+          - docs/reference/gpu.md
+          - docs/reference/slurm.md
+          - docs/reference/kubernetes.md
+          - docs/reference/failover.md
+          - docs/reference/lighthouse.md
+          - docs/reference/monitoring.md
+          - docs/reference/metrics.md
+          - docs/reference/campaign.md
+      - General:
+          - docs/glossary.md
+          - docs/benchmarks.md
+          - docs/versions.md
+          - docs/from-torchft.md
+          - docs/from-torchrun-and-nvidia.md
+          - CHANGELOG.md
+          - docs/reference/upgrade.md
+          - SECURITY.md
+  - Internals:
       - CONTRIBUTING.md
       - docs/ARCHITECTURE.md
       - docs/protocol.md

@@ -1,9 +1,12 @@
 """FSDP2 over replica groups that may die: each group of ranks holds one copy of the model, sharded.
 
-Each node is a group. Run this on two nodes that share a token (docs/run.md). It uses GPUs if there are any.
+Each node is a replica group. Run this on two nodes, or in two terminals with localhost for node0
+(`everstep help run` shows how to make the token). Kill a worker, and its group comes back.
 
-    everstep run --replica-groups auto --nnodes 2 --nproc-per-node 2 \
+    everstep run --replica-groups auto --nnodes 2 --nproc-per-node 2 --token-file token \
         --rdzv-backend c10d --rdzv-endpoint node0:29400 examples/fsdp.py
+
+It uses GPUs if there are any. Two terminals then need different CUDA_VISIBLE_DEVICES.
 """
 
 import os

@@ -98,8 +98,11 @@ LOOPS = {
     "loop",
     [pytest.param("ddp", marks=pytest.mark.soak), pytest.param("diloco", marks=pytest.mark.extra)],
 )
+@pytest.mark.parametrize(
+    "options", ["--replica-groups auto --nproc-per-node 2", "--replica-groups 2 --max-restarts 1"]
+)
 def test_a_script_for_torchft_reaches_the_same_loss_through_a_kill_with_another_import(
-    spawn: Spawner, tmp_path: Path, loop: str
+    spawn: Spawner, tmp_path: Path, loop: str, options: str
 ) -> None:
     program = script(
         tmp_path,
@@ -108,9 +111,7 @@ def test_a_script_for_torchft_reaches_the_same_loss_through_a_kill_with_another_
     dies = tmp_path / "dies"
 
     def run() -> tuple[float, int]:
-        agent = start_agent(
-            spawn, tmp_path, "--replica-groups", "2", "--max-restarts", "1", program, str(dies)
-        )
+        agent = start_agent(spawn, tmp_path, *options.split(), program, str(dies))
         ends = [
             json.loads(agent.expect_line("ended", DEADLINE_S).partition("ended ")[2])
             for _ in range(2)
