@@ -1,4 +1,4 @@
-"""The manual's table of proven loops. `python docs/generate.py` writes it into training-loop.md.
+"""The manual's table of proven loops. `python docs/generate.py` writes it into reference/loops.md.
 
 Each row names the loops that prove it. test_loops.py checks that they are there.
 """
@@ -32,7 +32,7 @@ ROWS = (
     Row(
         "`torch.compile` of the model or of `optimizer.step`",
         'Nothing. The tests use `backend="eager"`; Inductor is not tested. While a returning group '
-        "compiles, the others continue. On GPUs, [compile layer by layer](reference/gpu.md#what-to-expect).",
+        "compiles, the others continue. On GPUs, [compile layer by layer](gpu.md#what-to-expect).",
         "a_compiled_model_and_a_compiled_step a_compiled_model_with_statistics",
     ),
     Row(
@@ -43,7 +43,7 @@ ROWS = (
     ),
     Row(
         "float32 copies of bfloat16 weights",
-        "Nothing. Wrap the model, and the optimizer of the copies. They travel with its state.",
+        "Nothing. Wrap the model, and the optimizer of the copies. They are part of its state.",
         "float32_copies_of_bfloat16_weights",
     ),
     Row(
@@ -110,7 +110,7 @@ ROWS = (
     Row(
         "local SGD by hand",
         "Register the model, average over `manager.process_group`, and end each round with "
-        "`manager.should_commit()`. [`es.LocalSGD`](diloco.md) does that for you.",
+        "`manager.should_commit()`. [`es.LocalSGD`](../diloco.md) does that for you.",
         "local_sgd_by_hand",
     ),
     Row(
@@ -134,7 +134,7 @@ ROWS = (
     ),
     Row(
         "sparse embeddings",
-        "Nothing. Sparse gradients travel as dense ones, and come back sparse.",
+        "Nothing. Sparse gradients are sent as dense ones, and come back sparse.",
         "sparse_embeddings sparse_embeddings_with_sparse_adam",
     ),
     Row(
@@ -157,7 +157,7 @@ ROWS = (
     ),
     Row(
         "PPO, truncated backpropagation through time, distillation, siamese nets",
-        "Nothing. A returning group [enters between two iterations](#when-a-group-returns).",
+        "Nothing. A returning group [enters between two iterations](#where-a-group-enters-the-loop).",
         "ppo truncated_backpropagation_through_time distillation a_siamese_net",
     ),
     Row(

@@ -25,7 +25,13 @@ DOCS = [
 ]
 IDS = [path.relative_to(ROOT).as_posix() for path in DOCS]
 # Their Python blocks run, each after the first block of the first page.
-PAGES_THAT_RUN = ("training-loop", "data", "checkpoints", "diloco", "from-torchft")
+PAGES_THAT_RUN = (
+    "reference/loops",
+    "reference/data",
+    "reference/checkpoints",
+    "reference/diloco",
+    "from-torchft",
+)
 STEPS = 20
 CORE = [ROOT / "src/everstep/core", *(ROOT / "src/everstep/core").glob("**/")]
 
@@ -200,7 +206,7 @@ def test_every_snippet_runs_and_the_example_trains_alone(spawn: Spawner) -> None
         f"runpy.run_path('{example}', run_name='__main__')"
     )
     programs = {example.name: run_example}
-    frame = fences(ROOT / "docs/training-loop.md", "python")[0].text
+    frame = fences(ROOT / "docs/reference/loops.md", "python")[0].text
     for name in PAGES_THAT_RUN:
         path = ROOT / f"docs/{name}.md"
         programs |= {

@@ -22,16 +22,18 @@ def test_every_page_is_listed_and_printed_under_its_name():
         assert pages.look_up(topic, WIDTH).startswith(title)
 
 
-@pytest.mark.parametrize("topic", ["constant batch", "Constant", "docs/data.md#a-constant-batch"])
+@pytest.mark.parametrize(
+    "topic", ["constant batch", "Constant", "docs/reference/data.md#a-constant-batch"]
+)
 def test_words_of_a_heading_or_a_link_print_that_section_alone(topic):
     text = pages.look_up(topic, WIDTH)
-    assert text.startswith("From `everstep help data`:\n\n## A constant batch")
+    assert text.startswith("From `everstep help reference/data`:\n\n## A constant batch")
     assert "global_batch_size=32" in text
     assert text.count("\n## ") == 1
 
 
 def test_a_table_becomes_a_list_that_fits_the_terminal():
-    text = pages.look_up("data", WIDTH)
+    text = pages.look_up("reference/data", WIDTH)
     assert "\n|" not in text
     assert "\n- a dataset with a length\n    " in text
 

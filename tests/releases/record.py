@@ -32,6 +32,13 @@ import stored_jobs
 HERE = Path(__file__).resolve().parent
 # Each block of these pages runs after the first block of the first page. Releases up to 0.2.0 have
 # the pages of the second line.
+REFERENCE_PAGES_THAT_RUN = (
+    "reference/loops",
+    "reference/data",
+    "reference/checkpoints",
+    "reference/diloco",
+    "from-torchft",
+)
 PAGES_THAT_RUN = ("training-loop", "data", "checkpoints", "diloco", "from-torchft")
 FORMER_PAGES_THAT_RUN = ("rules", "data", "checkpoints", "validation", "migrating-from-torchft")
 NEEDS_MORE = r"(from|import) (webdataset|datasets|streaming)"
@@ -66,6 +73,8 @@ def write_programs(checkout: Path, folder: Path) -> None:
         shutil.copyfile(example, folder / f"example-{example.name}.txt")
     is_former = (checkout / "docs/rules.md").exists()
     names = FORMER_PAGES_THAT_RUN if is_former else PAGES_THAT_RUN
+    if (checkout / "docs/reference").is_dir():
+        names = REFERENCE_PAGES_THAT_RUN
     frame = python_blocks(checkout / f"docs/{names[0]}.md")[0]
     for name in names:
         page = checkout / f"docs/{name}.md"
@@ -73,7 +82,7 @@ def write_programs(checkout: Path, folder: Path) -> None:
         alone = [block for block in blocks if not re.search(NEEDS_MORE, block)]
         for number, block in enumerate(alone):
             if block != frame:
-                (folder / f"{name}-{number:02}.py.txt").write_text(f"{frame}\n{block}")
+                (folder / f"{page.stem}-{number:02}.py.txt").write_text(f"{frame}\n{block}")
     if is_former:
         blocks = python_blocks(checkout / "docs/recovery.md")
         (transport,) = [block for block in blocks if "def offer" in block]

@@ -46,12 +46,12 @@ _SUMS_OVER_COPIES = (
     "to hold copies of the model, but manager.num_participants() counts only the groups. For a "
     'mean, use op="avg". To add up only the same rank of each group, reduce over '
     'manager.process_group. To silence this warning, write ranks="copies" in the model\'s wrapper, '
-    "or start the job with --replica-groups auto (`everstep help sharded`)"
+    "or start the job with --replica-groups auto (`everstep help copies`)"
 )
 _VALIDATES_WITH_SAMPLER = (
     "an es.DistributedSampler is read without gradients. Its batches count as trained on, and the "
     "next loop over it gets no batches. For a validation, make a plain DataLoader and call "
-    "manager.evaluate(loader, measure) (`everstep help training-loop`). If the batches are for "
+    "manager.evaluate(loader, measure) (`everstep help validation`). If the batches are for "
     "training, draw them outside of torch.no_grad()"
 )
 _SHARES_BATCHES = (
@@ -67,7 +67,7 @@ _SAME_BATCHES = (
 _PAUSES_FOR_JOINER = (
     "all groups pause while a group that joins copies the state. With "
     'es.Manager(join="run_along") or EVERSTEP_JOIN=run_along they train on, and its first batches '
-    "do not count (`everstep help training-loop`)"
+    "do not count (`everstep help loops`)"
 )
 # bfloat16 has 8 significant bits, so a sum of this many equal terms grows no further.
 BFLOAT16_TERMS_MAX = 256

@@ -309,7 +309,7 @@ class Manager(FormerMethods):
                 f"the position of a {type(stateful).__name__} belongs to one replica group, and "
                 "other groups must not take it over: read it by way of es.ShardedLoader, which "
                 "keeps every group's position. An es.DistributedSampler keeps the positions by "
-                "itself (`everstep help data`)"
+                "itself (`everstep help reference/data`)"
             )
         if not hasattr(stateful, "load_state_dict"):
             raise ConfigError(

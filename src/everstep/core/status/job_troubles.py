@@ -62,7 +62,7 @@ def about_steps(summary: Mapping[str, Any]) -> list[str]:
         )
         lines.append(
             f"the job has diverged at step {diverged['step']:,}{origin}: its weights are not finite. "
-            "Go back to an earlier checkpoint (`everstep help bad-data`)"
+            "Go back to an earlier checkpoint (`everstep help diverged`)"
         )
     if abort := summary.get("last_abort"):
         lines.append(f"latest abort, at step {abort['step']:,}: {abort['why']}")
