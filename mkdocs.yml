@@ -37,6 +37,7 @@ nav:
       - docs/log-and-validate.md
       - docs/bad-data.md
       - docs/huggingface.md
+      - docs/accelerate.md
       - docs/lightning.md
       - docs/torchtitan.md
       - docs/diloco.md
