@@ -41,7 +41,7 @@ def test_the_guide_runs_as_it_is_written(cluster: Kubernetes, tmp_path: Path) ->
         match command.split():
             case ["kubectl", "exec" | "logs" as verb, owner, *words]:
                 name = cluster.kubectl("get", owner, "--output=jsonpath={.metadata.name}")
-                pods = cluster.pods(name)
+                pods = [pod for pod in cluster.pods(name) if pod.exit_code is None]
                 assert pods, f"{owner} has no pod yet"
                 if verb == "logs":
                     return pods[-1].log
