@@ -275,7 +275,7 @@ def demo(args: Namespace) -> None:
         type=nonempty_path,
         metavar="PATH",
         help="A Python file that does the script's training in plain PyTorch. This command "
-        "compares its weights with the job's (`everstep help campaign`).",
+        "compares its weights with the job's (`everstep help reference/campaign`).",
     ),
     seconds_option("--patience", "How long the job may take to recover. Default: 400."),
     option("--results", type=nonempty_path, metavar="PATH", help="Default: campaign-results."),

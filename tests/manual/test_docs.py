@@ -12,6 +12,8 @@ import pytest
 import everstep
 from everstep.manual import pages
 from everstep.settings.rendezvous_conf import KIND_BY_KEY
+from tests.manual.test_guides import GUIDES
+from tests.repository.test_words import advice
 from tests.support.processes import Spawner
 
 ROOT = Path(__file__).parents[2]
@@ -132,12 +134,21 @@ def test_every_page_that_a_script_names_exists() -> None:
 
 @pytest.mark.parametrize("path", DOCS, ids=IDS)
 def test_a_page_has_no_private_words_and_tells_no_history(path: Path) -> None:
-    if path.name in ("ARCHITECTURE.md", "CHANGELOG.md"):
+    # This page maps the source code's own words to the manual's.
+    if path.name == "ARCHITECTURE.md":
         return
-    not_by_hand = r"<!-- generated.*?<!-- end -->|```.*?```|`[^`]*`"
-    prose = re.sub(not_by_hand, "", path.read_text(encoding="utf-8"), flags=re.DOTALL)
+    not_prose = r"<!-- generated.*?<!-- end -->|<!--.*?-->|```.*?```|`[^`]*`|\]\([^)]*\)"
+    prose = re.sub(not_prose, "_", path.read_text(encoding="utf-8"), flags=re.DOTALL)
+    prose = " ".join(prose.lower().split())
     words = r"\b(mend(?:s|ed)?|vouch\w*|makes? way|anew|for ever|as above|since then|at first)\b"
-    assert re.findall(words, " ".join(prose.lower().split())) == []
+    assert re.findall(words, prose) + advice(prose) == []
+
+
+@pytest.mark.parametrize("name", ["README.md", "docs/tutorial.md", *GUIDES])
+def test_a_guide_teaches_one_command_line(name: str) -> None:
+    for language in ("console", "sh", "bash"):
+        for fence in fences(ROOT / name, language):
+            assert not re.search(r"--replica-groups[ =]\d", fence.text)
 
 
 def test_every_make_target_of_the_readme_exists() -> None:
@@ -150,14 +161,12 @@ def test_every_make_target_of_the_readme_exists() -> None:
     assert {"demo", "test"} <= mentioned <= targets
 
 
-def test_the_readme_shows_the_loop_of_the_example() -> None:
-    example = _code(ROOT / "examples/train.py")
-    (loop,) = [
-        fence for fence in fences(ROOT / "README.md", "python") if "manager.steps(" in fence.text
-    ]
-    shown = [re.sub(r"\s*# (<-|\d).*", "", line).strip() for line in loop.text.splitlines()]
-    for line in shown:
-        assert not line or line in example, f"README: {line!r} is not in examples/train.py"
+def test_the_readme_shows_the_calls_of_the_converted_example() -> None:
+    call = r"\b(?:es|manager)\.\w+\("
+    (shown,) = fences(ROOT / "README.md", "python")
+    example = (ROOT / "examples/ddp/ported.py").read_text()
+    optional = {"manager.register("}
+    assert set(re.findall(call, shown.text)) - optional == set(re.findall(call, example)) - optional
 
 
 def test_every_public_name_is_on_the_api_page() -> None:
@@ -274,7 +283,7 @@ def test_every_shell_command_is_one_that_this_file_knows() -> None:
         # lighthouse/test_events
         r'curl -N "localhost:29520/api/v1/events\?job=default&after=oldest"',
         # lighthouse/test_command, test_status
-        r"everstep (top|why|why 1|jobs|page)",
+        r"everstep (top|why|why 1|kill 1|jobs|page)",
         # launcher/test_launcher_documents
         r"until everstep run .* train\.py; do|case \$\? in [\d |]+\) break ;; esac|sleep \d+|done",
         r"python -m tests\.simulator --seed 7 --trace",  # below
@@ -316,10 +325,6 @@ def test_the_simulator_takes_the_arguments_that_the_documents_use(spawn: Spawner
 def _anchors(path: Path) -> set[str]:
     headings = re.findall(r"^#+ (.+)$", path.read_text(encoding="utf-8"), flags=re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
-
-
-def _code(path: Path) -> set[str]:
-    return {line.strip() for line in path.read_text(encoding="utf-8").splitlines()}
 
 
 def test_the_documents_name_no_machine_paths() -> None:

@@ -44,6 +44,35 @@ def test_an_unknown_topic_is_an_error_that_says_how_to_list_them(topic):
         pages.look_up(topic, WIDTH)
 
 
+def test_every_page_and_heading_of_release_0_3_0_is_still_a_topic():
+    for link in Path(__file__).with_name("headings-0.3.0.txt").read_text().split():
+        page, heading = link.split("#")
+        assert pages.look_up(page, WIDTH).startswith("# ")
+        assert pages.look_up(link, WIDTH).startswith("From `everstep help")
+        assert pages.look_up(heading.replace("-", " "), WIDTH)
+
+
+def test_a_moved_heading_leads_to_one_that_exists():
+    for line in (ROOT / "src/everstep/manual/moved.txt").read_text().splitlines():
+        assert pages.look_up(line.split(" -> ")[1], WIDTH)
+    assert "\n## The checks\n" in pages.look_up("the judge", WIDTH)
+
+
+@pytest.mark.parametrize(
+    ("topic", "answer"),
+    [
+        ("copies", 'ranks="copies"'),
+        ("ema", 'manager.register("ema"'),
+        ("rdzv-conf", "`join_timeout`"),
+        ("resume", "## Resume"),
+        ("schedulers", "last_epoch"),
+        ("reference/campaign", "class Plain"),
+    ],
+)
+def test_a_topic_that_a_message_names_has_the_answer(topic, answer):
+    assert answer in pages.look_up(topic, WIDTH)
+
+
 def test_the_command_names_the_nearest_topic(spawn):
     command = spawn(["-m", "everstep.cli", "help", "chekpoints"])
     assert command.wait() == 90

@@ -2,13 +2,16 @@
 
 The manual is README.md and the Markdown files under docs/. Each of those files is a *page*. Its
 topic is its path without `docs/` and `.md`, such as `data` or `reference/data`.
+
+The headings of earlier releases stay topics. If one has moved or was renamed, moved.txt has a line
+`old-page#old-heading -> page#heading`.
 """
 
 import difflib
 import itertools
 import re
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -47,7 +50,7 @@ def contents() -> str:
 def look_up(topic: str, width: int) -> str:
     """Return the page of this name, or else every section whose heading has these words.
 
-    A link of the manual, such as `run.md#upgrade`, is a topic too. Raises ConfigError if nothing
+    A link of the manual, such as `steps.md#aborts`, is a topic too. Raises ConfigError if nothing
     matches.
     """
     pages = _pages()
@@ -55,14 +58,15 @@ def look_up(topic: str, width: int) -> str:
     name = _page_name(file, pages)
     if name in pages and not anchor:
         return _render(next(_sections(name, pages[name])), width)
-    # For `run.md#upgrade` only the page "run" is searched, and for plain words all pages are.
+    # For `steps.md#aborts` only the page "steps" is searched, and for plain words all pages are.
     searched = {name: pages[name]} if name in pages else pages
     found = [
         section
         for page, path in searched.items()
         for section in _sections(page, path)
-        if _is_about(section, anchor or topic)
+        if _is_about(section.title, anchor or topic)
     ]
+    found = found or _moved(anchor or topic, searched, pages)
     if not found:
         nearest = difflib.get_close_matches(name, pages, n=1)
         guess = f"; did you mean `everstep help {nearest[0]}`?" if nearest else "."
@@ -70,6 +74,19 @@ def look_up(topic: str, width: int) -> str:
     return "\n\n".join(
         f"From `everstep help {section.page}`:\n\n{_render(section, width)}" for section in found
     )
+
+
+def _moved(topic: str, searched: Container[str], pages: dict[str, Path]) -> list[Section]:
+    """Return the sections that the searched pages had under such a heading in earlier releases."""
+    found: list[Section] = []
+    for line in Path(__file__).with_name("moved.txt").read_text(encoding="utf-8").splitlines():
+        old, new = line.split(" -> ")
+        old_page, _, old_title = old.partition("#")
+        if old_page in searched and _is_about(old_title, topic):
+            page, _, title = new.partition("#")
+            whole, *parts = _sections(page, pages[page])
+            found.append(next((it for it in parts if _words(it.title) == _words(title)), whole))
+    return list(dict.fromkeys(found))
 
 
 def _page_name(file: str, pages: dict[str, Path]) -> str:
@@ -124,15 +141,15 @@ def _words(text: str) -> list[str]:
     return re.findall(r"\w+", text.lower().replace("'", ""))
 
 
-def _is_about(section: Section, topic: str) -> bool:
-    """Return whether each word of the topic is a prefix of some word of the section's heading.
+def _is_about(title: str, topic: str) -> bool:
+    """Return whether each word of the topic is a prefix of some word of the heading.
 
     So `port` finds `Ports`.
     """
     prefixes = _words(topic)
     if not prefixes:
         return False
-    title_words = _words(section.title)
+    title_words = _words(title)
     return all(any(word.startswith(prefix) for word in title_words) for prefix in prefixes)
 
 
