@@ -98,7 +98,8 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
         self._engine.advice.undecided(passes)
 
     def say_same_batches(self) -> None:
-        self._engine.advice.same_batches()
+        if self._engine.participant.is_main():
+            self._engine.advice.same_batches()
 
     # ---- questions
 

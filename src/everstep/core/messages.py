@@ -154,6 +154,21 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     command: str | None = None
 
 
+class ClaimNumber(msgspec.Struct, frozen=True, tag="claim-number"):
+    """Asks for the group's number in the job. It comes before Hello, once on each link.
+
+    Release 0.3 lacks it. A lighthouse that knows it says so in the handshake.
+    """
+
+    replica_id: str
+    # As in Hello.
+    expected_replicas: int = 0
+    # The most groups that the job may have, or 0 if the sender does not know.
+    groups_max: int = 0
+    # The number that this process has got earlier, if any.
+    held: int | None = None
+
+
 class AskDonor(msgspec.Struct, frozen=True, tag="ask-donor"):
     """Asks for a member whose state can be read while it trains. This may come before Hello."""
 
@@ -382,6 +397,19 @@ class Donor(msgspec.Struct, frozen=True, tag="donor"):
         return bool(self.addresses) or self.are_all_busy
 
 
+class GroupNumber(msgspec.Struct, frozen=True, tag="group-number"):
+    """The answer to ClaimNumber. Another one follows when there is news."""
+
+    # This is None as long as other living groups hold all numbers.
+    number: int | None
+    # The `groups_max` of the job's oldest claim that has one, or 0.
+    groups_max: int = 0
+    # The name of another living group that has the same number, or "".
+    shared_with: str = ""
+    # The lighthouse numbers no groups, so the member has made this answer from its own name.
+    is_by_name: bool = False
+
+
 class Probe(msgspec.Struct, frozen=True, tag="probe"):
     """Asks for a heartbeat at once."""
 
@@ -399,8 +427,31 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
     reprieve_s: Seconds = 0.0
 
 
-ToLighthouse = Hello | Ready | Adopted | Failed | Diverged | Heartbeat | Drain | Goodbye | AskDonor
-ToMember = Welcome | Waiting | Proposal | Switch | Notice | Grant | Probe | Refused | Donor | Death
+ToLighthouse = (
+    Hello
+    | Ready
+    | Adopted
+    | Failed
+    | Diverged
+    | Heartbeat
+    | Drain
+    | Goodbye
+    | AskDonor
+    | ClaimNumber
+)
+ToMember = (
+    Welcome
+    | Waiting
+    | Proposal
+    | Switch
+    | Notice
+    | Grant
+    | Probe
+    | Refused
+    | Donor
+    | Death
+    | GroupNumber
+)
 
 
 # ---- between state machines and their shells

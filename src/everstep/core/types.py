@@ -16,6 +16,7 @@ from typing import Annotated, TypeVar
 import msgspec
 
 REPLICA_ID_CHARS_MAX = 128
+REPLICA_GROUPS_MAX = 100_000
 JOB_ID_CHARS_MAX = 128
 # An event or a log line names at most this many members. The exception is a RESYNC event, which
 # gives a reader that has missed events the current state: it names all members.
@@ -366,6 +367,17 @@ def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:
     parts = _DIGITS.split(text)
     # Each part becomes (is text, number, text), so that a number is never compared with a string.
     return tuple((0, int(part), "") if part.isdecimal() else (1, 0, part) for part in parts if part)
+
+
+def number_in_name(replica_id: str, groups_max: int) -> int | None:
+    """Return the number that a group's name is, if the job has such a group, and else None.
+
+    A `groups_max` of 0 means that the job's size is unknown.
+    """
+    if not replica_id.isdecimal() or len(replica_id) > REPLICA_ID_CHARS_MAX:
+        return None
+    number = int(replica_id)
+    return number if number < (groups_max or REPLICA_GROUPS_MAX) else None
 
 
 def in_rank_order(members: Iterable[Member]) -> tuple[Member, ...]:

@@ -1,7 +1,7 @@
 """Warnings for the author of a script: the job goes on, but perhaps not as it was meant to."""
 
 import enum
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from everstep.engine.default_group import DefaultGroupWatch
 from everstep.engine.member.runtime import MemberRuntime
@@ -60,9 +60,14 @@ _SHARES_BATCHES = (
     "shard=(rank, ranks). To silence this warning, give it (0, 1) there"
 )
 _SAME_BATCHES = (
-    "all replica groups train on the same batches, so they learn no more than one group would. "
-    "Draw the batches with an es.DistributedSampler, or use a different shuffle seed in each group "
-    "(`everstep help data`)"
+    "%s train on the same batches, so they learn no more than one group would. Draw the batches "
+    "with an es.DistributedSampler, or take the seed and the share of the data from manager.rank, "
+    "which differs between the groups (`everstep help data`)"
+)
+_GROUPS_NAMED_MAX = 8
+_NO_PARTICIPANTS_YET = (
+    "manager.num_participants() is 0, because this group has not begun its first step. To scale a "
+    "learning rate or an accumulation, or to divide the data, use manager.world_size"
 )
 _PAUSES_FOR_JOINER = (
     "all groups pause while a group that joins copies the state. With "
@@ -99,6 +104,7 @@ class Advice:
         self.may_warn_of_counts = True
         self._has_summed_over_copies = False
         self._has_shared_batches = False
+        self._has_counted_early = False
         self._has_warned_of_bfloat16 = False
         # _PAUSES_FOR_JOINER is logged once in a job. Joiners fetch this flag with the state.
         self.has_named_running_along = False
@@ -183,10 +189,18 @@ class Advice:
             self._warn(_SHARES_BATCHES, ranks)
         self._has_shared_batches = True
 
-    def same_batches(self) -> None:
-        """Warn on the main rank that all groups compute the same gradients."""
-        if self._is_main():
-            self._warn(_SAME_BATCHES)
+    def same_batches(self, alike: Sequence[str] = (), groups: int = 0) -> None:
+        """Warn that those of the job's `groups` train on the same batches. By default, all do."""
+        who = f"the replica groups {', '.join(alike[:_GROUPS_NAMED_MAX])}"
+        if len(alike) > _GROUPS_NAMED_MAX:
+            who += f" and {len(alike) - _GROUPS_NAMED_MAX} more"
+        self._warn(_SAME_BATCHES, "all replica groups" if len(alike) == groups else who)
+
+    def no_participants_yet(self) -> None:
+        """Warn once that the script has counted the training groups before it has joined them."""
+        if not self._has_counted_early:
+            self._has_counted_early = True
+            self._warn(_NO_PARTICIPANTS_YET)
 
     def watch_default_group(
         self,

@@ -20,6 +20,7 @@ import torch.distributed as dist
 
 from everstep.collectives.torch_private.patches import Undo
 from everstep.core.batches.evidence import Objection
+from everstep.core.types import MemberId
 from everstep.engine.advice import Advice
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.evaluation.evaluator import Evaluator
@@ -28,7 +29,7 @@ from everstep.engine.joining.sliced_fetches import SlicedFetches
 from everstep.engine.last_checkpoint import LastCheckpoint
 from everstep.engine.loop.optimizer_order import BY_SCRIPT
 from everstep.engine.member.drain_on_sigterm import DrainOnSigterm
-from everstep.engine.member.job_ranks import JobRanks, job_ranks
+from everstep.engine.member.job_ranks import JobRanks
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.participant import Participant
 from everstep.engine.ranks.copies import Copies
@@ -36,6 +37,7 @@ from everstep.engine.ranks.rank_layout import RankLayout
 from everstep.engine.ranks.regrouping import start_again_as_groups
 from everstep.engine.reductions.header import Contribution
 from everstep.engine.reductions.reduction_log import Reduction, TensorReduction
+from everstep.engine.reductions.same_batches import SameBatches
 from everstep.engine.reductions.sample_sources import SampleSources
 from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.reductions.uneven_passes import Announcement, UnevenPasses
@@ -121,6 +123,7 @@ class Engine:
             is_resumed=lambda: self.live_state.is_from_checkpoint,
             is_before_first_step=lambda: self.participant.batches_committed == 0,
         )
+        self.same_batches = SameBatches(self._warn_of_same_batches)
         self.uneven_passes = UnevenPasses(self.modules.in_order, self._announce_pass)
         self._evaluator = Evaluator(self.registry, self.participant.main_rank, self._settle)
 
@@ -143,7 +146,11 @@ class Engine:
             start_again_as_groups()
         settings = manager_settings(**self._arguments)
         runtime = connect(
-            settings, self._host, init_sync=self._init_sync, start_step=participant.known_step()
+            settings,
+            self._host,
+            init_sync=self._init_sync,
+            start_step=participant.known_step(),
+            held_number=participant.numbers.held_number,
         )
         fetches = SlicedFetches(runtime, self.rank_layout.may_hold_copies)
         fetches.open()
@@ -183,7 +190,7 @@ class Engine:
     @property
     def job_ranks(self) -> JobRanks:
         """This process's numbers in the whole job. Raises ConfigError if they cannot be known."""
-        return job_ranks(self.participant.settings())
+        return self.participant.numbers.job_ranks()
 
     def while_running(self, change: Callable[[], Undo]) -> None:
         """Make this change to torch whenever the Manager runs, and undo it at each end."""
@@ -495,6 +502,7 @@ class Engine:
         self.uneven_passes.step_decided(is_committed=decision.committed)
         self.modules.step_decided(keeps_buffers=decision.committed or is_skipped)
         self.samples.step_decided(decision, is_skipped=is_skipped)
+        self.same_batches.step_decided(decision, self.participant.member)
         self.loop.step_decided()
         # Compare the weights between this group's ranks. A group that runs along skips that, since
         # its ranks fetch the state at different speeds. `step_committed` numbers the steps from
@@ -560,6 +568,10 @@ class Engine:
         )
         runtime.log_if_back(decision.step, decision.contributions)
 
+    def _warn_of_same_batches(self, alike: Sequence[MemberId], groups: int) -> None:
+        if self.participant.session.runtime.group_rank == 0:
+            self.advice.same_batches([member.replica_id for member in alike], groups)
+
     def script_differs(self, text: str) -> None:
         """React to this group's script doing something else than the others. `text` says what.
 
@@ -586,6 +598,7 @@ class Engine:
         `is_of_backward` is True if the contribution is sent with the gradients of a backward pass.
         """
         drawn, source_headers = self.samples.contribution(is_of_backward=is_of_backward)
+        drawn = self.same_batches.with_fingerprint(drawn)
         return self.uneven_passes.with_current_weight(drawn), source_headers
 
     # ---- between steps

@@ -9,8 +9,9 @@ from typing import Any
 
 from everstep.core.ledger import Spent
 from everstep.core.types import MemberId, Quorum
+from everstep.engine.member.job_ranks import OwnNumbers
 from everstep.engine.member.job_time import JobTimes
-from everstep.engine.member.main_rank import MainRank, is_main_before_first_step
+from everstep.engine.member.main_rank import MainRank
 from everstep.engine.member.script_status import ScriptStatus
 from everstep.engine.member.whereabouts import Whereabouts
 from everstep.engine.reductions.step_result import StepResult
@@ -23,7 +24,7 @@ _HAS_ENDED = "the Manager has ended: move this into its `with` block, or before 
 
 
 class Participant:
-    """Lives as long as the Manager. No question joins the job, or waits for another group."""
+    """Lives as long as the Manager. No question joins the job, and only `numbers` may wait."""
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         """`arguments` are those of `manager_settings`."""
@@ -32,6 +33,11 @@ class Participant:
         self._latest: Session | None = None
         self.is_running = False
         self.main_rank = MainRank()
+        self.numbers = OwnNumbers(
+            self.settings,
+            runtime=lambda: self._latest.runtime if self._latest else None,
+            is_running=lambda: self.is_running,
+        )
         self.times = JobTimes()
         self.batches_committed = 0
         # The steps that this process has seen commit.
@@ -77,6 +83,7 @@ class Participant:
             self.times.load_state_dict(state["time"], is_from_checkpoint=is_from_checkpoint)
 
     def step_decided(self, decision: StepResult) -> None:
+        self.numbers.warn_of_conflicts()
         self._last_step = decision.step
         self.did_last_step_commit = decision.committed
         if decision.committed:
@@ -147,9 +154,10 @@ class Participant:
     def participating_rank(self) -> int | None:
         return self.main_rank.participating_rank(self.session.runtime)
 
-    def is_main(self) -> bool:
+    def is_main(self, *, may_wait: bool = False) -> bool:
+        """`may_wait` allows a wait for the group's number, before the first step."""
         is_main = self.main_rank.is_main
-        return is_main_before_first_step(self.settings()) if is_main is None else is_main
+        return self.numbers.is_rank_zero(may_wait=may_wait) if is_main is None else is_main
 
     def is_first_in(self, quorum: Quorum) -> bool:
         """Return whether this group ranks lowest of the members that made the most recent step."""

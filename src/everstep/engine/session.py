@@ -42,7 +42,12 @@ class Session:
 
 
 def connect(
-    settings: ManagerSettings, host: str | None, *, init_sync: bool, start_step: int
+    settings: ManagerSettings,
+    host: str | None,
+    *,
+    init_sync: bool,
+    start_step: int,
+    held_number: int | None,
 ) -> MemberRuntime:
     """Open this process's servers and its link to the lighthouse. The group joins only later."""
     config = ReplicaConfig(
@@ -50,6 +55,8 @@ def connect(
         nonce=secrets.token_hex(8),
         tells_pauses=True,
         expected_replicas=settings.replica_groups,
+        groups_max=settings.groups_max,
+        held_number=held_number,
         min_replicas=settings.min_replicas,
         init_sync=init_sync,
         start_step=start_step,

@@ -389,7 +389,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         if args.max_steps > 0:
             return int(args.max_steps)
         samples_per_rank = self._loader.batch_size * args.gradient_accumulation_steps
-        group_count = max(1, self.manager.num_participants())
+        group_count = max(1, engine_of(self.manager).participant.num_participants())
         ranks_per_group = engine_of(self.manager).participant.ranks_per_group
         samples_per_step: int = samples_per_rank * group_count * ranks_per_group
         samples_left = self._loader.samples_left(args.num_train_epochs)

@@ -17,7 +17,7 @@ from typing import Any
 
 from everstep.compat.releases import NO_CRASH_LOOPS, say_outdated
 from everstep.core.batches.casebook import SKIPS_MAX
-from everstep.core.types import REPLICA_ID_CHARS_MAX
+from everstep.core.types import REPLICA_GROUPS_MAX, REPLICA_ID_CHARS_MAX
 from everstep.errors import ConfigError
 from everstep.settings import addresses, spelling
 from everstep.settings.checks import (
@@ -35,7 +35,6 @@ from everstep.settings.receiver import Receiver, receiver
 from everstep.settings.tokens import check_token, read_token_file, token_in
 from everstep.settings.worker_environment import Grouping, grouping, names_of_place_in_group
 
-REPLICA_GROUPS_MAX = 100_000
 GROUP_RANKS_MAX = 10_000
 WORKER_CHARS_MAX = 128
 # The default of `LighthouseSettings.crash_loop_limit`, a setting that has no effect.
@@ -87,6 +86,8 @@ class ManagerSettings:
     tls_ca: Path | None = None
     replica_group_id: str = "0"
     replica_groups: int = 0  # 0 if it is not known
+    # The most groups that the job may grow to, or 0 if that was not given.
+    max_replica_groups: int = 0
     min_replicas: int = 1
     connect_timeout_s: float = 30.0
     collective_timeout_s: float = 300.0
@@ -125,6 +126,7 @@ class ManagerSettings:
             "replica_groups (NUM_REPLICA_GROUPS)", self.replica_groups, 0, REPLICA_GROUPS_MAX
         )
         check_count("min_replicas", self.min_replicas, 1, REPLICA_GROUPS_MAX)
+        check_count("EVERSTEP_MAX_REPLICA_GROUPS", self.max_replica_groups, 0, REPLICA_GROUPS_MAX)
         if 0 < self.replica_groups < self.min_replicas:
             raise ConfigError(
                 f"min_replicas={self.min_replicas} is above the number of replica groups, "
@@ -138,6 +140,11 @@ class ManagerSettings:
                     f"EVERSTEP_GROUP_LEADER opens the group to the network at {host}, and there "
                     "is no job token: set EVERSTEP_TOKEN_FILE, or use 127.0.0.1"
                 )
+
+    @property
+    def groups_max(self) -> int:
+        """How many groups the job's world size counts, or 0 if that is not known."""
+        return max(self.max_replica_groups, self.replica_groups)
 
     @property
     def rank_name(self) -> str:
@@ -306,6 +313,7 @@ def manager_settings(
         tls_ca=path_of(ca_path) if ca_path else None,
         replica_group_id=group_name or "0",
         replica_groups=replica_groups,
+        max_replica_groups=count_in(env, "EVERSTEP_MAX_REPLICA_GROUPS"),
         nccl_environment=nccl_environment,
         network_environment={name: env[name] for name in NETWORK_VARIABLES if name in env},
         proactive_recovery=proactive_recovery,

@@ -114,6 +114,8 @@ class DistributedDataParallel(torch.nn.Module):
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         if self._has_buffers:
             self._reducer.before_wrapper_is_called()
+        if not torch.compiler.is_compiling():
+            self._reducer.note_inputs((args, kwargs))
         if self._options.input_device is not None:
             args, kwargs = moved_to(self._options.input_device, args, kwargs)
         return self.module(*args, **kwargs)

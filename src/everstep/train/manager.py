@@ -376,27 +376,40 @@ class Manager(FormerMethods):
 
     @property
     def rank(self) -> int:
-        """This process's rank in the whole job, as `dist.get_rank()` is under torchrun."""
-        return self._engine.job_ranks.rank
+        """This process's rank in the whole job, as `dist.get_rank()` is under torchrun.
+
+        Use it for a seed, or for a share of the data. It is known before the first step, and never
+        changes. A group that replaces another gets that group's ranks.
+
+        If the groups are not named 0, 1, 2 and so on, the first read waits until the lighthouse has
+        numbered them. Raises ConfigError if other living groups hold all ranks of the job.
+        """
+        return self._engine.participant.numbers.rank()
 
     @property
     def world_size(self) -> int:
-        """The number of ranks in the whole job, as `dist.get_world_size()` is under torchrun."""
-        return self._engine.job_ranks.world_size
+        """The number of ranks in the whole job, as `dist.get_world_size()` is under torchrun.
+
+        It is known before the first step, and never changes, so it includes groups that are away.
+        In a job that may grow, it is the largest size: that of `--nnodes MIN:MAX`, or of
+        EVERSTEP_MAX_REPLICA_GROUPS. Raises ConfigError if no group was told the job's size.
+        """
+        return self._engine.participant.numbers.world_size()
 
     @property
     def is_main(self) -> IsMain:
         """True on one rank of the whole job: the one that logs, shows progress and saves.
 
-        Before the first step that is rank 0 of group 0. From then on it is rank 0 of the first
+        Before the first step that is where `rank` is 0. From then on it is rank 0 of the first
         group that trains. If that group dies, the next one takes the role, and keeps it when the
         dead group comes back.
 
         The value is a live object, not a bool: after `is_main = manager.is_main`, the variable
         follows such changes too. It changes only when a step begins or ends, or `evaluate` returns,
-        and keeps its last value after the job's end. Reading it never joins the job or waits.
+        and keeps its last value after the job's end. Reading it never joins the job. Before the
+        first step it may wait, as `rank` does.
         """
-        return IsMain(self._engine.participant.is_main)
+        return IsMain(lambda: self._engine.participant.is_main(may_wait=True))
 
     def current_step(self) -> int:
         """Return how many steps the job has committed, as far as this group knows.
@@ -415,9 +428,14 @@ class Manager(FormerMethods):
     def num_participants(self) -> int:
         """Return how many replica groups train now.
 
-        A group that is still catching up does not count.
+        A group that is still catching up does not count. Before this group's
+        first step the result is 0, with a warning: the job's size is `world_size`.
         """
-        return self._engine.participant.num_participants()
+        participant = self._engine.participant
+        groups = participant.num_participants()
+        if groups == 0 and not participant.has_ever_begun and participant.group_place()[0] == 0:
+            self._engine.advice.no_participants_yet()
+        return groups
 
     def participating_rank(self) -> int | None:
         """Return this group's rank among the training groups that made the last step.

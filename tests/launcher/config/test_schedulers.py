@@ -9,11 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from everstep.core.rendezvous.node_messages import RankPolicy
+from everstep.core.rendezvous.node_messages import RankPolicy, Seat
 from everstep.errors import ConfigError
+from everstep.launcher.config.automatic_groups import group_of_node
 from everstep.launcher.config.settings import settings_of
 from everstep.launcher.health.start_checks import check_start
 from everstep.launcher.run import run as run_launcher
+from everstep.launcher.workers.worker_variables import common_environment
 from tests.kit.agents import QUIET, script, start_agent, stderr_of
 from tests.launcher.config.typed import TOKEN, settings
 from tests.support.processes import Spawner
@@ -181,3 +183,29 @@ def test_bash_completes_the_options(capsys: pytest.CaptureFixture[str]) -> None:
     command = ["bash", "-c", f"{capsys.readouterr().out}complete -p everstep"]
     listed = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     assert " --replica-groups " in listed
+
+
+@pytest.mark.parametrize(
+    ("options", "environ", "most"),
+    [
+        ("--replica-groups 2", step(7, 1, 3), "6"),
+        ("--replica-groups 1 --nnodes 2", step(7, 1, 6), "3"),
+        ("--replica-group-id gpu7", step(7, 1, 4), "4"),
+        ("--replica-groups 2", batch_script(7), "2"),
+        # The fourth node is a spare.
+        ("--replica-groups 1 --num-replica-groups 3", step(7, 1, 4), None),
+        # Other Slurm jobs have the other groups.
+        ("--replica-groups 1", batch_script(7), None),
+        ("--replica-groups 2", step(7, 1, 3) | {"EVERSTEP_MAX_REPLICA_GROUPS": "9"}, "9"),
+    ],
+)
+def test_workers_are_told_how_many_groups_slurm_has_started(options, environ, most):
+    found = settings_of([*f"{AT_A_LIGHTHOUSE} {options}".split(), __file__], environ)
+    assert common_environment(found).get("EVERSTEP_MAX_REPLICA_GROUPS") == most
+
+
+def test_workers_of_automatic_groups_are_told_the_most_nodes():
+    options = f"{AT_A_LIGHTHOUSE} --replica-groups auto --nnodes 3:8"
+    world = settings_of([*options.split(), __file__], {})
+    variables = common_environment(group_of_node(world, Seat(1, 3)))
+    assert (variables["NUM_REPLICA_GROUPS"], variables["EVERSTEP_MAX_REPLICA_GROUPS"]) == ("3", "8")

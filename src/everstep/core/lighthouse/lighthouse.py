@@ -16,6 +16,7 @@ This file receives every event, and hands most of the work on:
     drains.py          a request that a group leave
     rivals.py          the operator's choice between several training states
     twin_halt.py       a second job of the same name
+    group_numbers.py   the groups' numbers, for `manager.rank`
     job_end.py         the end of the job
 
 All these parts share one JobState (lighthouse_state.py), and change it through its methods.
@@ -39,6 +40,7 @@ from everstep.core.lighthouse.failures.incidents import Incidents, has_stepped
 from everstep.core.lighthouse.failures.stuck_members import StuckMembers
 from everstep.core.lighthouse.membership import donors, leaving
 from everstep.core.lighthouse.membership.founding import Founding
+from everstep.core.lighthouse.membership.group_numbers import GroupNumbers
 from everstep.core.lighthouse.membership.job_end import JobEnd
 from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.overview import RecoveryBook, overview
@@ -57,6 +59,7 @@ from everstep.core.messages import (
     Activity,
     Adopted,
     AskDonor,
+    ClaimNumber,
     Close,
     Diverged,
     Drain,
@@ -152,6 +155,7 @@ class LighthouseMachine:
             self._state, self._rounds, self._workers, self._stuck, self._incidents
         )
         self._donors = donors.Donors(self._state)
+        self._numbers = GroupNumbers(self._state)
         self._drains = Drains(self._state, self._rounds, self._proposer)
         self._end = JobEnd(self._state, self._founding, self._workers)
         self._own_pauses = OwnPauses()
@@ -246,6 +250,7 @@ class LighthouseMachine:
             out += self._stuck.probe(now)
         out += fence_left_out(self._state, self._workers, self._incidents, now)
         out += self._incidents.announce_failures(self._pace, now)
+        out += self._numbers.tick(now)
         self._forget_the_gone(now)
         return out
 
@@ -304,6 +309,7 @@ class LighthouseMachine:
             self._detector.next_deadline(),
             self._founding.next_deadline(),
             self._end.next_deadline(),
+            self._numbers.next_deadline(),
             self._workers.next_deadline(),
             self._advice_withheld_until if self._is_advice_withheld else None,
             self._proposer.next_deadline(),
@@ -320,6 +326,8 @@ class LighthouseMachine:
         if isinstance(message, Hello):
             self._incidents.note_hello(message.report.member.replica_id)
             return self._admission.hello(link, message, now)
+        if isinstance(message, ClaimNumber):
+            return self._numbers.claim(link, message, now)
         if isinstance(message, AskDonor):
             donor = self._donors.answer(message, now)
             if donor.addresses:
@@ -565,6 +573,7 @@ class LighthouseMachine:
 
     def _on_link_closed(self, link: int, detail: str, now: float) -> list[Effect]:
         """Give a member a short grace to connect again, and forget any other process at once."""
+        self._numbers.link_closed(link)
         # The link may have been an agent's. For any other link, these two calls do nothing.
         self._workers.agent_gone(link)
         self._incidents.link_closed(link)

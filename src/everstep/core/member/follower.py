@@ -258,6 +258,7 @@ class Follower(ReplicaState):
         self.learners = view.learners
         self.is_learner = view.is_learner
         self.joining.needs_all_at_once = view.needs_all_at_once
+        self.group_number = view.group_number
         self.joining.donor = view.donor
         self.joining.donors_named = view.donors_named
         # The view may not show this rank's own failure yet, if the leader sent it before the report

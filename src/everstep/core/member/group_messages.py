@@ -14,7 +14,7 @@ from everstep.core.member.attempts import AttemptId, Outcome
 from everstep.core.member.learners import CatchUpStage
 from everstep.core.member.moves import Ballot
 from everstep.core.member.replica_events import EventOfAnyRank
-from everstep.core.messages import Activity, Donor, Refused
+from everstep.core.messages import Activity, Donor, GroupNumber, Refused
 from everstep.core.recovery import RecoveryPlan, RecoveryReport
 from everstep.core.types import FailureRound, Lineage, MemberId, Quorum, QuorumId
 
@@ -137,6 +137,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     # This group itself is a learner. The dict `learners` cannot replace this flag: the dict
     # is reset for each new quorum, and may then be empty while this group still copies the state.
     is_learner: bool = False
+    group_number: GroupNumber | None = None
 
 
 class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):

@@ -453,6 +453,7 @@ class Leader(Replica):
             is_departing=self.is_departing,
             has_some_script_ended=self.departure.has_some_script_ended,
             is_learner=self.is_learner,
+            group_number=self.group_number,
         )
 
 

@@ -45,6 +45,7 @@ from everstep.core.member.moves import Ballot, VoteCast
 from everstep.core.member.news import JoinedWithinIteration, Left, LeftBehind
 from everstep.core.member.proposals import has_joiners
 from everstep.core.member.replica_events import (
+    AskForNumber,
     AskToLeave,
     BarrierEnded,
     CollectiveFailed,
@@ -70,6 +71,7 @@ from everstep.core.messages import (
     Activity,
     Adopted,
     AskDonor,
+    ClaimNumber,
     Diverged,
     Donor,
     Drain,
@@ -78,11 +80,13 @@ from everstep.core.messages import (
     Failed,
     Goodbye,
     Grant,
+    GroupNumber,
     Notice,
     Probe,
     Proposal,
     Ready,
     Refused,
+    Send,
     Sever,
     Switch,
     ToMember,
@@ -102,6 +106,7 @@ from everstep.core.types import (
     QuorumId,
     RefusalCode,
     genesis,
+    number_in_name,
 )
 
 # A failure that the lighthouse has not reacted to is reported again after this time.
@@ -126,6 +131,8 @@ class Replica(ReplicaState):
         match event:
             case LinkUp():
                 return self._link_up()
+            case AskForNumber():
+                return self._claim_number(event)
             case LinkDown():
                 self._link.note_down()
                 return []
@@ -243,6 +250,20 @@ class Replica(ReplicaState):
         me = Member(self.member, self.config.store, self.config.recovery)
         self._enter(Quorum(QuorumId(epoch=0, seq=1), (me,), self.config.store))
 
+    def _claim_number(self, request: AskForNumber) -> list[Effect]:
+        """Ask for the group's number in the job, or say which one this process holds."""
+        config = self.config
+        held = config.held_number if self.group_number is None else self.group_number.number
+        if request.is_understood:
+            claim = ClaimNumber(
+                config.replica_id, config.expected_replicas, config.groups_max, held
+            )
+            return [Send(claim)]
+        if self.group_number is None:
+            number = number_in_name(config.replica_id, config.groups_max) if held is None else held
+            self.group_number = GroupNumber(number, is_by_name=True)
+        return []
+
     def _link_up(self) -> list[Effect]:
         """Send Hello on the open link, if the process is ready to join (L6)."""
         self._link.is_up = True
@@ -303,6 +324,9 @@ class Replica(ReplicaState):
                 return self._switch(message)
             case Donor():
                 self.joining.note_donor(message)
+                return []
+            case GroupNumber():
+                self.group_number = message
                 return []
             case Death():
                 self.deaths.note(message)

@@ -14,6 +14,10 @@ class ReplicaConfig:
     store: str = ""
     recovery: str = ""
     expected_replicas: int = 0
+    # The most groups that the job may have, or 0 if that is not known.
+    groups_max: int = 0
+    # The group's number in the job, if the script has been given one already.
+    held_number: int | None = None
     min_replicas: int = 1
     init_sync: bool = True
     start_step: int = 0

@@ -18,6 +18,13 @@ class LinkUp(msgspec.Struct, frozen=True):
     """The link is open and authenticated."""
 
 
+class AskForNumber(msgspec.Struct, frozen=True):
+    """A link has opened, on which the group's number in the job is to be claimed."""
+
+    # The lighthouse knows the message ClaimNumber.
+    is_understood: bool
+
+
 class LinkDown(msgspec.Struct, frozen=True):
     """The link has closed. No message needs to be queued: the next Hello has the whole state."""
 
@@ -200,6 +207,7 @@ EventOfAnyRank = (
 ReplicaEvent = (
     LinkUp
     | LinkDown
+    | AskForNumber
     | EventOfAnyRank
     | Applied
     | VoteEnded

@@ -26,6 +26,7 @@ from everstep.core.member.transitions import Transition, after
 from everstep.core.messages import (
     Activity,
     Effect,
+    GroupNumber,
     Heartbeat,
     Hello,
     MembersChange,
@@ -73,6 +74,9 @@ class DroppedAttempt(NamedTuple):
 
 class ReplicaState:
     """The state of one member. Read it under the lock that all calls of the machine share."""
+
+    # The latest answer to ClaimNumber.
+    group_number: GroupNumber | None = None
 
     def __init__(self, config: ReplicaConfig) -> None:
         self.config = config

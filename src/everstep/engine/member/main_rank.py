@@ -10,13 +10,6 @@ from collections.abc import Sequence
 from everstep.core.member.attempts import Beginning
 from everstep.core.types import MemberId
 from everstep.engine.member.runtime import MemberRuntime
-from everstep.settings.config import ManagerSettings
-
-
-def is_main_before_first_step(settings: ManagerSettings) -> bool:
-    """Return whether this is rank 0 of group 0, or of the only group."""
-    is_only_group = settings.lighthouse is None or settings.replica_groups == 1
-    return settings.group.rank == 0 and (is_only_group or settings.replica_group_id == "0")
 
 
 class MainRank:

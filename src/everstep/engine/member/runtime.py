@@ -43,6 +43,7 @@ from everstep.core.member.moves import Ballot, VoteCast
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.core.member.replica_events import (
+    AskForNumber,
     AskToLeave,
     CollectiveFailed,
     Leave,
@@ -601,6 +602,8 @@ class MemberRuntime:
         self._path_watch.attach(loop)
 
     def on_open(self) -> None:
+        assert self._client is not None
+        self.feed(AskForNumber(is_understood=self._client.numbers_groups))
         self.feed(LinkUp())
 
     def on_message(self, message: ToMember) -> None:

@@ -37,7 +37,8 @@ _LIMB_MASK = (1 << LIMB_BITS) - 1
 class Contribution:
     """What one member puts into a step. It is one row of the header."""
 
-    # A digest of the member's sample ids, with 63 bits.
+    # A digest of the member's sample ids, with 63 bits. In a few steps it is a fingerprint of the
+    # previous batch instead (same_batches.py).
     digest: int = 0
     # A step's samples are divided into `slots` parts, and this member has drawn part number `slot`.
     # Without one of Everstep's samplers, `slots` is 0.

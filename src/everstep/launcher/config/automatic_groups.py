@@ -74,6 +74,7 @@ def _as_groups(
         node=node,
         replica_groups=groups,
         replica_groups_total=options.num_replica_groups or total,
+        replica_groups_max=world.node.max_nodes * len(groups),
         has_automatic_groups=True,
         has_automatic_restarts=world.has_automatic_restarts or not options.is_given("max_restarts"),
         restart_policy=RestartPolicyName.ANY_FAILED if restarts_all else RestartPolicyName.GROUP,

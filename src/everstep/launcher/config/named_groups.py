@@ -156,6 +156,20 @@ def groups_in_total(options: ParsedOptions, endpoints: Endpoints, groups: int) -
     return given
 
 
+def groups_scheduled(options: ParsedOptions, node: NodePlacement, groups: tuple[str, ...]) -> int:
+    """Return how many groups the nodes of this Slurm job run, if they are all, and else 0.
+
+    This stands in for a missing `--num-replica-groups` in `manager.world_size`.
+    """
+    nodes_min, nodes_max = options.nnodes
+    if options.num_replica_groups or nodes_min != nodes_max:
+        return 0
+    # If these nodes make up a single group, or were given one name, other Slurm jobs have the rest.
+    is_a_part = len(groups) == 1 or bool(options.replica_group_id)
+    sets_of_nodes = node.nodes_started // nodes_max
+    return 0 if sets_of_nodes == 1 and is_a_part else sets_of_nodes * len(groups)
+
+
 def may_change_group(options: ParsedOptions, node: NodePlacement, groups: tuple[str, ...]) -> bool:
     """Return whether this node may move to another replica group that lacks a node.
 

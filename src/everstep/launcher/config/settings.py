@@ -27,6 +27,7 @@ from everstep.launcher.config.machine import Machine, this_machine
 from everstep.launcher.config.named_groups import (
     group_ids,
     groups_in_total,
+    groups_scheduled,
     groups_to_choose_from,
     may_change_group,
     placement_in_group,
@@ -84,6 +85,8 @@ class JobSettings:
     replica_groups: tuple[str, ...]
     # The number of groups that the first step waits for (NUM_REPLICA_GROUPS), or 0 if unknown.
     replica_groups_total: int
+    # The most groups that --nnodes or the scheduler has room for, or 0 if they do not say.
+    replica_groups_max: int = 0
     # The CUDA_VISIBLE_DEVICES of each of `replica_groups`. It is empty if the GPUs are not split.
     devices: tuple[tuple[str, ...], ...]
 
@@ -199,6 +202,9 @@ def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
         node=node,
         replica_groups=groups,
         replica_groups_total=groups_in_total(options, endpoints, len(groups)),
+        replica_groups_max=0
+        if endpoints.is_alone
+        else groups_scheduled(options, placement, groups),
         devices=split_devices(options, len(groups), machine.devices),
         has_automatic_groups=options.replica_groups == AUTO,
         restart_policy=policy,

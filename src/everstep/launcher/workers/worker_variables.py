@@ -30,6 +30,8 @@ def common_environment(settings: JobSettings) -> dict[str, str]:
         environment["EVERSTEP_GROUPING"] = Grouping.AUTOMATIC.value
     if settings.replica_groups_total:
         environment["NUM_REPLICA_GROUPS"] = str(settings.replica_groups_total)
+    if settings.replica_groups_max > settings.replica_groups_total:
+        environment.setdefault("EVERSTEP_MAX_REPLICA_GROUPS", str(settings.replica_groups_max))
     return environment
 
 

@@ -68,6 +68,8 @@ class Accepted(msgspec.Struct, frozen=True, tag="accepted"):
     # Under failover, the HOST:PORT of each agent that forwards to this lighthouse. The first is the
     # agent in which the lighthouse runs. Without failover this is empty.
     doors: tuple[str, ...] = ()
+    # The lighthouse knows the message ClaimNumber, which release 0.3 lacks.
+    numbers_groups: bool = False
 
 
 class Credentials(msgspec.Struct, frozen=True, kw_only=True):

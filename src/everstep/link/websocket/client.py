@@ -113,6 +113,8 @@ class LinkClient(Generic[MessageT]):
         # Under failover, the addresses of the agents' proxies. The lighthouse sends this list in
         # the handshake.
         self._proxies: tuple[str, ...] = ()
+        # Whether the lighthouse of the latest link knows the message ClaimNumber.
+        self.numbers_groups = False
 
     def __enter__(self) -> "LinkClient[MessageT]":
         self.start()
@@ -282,8 +284,9 @@ class LinkClient(Generic[MessageT]):
         """The target with every address that is known to lead to the lighthouse."""
         return with_proxies(self._target, self._proxies)
 
-    def _note_proxies(self, proxies: tuple[str, ...]) -> None:
-        self._proxies = proxies
+    def _note_accepted(self, accepted: auth.Accepted) -> None:
+        self._proxies = accepted.doors
+        self.numbers_groups = accepted.numbers_groups
 
     async def _connect_once(
         self, session: aiohttp.ClientSession, soft_deadline: float | None
@@ -296,7 +299,7 @@ class LinkClient(Generic[MessageT]):
         if soft_deadline is not None:
             timeout_s = min(timeout_s, max(DIAL_TIMEOUT_MIN_S, soft_deadline - time.monotonic()))
         websocket = await asyncio.wait_for(
-            dial(session, self._target, self._note_proxies), timeout_s
+            dial(session, self._target, self._note_accepted), timeout_s
         )
         # `set_tcp_options` also returns the socket's descriptor.
         self._fd = set_tcp_options(websocket.get_extra_info("socket"))

@@ -92,14 +92,14 @@ def not_a_lighthouse_message(url: str) -> str:
 async def dial(
     session: aiohttp.ClientSession,
     target: LinkTarget,
-    on_proxies: Callable[[tuple[str, ...]], None] = lambda _: None,
+    on_accepted: Callable[[auth.Accepted], None] = lambda _: None,
 ) -> aiohttp.ClientWebSocketResponse:
     """Connect to the lighthouse that leads, and return once both sides are authenticated.
 
     All of the target's URLs are tried at once. If two different lighthouses accept us, the groups
     of one job could end up at different ones, so this raises LighthouseRefused.
 
-    Under failover, `on_proxies` gets the addresses of the agents that forward to this lighthouse.
+    `on_accepted` gets what the lighthouse has said of itself in the handshake.
 
     Raises LighthouseRefused, RemoteProtocolError, and aiohttp's and the system's errors.
     """
@@ -136,7 +136,7 @@ async def dial(
                 "share, or name only one of them"
             )
             raise LighthouseRefused(RefusalCode.BAD_CONFIG, detail)
-        on_proxies(answers[0].doors)
+        on_accepted(answers[0])
         first: aiohttp.ClientWebSocketResponse = websockets[0]
         return first
     finally:

@@ -254,7 +254,7 @@ class LinkServer:
         refusal: Refused | None = listener.admit(answer.job_id)
         if refusal is not None:
             return refusal
-        accepted = auth.Accepted(verdict.mac, self._proxies())
+        accepted = auth.Accepted(verdict.mac, self._proxies(), numbers_groups=True)
         link.write(_frame(_BINARY, auth.encode(accepted)))
         return answer
 

@@ -42,7 +42,6 @@ from everstep.engine.state.late_entries import LateEntries
 from everstep.errors import ConfigError
 from everstep.recovery.sharded import is_sharded
 from everstep.train.gradients.backward_pass import BackwardPass, PassEndWatcher
-from everstep.train.gradients.same_batches import SameBatches
 from everstep.train.gradients.shared_buffers import SharedBuffers
 from everstep.train.gradients.stand_ins import StandIns
 from everstep.train.gradients.trained_parameters import TrainedParameters
@@ -77,8 +76,6 @@ class Reducer:
         self.buffers = SharedBuffers(engine, module)
         engine.rescuing.state.rollbacks[name] = self.buffers.before_this_step
         self._stand_ins = StandIns(module)
-        # In the first steps, this warns if all groups seem to train on the same batches.
-        self._same_batches = SameBatches(engine.advice.same_batches)
         self._trained = TrainedParameters(self._parameters, self._weak_gradient_hook())
         self._trained.reduce_as(fsdp2_reduce_dtypes(module))
         # Whether even a `.grad` that the script has set may be replaced by a view of a bucket.
@@ -267,6 +264,11 @@ class Reducer:
 
         self._engine.reduce(Broadcast(values.snapshot(), is_source, values.write))
         self._engine.complete_reductions()
+
+    def note_inputs(self, arguments: object) -> None:
+        """Show the arguments of a training pass to the check for equal batches."""
+        if torch.is_grad_enabled() and self._module.training and _is_scripts_own_pass():
+            self._engine.same_batches.note_inputs(arguments)
 
     @untraced
     def before_wrapper_is_called(self) -> None:
@@ -457,8 +459,6 @@ class Reducer:
             self._copied_gradients.flush_last_bucket()
         self._engine.complete_reductions()
         self._probes.pass_ended()
-        if not self._same_batches.is_done:
-            self._same_batches.compare()
         if self._copied_gradients is not None:
             self._copied_gradients.gather()
 
@@ -489,8 +489,7 @@ class Reducer:
         backward.launched += 1
 
     def _reduce_between_groups(self, reduction: GradientReduction) -> None:
-        if not self._same_batches.is_done and self._engine.participant.num_participants() > 1:
-            self._same_batches.remember(reduction.bucket)
+        self._engine.same_batches.note_gradients(reduction.bucket.parameters)
         self._engine.reduce_of_backward(reduction)
         if reduction.bucket.what is not None and reduction.bucket.dtype is torch.bfloat16:
             self._engine.advice.sums_in_bfloat16(self._engine.participant.num_participants())

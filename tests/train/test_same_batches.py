@@ -1,0 +1,41 @@
+"""Any two groups that train on the same batches are named in the log."""
+
+import pytest
+import torch
+
+import everstep as es
+from tests.kit.groups import run_groups
+from tests.kit.loop import make_step, wrap
+
+
+def warnings_in(caplog):
+    return [text for text in caplog.messages if "same batches" in text]
+
+
+@pytest.mark.parametrize("has_dropout", [False, True])
+def test_two_of_four_groups_with_one_seed_are_named_once(has_dropout, caplog):
+    def script(manager, group):
+        random = torch.Generator().manual_seed((0, 1, 2, 1)[group])
+        net = torch.nn.Sequential(torch.nn.Dropout(0.5 * has_dropout), torch.nn.Linear(4, 1))
+        model, optimizer = wrap(manager, net)
+        for _ in manager.steps(15):
+            make_step(model, optimizer, torch.randn(8, 4, generator=random))
+
+    run_groups(4, script)
+    (warning,) = warnings_in(caplog)
+    assert "the replica groups 1, 3 train" in warning
+
+
+@pytest.mark.parametrize("seeds", [(0, 1, 1), (0, 1, 2)])
+def test_with_a_constant_input_the_gradients_decide_also_beside_a_sampler(seeds, caplog):
+    def script(manager, group):
+        random = torch.Generator().manual_seed(seeds[group])
+        model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
+        sampler = es.DistributedSampler(manager, range(30), batch_size=1)
+        for _ in sampler.batches(torch.utils.data.DataLoader(range(30), batch_sampler=sampler)):
+            optimizer.zero_grad()
+            (model(torch.eye(4)) - torch.randn(4, 1, generator=random)).square().mean().backward()
+            optimizer.step()
+
+    run_groups(3, script)
+    assert len(warnings_in(caplog)) == (seeds == (0, 1, 1))
