@@ -141,3 +141,49 @@ def test_what_would_go_wrong_is_refused() -> None:
     accelerator.prepare(torch.nn.Linear(1, 1))
     with pytest.raises(ConfigError, match=r"before accelerator\.prepare"):
         prepare(accelerator)
+
+
+COUNTS_BY_ITSELF = """
+import os, signal, sys
+from pathlib import Path
+import torch
+from accelerate import Accelerator
+from everstep.integrations.accelerate import prepare
+from tests.support.waiting import wait_until
+
+folder, group = Path(sys.argv[1]), os.environ["REPLICA_GROUP_ID"]
+accelerator = Accelerator(cpu=True)
+manager = prepare(accelerator, join="wait")
+net = torch.nn.Linear(4, 1)
+loader = torch.utils.data.DataLoader(torch.randn(100, 4))
+net, optimizer, loader = accelerator.prepare(net, torch.optim.SGD(net.parameters()), loader)
+completed_steps = 0
+for epoch in loader.epochs(1):
+    for x in loader:
+        accelerator.backward(net(x).square().mean())
+        optimizer.step()
+        optimizer.zero_grad()
+        completed_steps += 1
+        accelerator.save_state(folder / f"step_{completed_steps}")
+        if (group, completed_steps) == ("0", 3) and not (folder / "died").exists():
+            (folder / "died").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        if (group, completed_steps) == ("1", 5):
+            replica = manager._engine.participant.session.runtime.replica
+            with manager.section("return"):
+                wait_until(lambda: replica.do_joiners_await_iteration_end or replica.lets_in, 150)
+        if completed_steps >= 12:
+            break
+"""
+
+
+def test_without_end_training_a_returned_group_ends_with_the_job_and_overwrites_nothing(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    path = script(tmp_path, COUNTS_BY_ITSELF)
+    options = ["--replica-groups=2", "--max-restarts=1", "--no-standby", path, str(tmp_path)]
+    agent = start_agent(spawn, tmp_path, *options, OMP_NUM_THREADS="1", CUDA_VISIBLE_DEVICES="")
+    assert agent.wait(DEADLINE_S) == 0, agent.output()
+    assert "finished this job at step 12" in stderr_of(agent)
+    for step in range(1, 13):
+        assert json.loads((tmp_path / f"step_{step}/everstep.json").read_text())["step"] == step

@@ -27,7 +27,7 @@ from everstep.engine.evaluation.evaluator import Evaluator
 from everstep.engine.joining.recovering import Recovery
 from everstep.engine.joining.sliced_fetches import SlicedFetches
 from everstep.engine.last_checkpoint import LastCheckpoint
-from everstep.engine.loop.optimizer_order import BY_SCRIPT
+from everstep.engine.loop.optimizer_order import BY_SCRIPT, ONLY_REDUCTIONS
 from everstep.engine.member.drain_on_sigterm import DrainOnSigterm
 from everstep.engine.member.job_ranks import JobRanks
 from everstep.engine.member.runtime import MemberRuntime
@@ -522,7 +522,8 @@ class Engine:
         self.loop.step_made(turn)
         # If other groups make more backward passes in this step, take part in their reductions.
         self.uneven_passes.close(holds_state=not runs_along)
-        self.modules.average_gradients()
+        if turn != ONLY_REDUCTIONS or not self.loop.step_so_far.is_between_iterations:
+            self.modules.average_gradients()
         self.modules.flush()
         self.samples.before_vote()
 
@@ -651,6 +652,7 @@ class Engine:
             "inquest": self.inquest.state(),
             "turns": self._gate.optimizer_order.state_dict(),
             "entrances": self._gate.iteration_starts.state_dict(),
+            "positions": self.live_state.positions.unclaimed,
             "loop_top": self._gate.top.state_dict(),
             "time": self.participant.saved_time(),
             "announces_passes": self.uneven_passes.are_announced,
@@ -664,6 +666,7 @@ class Engine:
         self._comparison.ask_at_next_vote()
         self.rank_layout.state_replaced()
         self.inquest.load_state(state.get("inquest"))
+        self.live_state.positions.unclaimed = state.get("positions", "")
         self._gate.optimizer_order.load_state_dict(state["turns"])
         if self.live_state.is_from_checkpoint:
             # A checkpoint begins a new history, so two of the saved values are ignored:

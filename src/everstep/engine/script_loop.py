@@ -20,6 +20,7 @@ from everstep.engine.divergence.optimizer_settings import has_zero_rate
 from everstep.engine.loop.loop_top import Start
 from everstep.engine.loop.optimizer_order import ANY_OPTIMIZER, ONLY_REDUCTIONS
 from everstep.engine.loop.own_count import OwnCount
+from everstep.engine.loop.own_loaders import OwnLoaders
 from everstep.engine.loop.stale_gradients import StaleGradients
 from everstep.engine.loop.step_gate import StepGate
 from everstep.engine.participant import Participant
@@ -31,8 +32,15 @@ from everstep.engine.state.live_state import LiveState
 from everstep.engine.state.wrapped_modules import WrappedModules
 from everstep.engine.step.stepper import Stepper
 from everstep.engine.suspects.inquest import NO_COMPLAINT, Complaint, Inquest
+from everstep.monitor.script_line import script_line
 from everstep.settings.config import JoinMode
 
+_AVERAGED_INNER_STEP = (
+    "%s: this %s is not wrapped, and steps on gradients that were averaged over all replica "
+    "groups. The script has called the inner module, for which torch's DDP averages nothing. For "
+    "local inner steps, as in Reptile, put their backward() into `with model.no_sync():`. To "
+    "average them without this warning, call the wrapped model"
+)
 _LET_IN_MID_ITERATION = "the others have let it in before the end of an iteration"
 
 
@@ -46,6 +54,8 @@ class StepSoFar:
     has_gradients: bool = False
     # The script has reduced a tensor of its own.
     has_script_reduction: bool = False
+    # No member can have made a backward pass in this step, so its vote needs no gradients.
+    is_between_iterations: bool = False
     # The first error that the script has reported. This group then votes no.
     error: Exception | None = None
     complaint: Complaint = NO_COMPLAINT
@@ -87,12 +97,16 @@ class ScriptLoop:
         self.step_so_far = StepSoFar()
         self.gate = StepGate()
         self.own_count = OwnCount()
+        self.own_loaders = OwnLoaders(live_state.positions)
+        self._has_warned_of_inner_steps = False
         self.stale_gradients = StaleGradients(live_state)
 
     def session_begins(self, session: Session) -> None:
         self.gate.manager_starts()
         session.at_end.callback(before_optimizer_steps(self._before_any_optimizer_steps))
         session.at_end.callback(NEW_SCHEDULERS.watch())
+        self.own_loaders.watch()
+        session.at_end.callback(self.own_loaders.stop_watching)
         if session.can_run_along and self._join_mode is not JoinMode.WAIT:
             # If the job is running already, the first forward pass fetches the job's weights.
             session.recovery.catch_up.first_weights.watch_forward_passes()
@@ -120,15 +134,21 @@ class ScriptLoop:
         so_far = self.step_so_far
         top = self.gate.top
         # A step with gradients stays open: the script may accumulate.
-        if so_far.has_gradients or not top.arrive(
-            start, has_reduced=so_far.has_script_reduction, has_forward=so_far.has_forward
-        ):
+        if so_far.has_gradients:
+            return
+        has_reduced = so_far.has_script_reduction
+        is_top = top.arrive(start, has_reduced=has_reduced, has_forward=so_far.has_forward)
+        # Elsewhere this group may have skipped a backward pass that the others make.
+        if has_reduced and (start is Start.DRAW or (is_top and start is Start.STEPS)):
+            so_far.is_between_iterations = True
+        if not is_top:
             return
         if top.is_entry_vote_due:
             self.save_after_epoch()
             # If this group turns out to be left out, it joins again here, and no vote is due.
             self.get_ready()
         if top.is_entry_vote_due:
+            so_far.is_between_iterations = True
             self._decide(objection=SkipReason.BETWEEN_STEPS.value, turn=ONLY_REDUCTIONS)
         elif start in (Start.STEPS, Start.DRAW) or self.gate.sits_out:
             self.skip_open_step()
@@ -202,9 +222,19 @@ class ScriptLoop:
         is_within_backward = backward_pass_id() >= 0
         if self._participant.has_open_step or is_within_backward:
             self._modules.refuse_early_step(optimizer)
+            self._warn_of_averaged_inner_step(optimizer)
         elif not self._participant.has_ever_begun and self._is_first_local_step(optimizer):
             # Join now. Joining later would overwrite this update with the first group's weights.
             self.be_in_step()
+
+    def _warn_of_averaged_inner_step(self, optimizer: torch.optim.Optimizer) -> None:
+        if self._has_warned_of_inner_steps or not self._participant.is_main():
+            return
+        if self._modules.has_averaged_unlike_ddp(optimizer):
+            self._has_warned_of_inner_steps = True
+            line = script_line() or "the training loop"
+            log = self._participant.session.runtime.log
+            log.warning(_AVERAGED_INNER_STEP, line, type(optimizer).__name__)
 
     def _is_first_local_step(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether a script that wraps nothing is about to train a registered module."""
@@ -328,8 +358,10 @@ class ScriptLoop:
     def step_made(self, turn: str) -> None:
         """Count the step that is about to be decided. `turn` says which optimizer's it is."""
         self.gate.step_made(turn)
+        participant = self._participant
+        if not self.own_loaders.is_done and turn != ONLY_REDUCTIONS:
+            self.own_loaders.first_step_made(participant.known_step(), participant.session.runtime)
         if not self.own_count.is_done:
-            participant = self._participant
             self.own_count.step_made(participant.known_step(), participant.session.runtime)
 
     def step_decided(self) -> None:
@@ -412,7 +444,7 @@ class ScriptLoop:
         session = self._participant.session
         self._note_state_between_steps(session.stepper)
         try:
-            with session.runtime.timekeeper.loading():
+            with session.runtime.timekeeper.loading(), self.own_loaders.drawing():
                 yield
         except Exception as error:
             self._rescuing.error_of_draw = error

@@ -174,6 +174,9 @@ class _ReplicaGroup(Accelerated):
             self.init_trackers,
             self.end_training,
         )
+        # accelerate's scripts end by `if completed_steps >= max_train_steps: break`. A returned
+        # group then waits in one more step, while an older one saves the final model.
+        engine_of(manager).loop.own_count.may_break = True
         accelerator.register_load_state_pre_hook(self._load_position)
         manager.register_state_dict_fn(
             "saves", self._load_save_count, lambda: {"saves": self._project.iteration}
@@ -283,8 +286,8 @@ class _ReplicaGroup(Accelerated):
     def end_training(self, original: Callable[[], Any]) -> None:
         """Leave the job and report the training as finished, as the end of `with manager:` does.
 
-        The report lets the lighthouse end restarted groups too. Without the report, a restarted
-        group whose script counts its own steps would train on after the others have left.
+        The report lets the lighthouse end restarted groups too. Under `everstep run`, a clean exit
+        of the script makes the same report.
         """
         original()
         self.manager.__exit__(None, None, None)

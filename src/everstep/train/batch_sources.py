@@ -13,14 +13,23 @@ from everstep.engine.engine import Engine
 from everstep.engine.reductions.header import Contributions
 from everstep.engine.reductions.sample_sources import Samples
 from everstep.engine.state.registry import Part
+from everstep.engine.state.saved_positions import Position
 from everstep.errors import ConfigError
 from everstep.train.manager import Manager, engine_of
+from everstep.train.positions import add_position
 
 
-def add_source(manager: Manager, source: Any, name: str | None, kind: str) -> str:
+def add_source(
+    manager: Manager,
+    source: Any,
+    name: str | None,
+    kind: str,
+    resume: Callable[[dict[str, Any]], None] | None = None,
+) -> str:
     """Make this sampler or loader a part of the job's state, and return the name that it has there.
 
     The default name is `kind`, such as "sampler". Later sources of that kind also get a number.
+    `resume` loads a position from the script's own checkpoint, if `load_state_dict` will not do.
     """
     # A script may pass any type. Without `object`, mypy would call the `raise` unreachable.
     given: object = name
@@ -30,6 +39,8 @@ def add_source(manager: Manager, source: Any, name: str | None, kind: str) -> st
     name = name or engine.samples.name_for(kind)
     engine.register(Part(name, source.state_dict, source.load_state_dict))
     engine.samples.add(name, source)
+    position = Position(source.state_dict, resume or source.load_state_dict)
+    add_position(engine.live_state.positions, name, position)
     return name
 
 

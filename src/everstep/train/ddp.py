@@ -112,6 +112,7 @@ class DistributedDataParallel(torch.nn.Module):
         engine.modules.share_batches |= is_tensor_parallel(module)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
+        self._reducer.was_wrapper_called = torch.is_grad_enabled()
         if self._has_buffers:
             self._reducer.before_wrapper_is_called()
         if not torch.compiler.is_compiling():

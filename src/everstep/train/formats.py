@@ -67,7 +67,7 @@ MANAGER = Format(
     described_as="a Manager",
     version=3,
     required=("step",),
-    defaults={"batches_committed": 0, "time": None},
+    defaults={"batches_committed": 0, "time": None, "positions": ""},
 )
 SAMPLER = Format(
     described_as="a DistributedSampler",

@@ -30,6 +30,7 @@ from everstep.settings.config import join_mode, skips_max
 from everstep.train import formats
 from everstep.train.members_group import MembersGroup
 from everstep.train.optim.registered_optimizer import register_optimizer
+from everstep.train.positions import load_positions, save_positions
 from everstep.train.script_loop import IsMain, Steps
 
 STEPS_MAX = 1 << 48
@@ -346,6 +347,8 @@ class Manager(FormerMethods):
     def state_dict(self) -> dict[str, Any]:
         """Return the job's step and counts, for a checkpoint that the script writes by itself.
 
+        It also holds the position of each `es.DistributedSampler` and `es.ShardedLoader`.
+
         Each call counts as a checkpoint: the job's dashboard shows the time since the last call as
         the newest checkpoint's age.
         """
@@ -355,6 +358,7 @@ class Manager(FormerMethods):
             "step": engine.participant.known_step(),
             "batches_committed": engine.participant.batches_committed,
             "time": engine.participant.saved_time(),
+            "positions": save_positions(engine.live_state.positions),
         }
         return formats.MANAGER.write(state)
 
@@ -368,6 +372,8 @@ class Manager(FormerMethods):
             )
         state = formats.MANAGER.read(state_dict)
         check_count("step", state["step"], 0, STEPS_MAX)
+        load_positions(engine.live_state.positions, state["positions"])
+        engine.live_state.positions.step = state["step"]
         engine.participant.resume_at(state["step"])
         engine.participant.load_counts(state, is_from_checkpoint=True)
         engine.live_state.checkpoints.saved_at = time.monotonic()

@@ -26,6 +26,7 @@ from everstep.engine.reductions.header import Contribution, Contributions
 from everstep.engine.reductions.sample_sources import LeftOut
 from everstep.engine.reductions.step_result import StepResult
 from everstep.errors import ConfigError, EverstepError
+from everstep.monitor.script_line import script_line
 from everstep.settings.checks import check_count, check_flag
 from everstep.train import formats
 from everstep.train.batch_sources import add_source, check_not_replaced, find_overlap, in_steps
@@ -36,6 +37,7 @@ from everstep.train.data.sample_order import SampleOrder
 from everstep.train.data.sampler_progress import SamplerProgress
 from everstep.train.data.skipped import SkippedSamples
 from everstep.train.manager import Manager, engine_of
+from everstep.train.positions import warn_if_position_is_missing
 
 # `next()` returns this when a loader has no more batches.
 _END = object()
@@ -49,6 +51,15 @@ _MORE_STEPS_WARNING = (
     "at the start, and a schedule of a fixed length runs out. To end at step N, write "
     "`for step in manager.steps(N):`; or give the sampler a global_batch_size "
     "(`everstep help data`)"
+)
+_BEYOND_LENGTH_WARNING = (
+    "%s: this epoch now has more batches than the %d that len(loader) said, because a group was "
+    "away or a step was repeated. Code that compares a batch's index with that length may fail "
+    "from here on. To find an epoch's last batch, read sampler.is_at_end (`everstep help data`)"
+)
+_OTHER_SEED_WARNING = (
+    "this sampler has seed=%d, but the position in the Manager's state is for seed=%d, so it "
+    "begins with epoch 0. To resume at that position, use the same seed"
 )
 _OTHER_LENGTH_WARNING = (
     "the dataset has %d samples here, and had %d in the state that this group has loaded. Counting "
@@ -147,10 +158,13 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._is_endless = False
         # True while the loader is read through `batches()` or `steps()`.
         self._is_iterating = False
+        # What `len()` has last said outside of a loop over batches, or 0 if it was never asked.
+        self._told_length = 0
+        self._has_warned_of_length = False
         self._has_warned_of_steps = False
         self._has_warned_of_validation = False
 
-        self._name = add_source(manager, self, name, "sampler")
+        self._name = add_source(manager, self, name, "sampler", self._resume)
         engine.inquest.add_source(
             self._name, SampleDealer(self._progress, self._blocks, self._order)
         )
@@ -276,11 +290,13 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if getattr(loader, "batch_sampler", None) is not self:
             raise ConfigError("the sampler takes a DataLoader made with batch_sampler=this sampler")
         check_not_replaced(self._engine, self, self._name)
+        warn_if_position_is_missing(self._engine.live_state.positions, self._name)
         if not self._is_endless:
             # Even a `range` of epochs follows the job, since a completed epoch has no batches.
             self._engine.loop.own_count.follows_job()
         self._is_iterating = True
         self._blocks.begin_loop()
+        handed_out = 0
         try:
             with self._engine.loop.loading():
                 batches = iter(loader)
@@ -299,9 +315,22 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 if batch is _END:
                     return
                 if self._accept_batch():
+                    handed_out += 1
+                    if handed_out > self._told_length > 0:
+                        self._warn_of_length()
                     yield batch
         finally:
             self._is_iterating = False
+
+    def _warn_of_length(self) -> None:
+        """Warn once in each group, so that the reason stands above a traceback that follows."""
+        # With a constant batch the script counts steps, whose number does not change.
+        counts_steps = self._is_endless or self._progress.global_batch_size is not None
+        rank, _ = self._engine.participant.group_place()
+        if rank == 0 and not counts_steps and not self._has_warned_of_length:
+            self._has_warned_of_length = True
+            line = script_line() or "the training loop"
+            log.warning(_BEYOND_LENGTH_WARNING, line, self._told_length)
 
     def _concerns_this_rank(self, error: Exception) -> bool:
         """Return whether the loader's exception is for a batch that this rank still needs.
@@ -392,7 +421,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         then needs the length of an undisturbed epoch.
         """
         epoch = self._progress.epoch if self._is_endless else self._loop_epoch
-        return self._blocks.batches_left(epoch)
+        length = self._blocks.batches_left(epoch)
+        if length and not self._is_iterating:
+            self._told_length = length
+        return length
 
     def __bool__(self) -> bool:
         """Return True. Scripts test `if sampler:`, and the length is 0 at the end of an epoch."""
@@ -419,8 +451,19 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         }
         return formats.of_sampler(state).write(state)
 
+    def _resume(self, state: dict[str, Any]) -> None:
+        """Continue at the position that `manager.load_state_dict` was given."""
+        if state["seed"] == self._seed:
+            # The members that made the checkpoint's last step are gone, and need no slot.
+            self.load_state_dict(state | {"contributors": []})
+        else:
+            # This is no error, since a script may shuffle anew for each of its starts.
+            self._engine.live_state.positions.has_warned = True
+            log.warning(_OTHER_SEED_WARNING, self._seed, state["seed"])
+
     def load_state_dict(self, state: dict[str, Any]) -> None:
         state = formats.of_sampler(state).read(state)
+        self._engine.live_state.positions.is_any_loaded = True
         if state["seed"] != self._seed:
             raise ConfigError(
                 f"this sampler has seed={self._seed}, but the state was made with "

@@ -30,6 +30,7 @@ from everstep.train.data.shard_dealer import Reading, ShardDealer
 from everstep.train.data.shard_queue import ShardQueue
 from everstep.train.data.skipped import SkippedBatch
 from everstep.train.manager import Manager, engine_of
+from everstep.train.positions import warn_if_position_is_missing
 
 Shard = TypeVar("Shard")
 
@@ -174,6 +175,7 @@ class ShardedLoader(Generic[Shard]):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         state = formats.SHARDED_LOADER.read(state)
+        self._engine.live_state.positions.is_any_loaded = True
         self._recent_sizes = collections.deque(state["recent_sizes"], RECENT_STEPS)
         self._queue.next = state["next"]
         self._queue.begun = dict(state["begun"])
@@ -191,6 +193,7 @@ class ShardedLoader(Generic[Shard]):
 
     def _batches(self) -> Generator[Any, None, None]:
         check_not_replaced(self._engine, self, self._name)
+        warn_if_position_is_missing(self._engine.live_state.positions, self._name)
         self._engine.loop.own_count.follows_job()
         # The script may have drawn a batch in an earlier loop, and left that loop by `break`. If it
         # has not begun to train on the batch, rewind, so that this loop draws the batch again.

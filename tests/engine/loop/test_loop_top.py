@@ -9,10 +9,11 @@ from torch.utils.data import DataLoader
 
 import everstep as es
 from tests.engine.loop.test_odd_loops import weights_of
-from tests.kit.groups import Processes
+from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
 from tests.kit.returns import DIES_AFTER, said, with_a_return
 from tests.loops.returns import wait_for_joiner
+from tests.support.traffic import received_by_connection
 
 
 def over_steps(manager):
@@ -138,3 +139,40 @@ def test_a_group_does_not_enter_at_the_start_of_a_second_optimizers_step():
                     reduce_step(run.manager, result.step)
 
     assert_entered_at_once(with_a_return(script, join="wait"), steps_per_iteration=2)
+
+
+@pytest.mark.parametrize("iterations", [over_steps, over_epochs])
+def test_a_reduction_between_steps_does_not_send_the_gradients_again(iterations):
+    def script(manager, _, reduces):
+        model, optimizer = wrap(manager, torch.nn.Linear(512, 512))
+        for _ in iterations(manager):
+            result = make_step(model, optimizer, torch.randn(512))
+            if result.step == 2:
+                received = sum(received_by_connection().values())
+            if result.step == 3:
+                break
+            if reduces:
+                reduce_step(manager, result.step)
+        return received
+
+    plain, reducing = (min(run_groups(2, script, reduces)) for reduces in (False, True))
+    assert reducing < 1.2 * plain
+
+
+def test_a_group_that_is_left_out_enters_again_at_the_next_iteration():
+    def script(manager, group):
+        net = torch.nn.Linear(4, 1)
+        model, optimizer = wrap(manager, net)
+        left_out = 0
+        for step in manager.steps(12):
+            if (group, step, left_out) == (2, 6, 0):
+                net.weight.data.add_(1.0)
+            result = make_step(model, optimizer, torch.randn(4))
+            left_out += result.is_left_out
+            if at_random(step) and step < 11:
+                manager.allreduce(torch.ones(1)).wait()
+        return weights_of(net), left_out
+
+    results = run_groups(3, script, min_replicas=3, compare_within=1)
+    assert_same_weights([weights for weights, _ in results])
+    assert [left_out for _, left_out in results] == [0, 0, 1]

@@ -38,6 +38,8 @@ class OwnCount:
         self.is_done = False
         # The script has asked for the job's step or epoch.
         self.has_asked = False
+        # The script may leave even a loop of ours by a count of its own, as accelerate's do.
+        self.may_break = False
         self._follows_job = False
         self._first_step = 0
         self._steps = 0
@@ -54,10 +56,11 @@ class OwnCount:
         if self._steps == 0:
             self._first_step = step
         self._steps += 1
+        may_count = self.may_break or not self._follows_job
         # The group's leader speaks for all its ranks.
-        may_overrun = self._first_step > 0 and not self._follows_job and runtime.group_rank == 0
+        may_overrun = self._first_step > 0 and may_count and runtime.group_rank == 0
         runtime.note_own_count(may_overrun)
-        if not may_overrun or self.has_asked:
+        if not may_overrun or self.has_asked or self._follows_job:
             self.is_done = True
         elif self._steps == WARNING_AT_STEP:
             self.is_done = True

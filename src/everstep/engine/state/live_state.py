@@ -15,6 +15,7 @@ from everstep.core.types import Lineage, OrderedSet
 from everstep.engine.member.rank_exchange import RankExchange
 from everstep.engine.state.late_entries import LateEntries
 from everstep.engine.state.registry import Part, Registry
+from everstep.engine.state.saved_positions import SavedPositions
 from everstep.errors import (
     ConfigError,
     RecoveryFailed,
@@ -195,6 +196,7 @@ class LiveState:
         # The parts registered since the most recent `load`. They may have their initial values.
         self.new_parts: set[str] = set()
         self.checkpoints = Checkpoints()
+        self.positions = SavedPositions()
         # Exchanges values among the ranks of this group. It is None until the Manager has started.
         self.rank_exchange: RankExchange | None = None
         # Whether the state that was just loaded came from a checkpoint, not from another group.

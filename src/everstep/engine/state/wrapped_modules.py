@@ -20,6 +20,8 @@ class Reducer(Passes, Protocol):
 
     # Whether the module has made a forward pass for training since the last vote.
     is_used: bool
+    # Whether the step's latest averaged pass has bypassed the wrapper.
+    has_averaged_unlike_ddp: bool
 
     @property
     def is_within_sharded_pass(self) -> bool:
@@ -129,6 +131,14 @@ class WrappedModules:
             "replica groups have agreed on the step: wrap it, optimizer = "
             "es.Optimizer(manager, optimizer), and step it after backward(). If these are inner "
             "steps, as in Reptile, wrap the optimizer of the outer steps instead"
+        )
+
+    def has_averaged_unlike_ddp(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Return whether this optimizer's gradients are averages, but would be local under DDP."""
+        return any(
+            any(map(reducer.has_parameter, _parameters_of(optimizer)))
+            for reducer in self._reducers.values()
+            if reducer.has_averaged_unlike_ddp
         )
 
     def _is_inner_optimizer(

@@ -112,6 +112,9 @@ class Reducer:
         self.passes = 0
         self._pass: BackwardPass | None = None
         self._pass_ends = PassEndWatcher()
+        # torch's DDP averages only the backward pass that follows a call of the wrapper.
+        self.was_wrapper_called = False
+        self.has_averaged_unlike_ddp = False
 
         # To overlap is safe only if a gradient is final when its hook runs. It is not final if
         # torch's DDP or FSDP1 changes it at the end of the pass, or if autograd adds to it twice in
@@ -380,6 +383,7 @@ class Reducer:
         self._pass = None
         self.passes = 0
         self.is_used = False
+        self.has_averaged_unlike_ddp = False
 
     # ---- within backward()
 
@@ -445,6 +449,8 @@ class Reducer:
                 "add them up first"
             )
         self._reduce_rest()
+        self.has_averaged_unlike_ddp = not (self.was_wrapper_called or self.is_wrapper_hidden)
+        self.was_wrapper_called = False
         self._trained.follow_scripts_hooks()
         self._overlaps = self._may_overlap and self._engine.modules.is_only_one
         self._wait_for_averages()
