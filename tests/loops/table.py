@@ -104,7 +104,7 @@ ROWS = (
     ),
     Row(
         "Reptile, first-order MAML",
-        "Wrap the optimizer of the outer steps, and not that of the inner ones.",
+        "Wrap only the outer optimizer. For local inner steps use `model.no_sync()`: unlike DDP, Everstep also averages a pass through the inner module, and warns of such a step.",
         "reptile first_order_maml",
     ),
     Row(
