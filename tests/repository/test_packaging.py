@@ -120,7 +120,7 @@ def test_the_wheel_prints_the_manual_where_there_is_no_checkout(
     shown = subprocess.run(
         command, cwd=tmp_path, capture_output=True, text=True, timeout=BUILD_TIMEOUT_S, check=True
     )
-    assert shown.stdout.startswith("# Data\n")
+    assert shown.stdout.startswith("# Load data\n")
     assert shown.stdout.endswith("From the wheel.\n")
 
 
