@@ -119,7 +119,9 @@ def meet(group: GroupSettings, terms: Terms, on_message: MessageHandler) -> tupl
     # torch's stubs do not export this name.
     from torch.distributed import rendezvous  # type: ignore[attr-defined]
 
-    store, _, _ = next(rendezvous("env://", timeout=timedelta(seconds=terms.join_timeout_s)))
+    timeout = timedelta(seconds=terms.join_timeout_s)
+    # RANK and WORLD_SIZE may cover the whole job, while the store is the group's.
+    store, _, _ = next(rendezvous("env://", group.rank, group.size, timeout=timeout))
     deadline = time.monotonic() + terms.join_timeout_s
     master_addr = master_address()
     key = f"everstep/restartable/{next(_invocations)}"

@@ -11,6 +11,10 @@ the lighthouse is down, and the links reconnect by themselves.
 
 A plain world is handled as one group with an empty name. If its script asks for replica groups, the
 world is regrouped: the Agent stops the workers and returns, and run.py starts them again as groups.
+
+A script may also ask for *job ranks*: a RANK and a WORLD_SIZE that cover all groups. Its workers
+have contacted nobody by then, so each node replaces its own within the same rendezvous round. To
+the state machine and to the other nodes, that is only a slower start.
 """
 
 import contextlib
@@ -26,6 +30,7 @@ from pathlib import Path
 from everstep.core.node_news import NodeNews, Order, OrderKind
 from everstep.core.rendezvous.node_messages import ExcludeNode, Incident
 from everstep.core.restarts.budget import BudgetPolicy
+from everstep.core.restarts.group_state import GroupStage
 from everstep.core.restarts.restart_config import RestartConfig
 from everstep.core.restarts.restart_events import (
     CODE_DO_NOT_RESTART,
@@ -68,7 +73,7 @@ from everstep.launcher.workers.report import Failure
 from everstep.launcher.workers.starter import Starter
 from everstep.launcher.workers.store_host import StoreHost
 from everstep.launcher.workers.worker_logs import make_log_folder
-from everstep.launcher.workers.worker_variables import agent_hosts_store
+from everstep.launcher.workers.worker_variables import agent_hosts_store, place_in_job
 from everstep.launcher.workers.workers import GroupWorkers, LocalNode
 from everstep.link.group_assignment import AssignmentClient
 from everstep.link.websocket.auth import Credentials
@@ -90,6 +95,13 @@ _Event = Event | Failure | Incident | Order
 
 class JobYielded(Exception):
     """The job has yielded to a second one of its name, and this node's workers were killed."""
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Regrouped:
+    """The world's workers were killed, and must start again as replica groups."""
+
+    wants_job_ranks: bool
 
 
 class Agent:
@@ -142,7 +154,8 @@ class Agent:
             no_progress_max=settings.options.ft_max_no_progress_cycles,
             is_no_progress_max_given=settings.options.is_given("ft_max_no_progress_cycles"),
         )
-        self._queue: queue.SimpleQueue[_Event] = queue.SimpleQueue()
+        # None only wakes the loop.
+        self._queue: queue.SimpleQueue[_Event | None] = queue.SimpleQueue()
         self._target = link_target(settings, lighthouse)
         devices = cuda_devices(settings.environment) if torch_accelerator() == "cuda" else ()
         self.health = NodeHealth(
@@ -159,6 +172,7 @@ class Agent:
         self._failure_news = FailureNews(settings)
         self._final_report = FinalReport(settings, scratch)
         self._has_warned_of_manager = False
+        self._has_logged_job_ranks = False
         self._exit_code: int | None = None
         # The world's workers are being stopped, so that they can start again as replica groups.
         self._is_stopping_to_regroup = False
@@ -168,8 +182,8 @@ class Agent:
 
     # ---- the loop
 
-    def run(self) -> int | None:
-        """Return the exit code, or None if the workers must be restarted as replica groups.
+    def run(self) -> int | Regrouped:
+        """Return the exit code, unless the workers must be restarted as replica groups.
 
         Raises JobYielded.
         """
@@ -207,12 +221,23 @@ class Agent:
         finally:
             self._shut_down()
         if self._is_stopping_to_regroup:
-            return CODE_DRAINED if self.signals.was_signalled else None
+            closed = self._rendezvous[WORLD].closed
+            has_any_node_asked = closed is not None and closed.wants_job_ranks
+            regrouped = Regrouped(
+                wants_job_ranks=has_any_node_asked or self._node.wants_job_ranks()
+            )
+            return CODE_DRAINED if self.signals.was_signalled else regrouped
         return self._conclude(self._exit_code)
 
     def _start(self) -> None:
         settings = self.settings
         groups = settings.replica_groups or (WORLD,)
+        places = [place_in_job(settings, group) for group in settings.replica_groups]
+        if settings.options.job_ranks and None in places:
+            log.warning(
+                "--job-ranks has no effect on a group whose number only the lighthouse knows: "
+                "number the groups from 0, and give --num-replica-groups"
+            )
         # Test the TCPStore's port now, so that a port conflict is reported at once. Skip the test
         # if several agents may run on this machine (`hosts_only_if_free`): one may hold the port.
         if settings.endpoints.store and not settings.endpoints.hosts_only_if_free:
@@ -267,6 +292,7 @@ class Agent:
         """Poll for the things that send no event.
 
         - Workers that have a Checkpointer, or are writing a checkpoint.
+        - Workers that wait for job ranks.
         - In a plain world: a script's request for replica groups.
         - Under `--replica-groups auto`: the end of the job, and a change of this node's group
           assignment.
@@ -275,8 +301,13 @@ class Agent:
         for name, workers in list(self._workers.items()):
             if workers.is_saving():
                 self._perform(self._machine.receive(StillSaving(name), time.monotonic()))
+            is_running = (
+                name in self._rendezvous and self._machine.stage(name) is GroupStage.RUNNING
+            )
+            if is_running and workers.all_wait_for_job_ranks():
+                self._start_again_with_job_ranks(name)
         if WORLD in self._rendezvous and agent_notes.wants_groups(self._node.scratch):
-            self._rendezvous[WORLD].regroup()
+            self._rendezvous[WORLD].regroup(wants_job_ranks=self._node.wants_job_ranks())
         if self._assignment_client is None:
             return
         group = self.settings.replica_groups[0]
@@ -299,6 +330,16 @@ class Agent:
         assignment = self._assignment_client.assignment
         if assignment is not None and str(assignment.number) != group:
             self._move(group, str(assignment.number))
+
+    def _start_again_with_job_ranks(self, group: str) -> None:
+        if not self._has_logged_job_ranks:
+            self._has_logged_job_ranks = True
+            log.info(
+                "this script needs the whole job's RANK and WORLD_SIZE, so its workers start again "
+                "(write --job-ranks to start only once)"
+            )
+        self._workers[group] = self._workers[group].replaced()
+        self._workers[group].start()
 
     def _has_world_closed_to_regroup(self) -> bool:
         return WORLD in self._rendezvous and self._rendezvous[WORLD].is_regrouped
@@ -378,6 +419,9 @@ class Agent:
     def _on_request(self, action: WorkloadAction, why: str) -> None:
         """Carry out what a worker's script asks for. The monitor's thread calls this."""
         match action:
+            case WorkloadAction.Continue:
+                # The worker may have left a note, which the loop reads when it wakes up.
+                self._queue.put(None)
             case WorkloadAction.ExcludeThisNode:
                 for rendezvous in self._rendezvous.values():
                     rendezvous.report(ExcludeNode(why))
@@ -519,7 +563,8 @@ class Agent:
             log.warning(
                 "no replica group has made an es.Manager: if they train, each has a model of its "
                 "own; leave --replica-groups out, or change the script as `everstep help "
-                "training-loop` says"
+                "training-loop` says. If it calls es.init_process_group() only when WORLD_SIZE is "
+                "above 1, add --job-ranks"
             )
 
     def _may_have_trained_without_manager(self) -> bool:

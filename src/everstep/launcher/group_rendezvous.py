@@ -131,10 +131,10 @@ class GroupRendezvous(NodeClient):
                 f"group {self.group} has" if self.group else "the workers have",
             )
 
-    def regroup(self) -> None:
+    def regroup(self, *, wants_job_ranks: bool) -> None:
         """Ask all nodes to restart their workers as replica groups. Does nothing while offline."""
         with self._changed:
-            self._send(self._machine.regroup())
+            self._send(self._machine.regroup(wants_job_ranks=wants_job_ranks))
 
     @property
     def is_regrouped(self) -> bool:

@@ -21,7 +21,7 @@ from pathlib import Path
 from everstep.core.restarts.budget import BudgetPolicy
 from everstep.core.restarts.restart_events import CODE_OK
 from everstep.errors import ConfigError, RendezvousEnded
-from everstep.launcher.agent import Agent, JobYielded, link_target
+from everstep.launcher.agent import Agent, JobYielded, Regrouped, link_target
 from everstep.launcher.config import automatic_groups
 from everstep.launcher.config.settings import JobSettings, RunAs
 from everstep.launcher.health.cordon import cordon_if_excluded
@@ -90,12 +90,13 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
         code = _run_until_kept(
             access, lambda: _run_agent(settings, budget, lighthouse_url, access, notifier)
         )
-        if code is not None:
+        if not isinstance(code, Regrouped):
             return code
-        # A code of None means that the script has asked for replica groups.
+        settings = dataclasses.replace(settings, has_job_ranks=code.wants_job_ranks)
+        options = "--replica-groups auto" + (" --job-ranks" if code.wants_job_ranks else "")
         why = (
             "this script trains copies of one model, so its workers start again "
-            "(write --replica-groups auto to start only once)"
+            f"(write {options} to start only once)"
         )
         return _run_automatic_groups(settings, budget, lighthouse_url, access, notifier, why)
 
@@ -128,11 +129,11 @@ def _run_automatic_groups(
         code = _run_until_kept(
             access, lambda: _run_agent(worker_groups, budget, lighthouse_url, access, notifier)
         )
-    assert code is not None, "only a world is regrouped"
+    assert not isinstance(code, Regrouped), "only a world is regrouped"
     return code
 
 
-def _run_until_kept(access: Access, run_groups: Callable[[], int | None]) -> int | None:
+def _run_until_kept(access: Access, run_groups: Callable[[], int | Regrouped]) -> int | Regrouped:
     """Return what `run_groups` does. Call it anew whenever this node's job yields to a twin."""
     while True:
         try:
@@ -151,7 +152,7 @@ def _run_node_as_group(
     budget: BudgetPolicy | None,
     access: Access,
     notifier: Notifier,
-) -> int | None:
+) -> int | Regrouped:
     """Wait until the lighthouse gives this node a group number, and run that group."""
     lighthouse_url = access.url
     assignment_client = automatic_groups.assignment_client(
@@ -190,8 +191,8 @@ def _run_agent(
     access: Access,
     notifier: Notifier,
     assignment_client: AssignmentClient | None = None,
-) -> int | None:
-    """Run an Agent. Return its exit code, or None if the job must restart as replica groups."""
+) -> int | Regrouped:
+    """Run an Agent. Return its exit code, unless the job must restart as replica groups."""
     settings = dataclasses.replace(settings, environment=common_environment(settings))
     if settings.replica_groups:
         log_network(lighthouse_url, settings.environment, has_token=bool(settings.token))

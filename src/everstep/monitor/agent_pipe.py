@@ -8,6 +8,7 @@ All workers of a node write into one pipe, and reader.py reads it. Each line is 
     {"pid": 12, "timeouts": {"step": 30.0}}                  These limits replace the earlier ones.
     {"pid": 12, "timeouts": {"save": 90.0}, "adds": true}    These limits join the earlier ones.
     {"pid": 12, "action": "ExcludeThisNode", "reason": "..."}
+    {"pid": 12, "has_note": true}                            A note waits (agent_notes.py).
 
 No line may be longer than PIPE_BUF (4096 bytes), or the kernel could mix it with another worker's.
 So a long list of limits is split over several lines, and all but the first have "adds".
@@ -42,6 +43,11 @@ def send_request(request: WorkloadControlRequest) -> bool:
     """Send a request of the script. Return whether it went into the pipe."""
     reason = request.description[:REASON_CHARS_MAX]
     return _write([_line(action=request.action.name, reason=reason)])
+
+
+def announce_note() -> None:
+    """Have the agent read this worker's notes now. It also looks for them every second."""
+    _write([_line(has_note=True)])
 
 
 def _line(**fields: object) -> bytes:

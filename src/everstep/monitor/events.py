@@ -44,6 +44,10 @@ class ControlRequested(Finding, frozen=True):
     action: WorkloadAction
 
 
+class NoteLeft(Finding, frozen=True):
+    """The rank has left a note for its agent (agent_notes.py), and waits."""
+
+
 class RankHung(Finding, frozen=True):
     """The rank has exceeded a time limit, and is being ended."""
 

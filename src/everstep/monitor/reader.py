@@ -29,7 +29,7 @@ from everstep.core.hangs.findings import Finding, Hung
 from everstep.core.hangs.hang import HangJudge
 from everstep.monitor import page
 from everstep.monitor.ending import RankTerminator
-from everstep.monitor.events import REASON_CHARS_MAX, ControlRequested, WorkloadAction
+from everstep.monitor.events import REASON_CHARS_MAX, ControlRequested, NoteLeft, WorkloadAction
 from everstep.monitor.page import Words
 from everstep.monitor.page_reader import PageReader
 from everstep.monitor.watched_rank import Watched, WatchedRank
@@ -296,6 +296,8 @@ class Monitor:
             case {"action": str(name), "reason": str(reason)} if name in WorkloadAction.__members__:
                 request = ControlRequested(rank, reason[:REASON_CHARS_MAX], WorkloadAction[name])
                 return [(watched.on_finding, request)]
+            case {"has_note": True}:
+                return [(watched.on_finding, NoteLeft(rank, ""))]
         return []
 
 

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from everstep.core.hangs.clocks import HangPolicy, running_clocks
 from everstep.core.hangs.findings import Hung
 from everstep.core.hangs.hang import POLL_MIN_S
 from everstep.core.hangs.learning import INTERVALS_MIN, decayed
@@ -16,6 +17,8 @@ from everstep.core.hangs.limits import (
     Limits,
     Observed,
 )
+from everstep.monitor.beats import Beats
+from everstep.monitor.page_reader import PageReader
 from tests.core.hangs.hang_stage import HangStage
 from tests.core.story import told_again
 
@@ -31,6 +34,21 @@ def test_the_judge_still_tells_the_story(path: Path, rewrite: bool) -> None:
     if rewrite:
         path.write_text(told)
     assert told == path.read_text()
+
+
+@pytest.mark.parametrize(
+    ("patience_s", "given", "limit_s"), [(0, {}, 300), (600, {}, 600), (600, {HEARTBEAT: 20}, 20)]
+)
+def test_a_scripts_timeout_raises_a_learned_limit_but_no_given_one(patience_s, given, limit_s):
+    worker = Beats()
+    worker.note_patience(patience_s)
+    worker.heartbeat()
+    policy = HangPolicy(limits=LimitPolicy(given=given))
+    limits = Limits(policy.limits)
+    limits.note(0, {HEARTBEAT: Observed(INTERVALS_MIN, 1.0)})
+    view = PageReader(worker.words).read()
+    (clock,) = running_clocks(view, policy, limits, spawned_at=0, state_since=0, is_excused=False)
+    assert clock.limit_s == limit_s
 
 
 def test_there_are_stories_of_hangs() -> None:

@@ -280,6 +280,6 @@ class NodeMachine:
         """Close the rendezvous for all nodes. With an exit code, their agents end with it."""
         return [CloseRendezvous(reason, exit_code=exit_code)]
 
-    def regroup(self) -> list[FromNode]:
+    def regroup(self, *, wants_job_ranks: bool) -> list[FromNode]:
         """Close the job-wide rendezvous, so that each node goes on as its own replica group."""
-        return [CloseRendezvous(regroups=True)]
+        return [CloseRendezvous(regroups=True, wants_job_ranks=wants_job_ranks)]

@@ -240,6 +240,8 @@ class CloseRendezvous(msgspec.Struct, frozen=True, tag="close_rendezvous"):
     regroups: bool = False
     # All agents are to stop their workers and end with this code. With None the workers run on.
     exit_code: int | None = None
+    # With `regroups`: the script also wants a RANK and a WORLD_SIZE that cover the whole job.
+    wants_job_ranks: bool = False
 
 
 class NodeHeartbeat(msgspec.Struct, frozen=True, tag="node_heartbeat"):
@@ -412,6 +414,8 @@ class RendezvousClosed(msgspec.Struct, frozen=True, tag="rendezvous_closed"):
     exit_code: int | None = None
     # An operator has stopped the job, whose training is not complete. No more groups are assigned.
     is_stopped: bool = False
+    # This is what CloseRendezvous said.
+    wants_job_ranks: bool = False
 
 
 class Seated(msgspec.Struct, frozen=True, tag="seated"):

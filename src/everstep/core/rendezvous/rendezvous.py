@@ -70,7 +70,6 @@ from everstep.core.types import Cause, Log, RendezvousRound
 __all__ = ["LinkClosed", "RendezvousConfig", "RendezvousMachine"]
 
 _FINISHED = RendezvousClosed("every node has finished")
-_REGROUPED = RendezvousClosed("each node is a replica group", is_regrouped=True)
 _CLOSED_BEFORE = RendezvousClosed("closed before the lighthouse was started again")
 _WORLD_RUNS = (
     "other nodes run this job as one world: start all nodes with the same --replica-groups, or "
@@ -292,7 +291,7 @@ class RendezvousMachine:
     def _on_close(self, node_id: str, close: CloseRendezvous) -> list[Effect]:
         """Handle a node's request to close the rendezvous."""
         if close.regroups:
-            return self._regroup()
+            return self._regroup(wants_job_ranks=close.wants_job_ranks)
         reason = close.reason[:REASON_CHARS_MAX]
         if self._assignments is not None and self._assignments.has(node_id):
             # The node holds or awaits an assignment, so the world is closed already. End the whole
@@ -534,7 +533,7 @@ class RendezvousMachine:
         self._vacancies.set_lacking(self._config.group, lacking=0, now=0.0)
         return self._rounds.close(closed)
 
-    def _regroup(self) -> list[Effect]:
+    def _regroup(self, *, wants_job_ranks: bool = False) -> list[Effect]:
         """Begin to assign groups and close the world's rendezvous, unless that is done already."""
         # A node is here, so cancel any planned reopening.
         self._closure.reopen_at = None
@@ -542,8 +541,10 @@ class RendezvousMachine:
             return []
         self._assignments = self._make_assignments()
         # If the rendezvous was closed for another reason, this message replaces the earlier one.
-        self._closure.message = _REGROUPED
-        return self._rounds.close(_REGROUPED)
+        self._closure.message = RendezvousClosed(
+            "each node is a replica group", is_regrouped=True, wants_job_ranks=wants_job_ranks
+        )
+        return self._rounds.close(self._closure.message)
 
     def _make_assignments(self) -> GroupAssignments:
         """Return new assignments. This is a method so that tests can override it."""

@@ -13,6 +13,7 @@ import threading
 
 from everstep.errors import ConfigError
 from everstep.monitor import agent_notes
+from everstep.monitor.agent_pipe import announce_note
 from everstep.settings.worker_environment import Grouping, are_job_ranks_offered, grouping
 
 RESTART_TIMEOUT_S = 120.0
@@ -29,6 +30,7 @@ def start_again_as_groups() -> None:
     """
     if grouping() is not Grouping.WORLD or not agent_notes.ask_for_groups():
         return
+    announce_note()
     threading.Event().wait(RESTART_TIMEOUT_S)
     raise ConfigError(
         "this script needs replica groups, and its agent has not started it again with them: "
@@ -52,7 +54,8 @@ def start_again_with_job_ranks(timeout_s: float = OTHER_RANKS_TIMEOUT_S) -> None
             "add --job-ranks and --replica-groups to `everstep run`"
         )
     start_again_as_groups()
-    threading.Event().wait(timeout_s)
+    announce_note()
+    threading.Event().wait(min(timeout_s, threading.TIMEOUT_MAX))
     raise ConfigError(
         f"other ranks of this node have not called es.init_process_group() within {timeout_s:g} s: "
         "every rank must call it"

@@ -74,6 +74,12 @@ class EverstepOptions:
         metavar="N",
         default_in_words="the groups of this node, if it is the only one",
     )
+    job_ranks: bool = option(
+        FLAG,
+        "For a script with es.init_process_group(): RANK and WORLD_SIZE cover all replica groups. "
+        "Without this option, that call restarts the workers once to set them.",
+        default="0",
+    )
     share_devices: bool = switch("Every replica group sees all devices of this node.")
     restart_policy: str | None = option(
         RESTART_POLICY,

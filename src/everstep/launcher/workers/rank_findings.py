@@ -14,7 +14,7 @@ from everstep.core.hangs.stacks import cut
 from everstep.core.rendezvous.node_messages import RankNews, RankReport
 from everstep.core.rendezvous.rendezvous_nodes import STACKS_CHARS_MAX, WAITING_MAX
 from everstep.link.node import NodeClient
-from everstep.monitor.events import ControlRequested, RankHung, WorkloadAction
+from everstep.monitor.events import ControlRequested, NoteLeft, RankHung, WorkloadAction
 
 log = logging.getLogger("everstep.monitor")
 
@@ -49,6 +49,8 @@ def pass_on_finding(
                 stacks=cut(event.stacks.get(event.rank, ""), STACKS_CHARS_MAX),
             )
             client.report(hung)
+        case NoteLeft():
+            on_request(WorkloadAction.Continue, "")
         case ControlRequested(action=action):
             log.warning("%s asks for %s: %s", name, action.name, event.detail)
             on_request(action, f"{name} asks for {action.name}: {event.detail}")

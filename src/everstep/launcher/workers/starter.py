@@ -20,7 +20,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from everstep.launcher import script
 from everstep.launcher.config.settings import RunAs
@@ -33,6 +33,7 @@ from everstep.launcher.workers.interpreter import (
     WorkerNotStarted,
     descriptors_for,
 )
+from everstep.settings.worker_environment import GROUP_SIZE
 
 # A new interpreter must be ready within READY_TIMEOUT_S, and a standby within IMPORT_TIMEOUT_S.
 # Both times are long, since thousands of interpreters may load from a shared file system at once.
@@ -100,12 +101,16 @@ class Starter:
         # repeatedly, faster than torch loads.
         self._loader_slots = threading.Semaphore(self._settings.count)
         self._is_closed = threading.Event()
+        # The workers have job ranks, which the user's modules may read when they are imported.
+        self._may_imports_read_ranks = False
 
     def start(self, launch: Launch) -> WatchedProcess:
         """Start a worker, and return once its script or program begins.
 
         Raises WorkerNotStarted if the process fails or times out before that.
         """
+        if self._settings.has_users_modules and GROUP_SIZE in launch.environment:
+            self._may_imports_read_ranks = True
         with descriptors_for(launch) as fds:
             while (standby := self._take_standby(launch)) is not None:
                 # A standby may have died while it waited. Then the next one is tried.
@@ -121,6 +126,11 @@ class Starter:
         Raises WorkerNotStarted if the standby fails or times out while it starts or imports.
         """
         with self._loading_lock, open(os.devnull, "r+b") as devnull:
+            if self._may_imports_read_ranks:
+                # No later worker has a use for a standby without job ranks.
+                self._end_standbys(keeps=lambda standby: GROUP_SIZE in standby.environment)
+                if GROUP_SIZE not in environment:
+                    return
             if len(self._standbys) >= self._settings.count or self._is_closed.is_set():
                 return
             stdin = stdout = stderr = devnull.fileno()
@@ -147,10 +157,10 @@ class Starter:
         self._end_standbys()
         self._spawner.close()
 
-    def _end_standbys(self) -> None:
+    def _end_standbys(self, keeps: Callable[[Interpreter], bool] = lambda _: False) -> None:
         with self._lock:
-            standbys = self._standbys
-            self._standbys = []
+            standbys = [standby for standby in self._standbys if not keeps(standby)]
+            self._standbys = list(filter(keeps, self._standbys))
         for standby in standbys:
             standby.discard()
 
@@ -231,5 +241,7 @@ class Starter:
         """Return whether two environments differ only in variables that no import reads."""
         differing = {name for name in {*standby, *wanted} if standby.get(name) != wanted.get(name)}
         if self._settings.has_users_modules and "CUDA_VISIBLE_DEVICES" in differing:
+            return False
+        if self._may_imports_read_ranks and differing & {"RANK", "WORLD_SIZE"}:
             return False
         return all(name.startswith(LATE_READ_PREFIXES) for name in differing)

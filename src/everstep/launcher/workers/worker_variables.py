@@ -5,9 +5,12 @@ import signal
 
 from everstep.core.rendezvous.node_messages import RoundInfo
 from everstep.core.restarts.restart_events import StartWorkers
+from everstep.core.types import number_in_name
+from everstep.errors import ConfigError
 from everstep.launcher.config.settings import JobSettings
+from everstep.settings.config import count_in
 from everstep.settings.nccl_variables import with_nccl_variables
-from everstep.settings.worker_environment import Grouping
+from everstep.settings.worker_environment import OFFERS_JOB_RANKS, Grouping, job_rank_variables
 
 # With `--max-restarts auto`, scripts read this as the number of restarts that are allowed.
 RESTARTS_UNLIMITED = 2**31 - 1
@@ -92,6 +95,45 @@ def rank_environment(
     return environment
 
 
+def job_rank_environment(
+    settings: JobSettings, group: str, environment: dict[str, str], *, is_wanted: bool
+) -> dict[str, str]:
+    """Return what to add to a `rank_environment` to give the worker job ranks, or to offer them."""
+    place = place_in_job(settings, group)
+    if place is None:
+        return {}
+    number, groups = place
+    if not is_wanted:
+        return {OFFERS_JOB_RANKS: "1"} if groups > 1 else {}
+    rank = int(environment["RANK"])
+    size = int(environment["WORLD_SIZE"])
+    variables = job_rank_variables(environment, number * size + rank, groups * size, rank, size)
+    if _is_each_worker_a_group(settings):
+        # torchrun would run them as one node. Any other group counts as having nodes of its own.
+        workers = str(settings.workers_on_node)
+        variables |= {"GROUP_RANK": "0", "GROUP_WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": workers}
+    return variables
+
+
+def place_in_job(settings: JobSettings, group: str) -> tuple[int, int] | None:
+    """Return the group's number and the most groups of the job, as its Manager will have them.
+
+    Return None if only the lighthouse can tell (engine/member/job_ranks.py).
+    """
+    names = ("NUM_REPLICA_GROUPS", "EVERSTEP_MAX_REPLICA_GROUPS")
+    try:
+        groups = max(count_in(settings.environment, name) for name in names)
+    except ConfigError:
+        # The Manager reads the same variables, and reports the mistake.
+        return None
+    number = number_in_name(group, groups)
+    return (number, groups) if groups and number is not None else None
+
+
+def _is_each_worker_a_group(settings: JobSettings) -> bool:
+    return settings.has_automatic_groups and len(settings.replica_groups) > 1
+
+
 def _devices_of(settings: JobSettings, group: str) -> tuple[str, ...]:
     """Return the group's share of the devices, or else all that CUDA_VISIBLE_DEVICES lists."""
     if settings.devices:
@@ -107,7 +149,7 @@ def local_rank_on_node(settings: JobSettings, group: str, local_rank: int) -> in
     group of its own. Then `local_rank` is 0 for all, and a script would put them all on GPU 0. So
     they keep the LOCAL_RANK that torchrun would give them, 0 to 3.
     """
-    if settings.has_automatic_groups and len(settings.replica_groups) > 1:
+    if _is_each_worker_a_group(settings):
         return settings.replica_groups.index(group)
     return local_rank
 

@@ -35,8 +35,13 @@ from everstep.launcher.workers.started_worker import STDERR, StartedWorker, dyin
 from everstep.launcher.workers.starter import Starter
 from everstep.launcher.workers.step_watch import StepWatch, with_plugin
 from everstep.launcher.workers.worker_logs import WorkerFiles, WorkerLogs
-from everstep.launcher.workers.worker_variables import local_rank_on_node, rank_environment
+from everstep.launcher.workers.worker_variables import (
+    job_rank_environment,
+    local_rank_on_node,
+    rank_environment,
+)
 from everstep.link.node import NodeClient
+from everstep.monitor import agent_notes
 from everstep.monitor.events import WorkloadAction
 from everstep.monitor.page_reader import PageReader
 from everstep.monitor.reader import Monitor
@@ -71,13 +76,17 @@ class LocalNode:
     on_gone: Callable[[WorkerGone, Failure | None], None]
     on_request: Callable[[WorkloadAction, str], None]
 
+    def wants_job_ranks(self) -> bool:
+        """Return whether RANK and WORLD_SIZE are to cover all replica groups from now on."""
+        return self.settings.has_job_ranks or agent_notes.wants_job_ranks(self.scratch)
+
 
 class GroupWorkers:
     """The workers of one group on this node, from one start until they have ended.
 
     Call `start` once and `stop` any number of times, both on the same thread. Any thread may call
     `fence`, `vouch` and `output_tails`. The node's `on_gone` is called for every worker, even for
-    one that could not be started.
+    one that could not be started, unless `replaced` has ended it.
 
     If a worker's error file exists, the worker is exiting already. It then has `shutdown_timeout_s`
     to print, flush and clean up, and gets no signal in that time.
@@ -102,8 +111,12 @@ class GroupWorkers:
         self.steps = StepWatch(node.settings, node.monitor, client, round_)
         # This is released once for each worker whose exit has been handled.
         self._exits = threading.Semaphore(0)
+        self._has_job_ranks = False
+        self._is_replaced = False
 
     def start(self) -> None:
+        # This is read once, since all workers of a start must get the same kind of ranks.
+        self._has_job_ranks = self._node.wants_job_ranks()
         started = []
         # In this file, `local_rank` is a worker's index among its group's workers on this node. The
         # worker's environment variable LOCAL_RANK may differ from it (see `_start_one`).
@@ -150,6 +163,22 @@ class GroupWorkers:
         deadline = time.monotonic() + timeout_s
         for _ in self._workers:
             self._exits.acquire(timeout=max(0.0, deadline - time.monotonic()))
+
+    def all_wait_for_job_ranks(self) -> bool:
+        """Return whether every worker has asked to be started again, and does nothing more."""
+        if self._has_job_ranks or not self._start.group:
+            return False
+        waiting = sum(agent_notes.waits_for_job_ranks(it.steps_file) for it in self._running())
+        return waiting == self._node.settings.node.local_world_size
+
+    def replaced(self) -> "GroupWorkers":
+        """Kill the workers as no failure. Return new ones for the same round, not yet started."""
+        self._is_replaced = True
+        self.kill_and_wait(self._node.settings.shutdown_timeout_s)
+        self.logs.finish()
+        successors = GroupWorkers(self._node, self._client, self._start, self._round)
+        successors.steps.on_training = self.steps.on_training
+        return successors
 
     def kill_as_failure(self, why: str) -> None:
         """Kill one worker for `everstep kill`. The job reacts as it would to a real crash."""
@@ -234,6 +263,9 @@ class GroupWorkers:
         steps_file = self._node.scratch / f"steps-{worker_id}"
         environment = rank_environment(
             settings, self._node.lighthouse, self._start, self._round, local_rank
+        )
+        environment |= job_rank_environment(
+            settings, group, environment, is_wanted=self._has_job_ranks
         )
         environment |= monitor.environment(monitor_id)
         environment |= {
@@ -343,7 +375,7 @@ class GroupWorkers:
         """Tell the lighthouse that the worker is dying. `at` is on the monotonic clock."""
         worker.status = dying_status(worker.process.pid)
         worker.died_at = time.time() - (time.monotonic() - at)
-        is_clean = worker.status.is_clean
+        is_clean = worker.status.is_clean or self._is_replaced
         self._client.worker_ended(
             worker.name_at_lighthouse,
             worker.failure().cause,
@@ -402,7 +434,8 @@ class GroupWorkers:
             is_typo=blame is not None and blame.is_typo,
             **progress,
         )
-        self._node.on_gone(gone, failure)
+        if not self._is_replaced:
+            self._node.on_gone(gone, failure)
 
 
 def _call_later(after_s: float, call: Callable[..., None], argument: object) -> None:
