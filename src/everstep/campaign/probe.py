@@ -36,7 +36,6 @@ import xxhash
 from everstep.campaign.judge import snapshots
 from everstep.campaign.judge.records import Abort, Batch, Step, WorkerRecord, line_of
 from everstep.campaign.suspects import Suspects
-from everstep.settings.worker_environment import place_in_group
 
 if TYPE_CHECKING:
     import torch
@@ -209,7 +208,9 @@ class Probe:
             return
         self._digest_after = _digest(parameters)
         is_sharded = any(hasattr(it, "to_local") for it in parameters)
-        group_rank, group_size = place_in_group()
+        # RANK and WORLD_SIZE cover one group, unless these variables of Everstep's are set.
+        group_rank = int(os.environ.get("EVERSTEP_RANK_IN_GROUP") or os.environ.get("RANK", "0"))
+        group_size = int(os.environ.get("EVERSTEP_GROUP_SIZE") or os.environ.get("WORLD_SIZE", "1"))
         step = Step(
             at=time.monotonic(),
             node=self._node,

@@ -77,6 +77,8 @@ class ReplicaState:
 
     # The latest answer to ClaimNumber.
     group_number: GroupNumber | None = None
+    # How long the script says that it may keep the others waiting, or 0 if it has not (G3d).
+    patience_s = 0.0
 
     def __init__(self, config: ReplicaConfig) -> None:
         self.config = config
@@ -98,8 +100,6 @@ class ReplicaState:
         # Who fetches the state from whom. It follows from the members' claims in the barrier.
         self.plan: RecoveryPlan | None = None
         self.min_replicas = config.min_replicas
-        # How long the script says that it may keep the others waiting, or 0 if it has not (G3d).
-        self.patience_s = 0.0
         # The quorum's learners, by rank. Replace this dict, and never change it in place:
         # other objects, such as the result of `beginning()`, keep a reference to it.
         self.learners: dict[int, CatchUpStage] = {}
