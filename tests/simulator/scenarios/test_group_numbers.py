@@ -142,6 +142,7 @@ def test_a_replacement_gets_the_number_of_the_dead_group_and_all_others_keep_the
 
 class WaitsForNobody(GroupNumbers):
     def tick(self, now):
+        self._next_try_at = now + 1
         return self._give_free_numbers()
 
 
