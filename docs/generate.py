@@ -38,8 +38,10 @@ SIGNATURE_WIDTH = 100
 
 # The public names in the order of the API page, each with the methods that are for users.
 API = {
+    "init_process_group": "",
     "Manager": (
-        "steps is_main current_step register register_state_dict_fn section evaluate allreduce "
+        "steps epochs rank world_size "
+        "is_main current_step register register_state_dict_fn section evaluate allreduce "
         "process_group metrics report_error errored num_participants participating_rank "
         "is_participating batches_committed start_step should_commit state_dict load_state_dict "
         "start drain shutdown"

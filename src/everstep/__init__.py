@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from everstep.train.ddp import DistributedDataParallel as DistributedDataParallel
     from everstep.train.diloco import DiLoCo as DiLoCo
     from everstep.train.diloco import LocalSGD as LocalSGD
+    from everstep.train.init_process_group import init_process_group as init_process_group
     from everstep.train.manager import Manager as Manager
     from everstep.train.optimizer import Optimizer as Optimizer
     from everstep.train.rng_state import RngState as RngState
@@ -69,6 +70,7 @@ _NAMES = {
     "train.checkpointer": "Checkpointer",
     "train.ddp": "DistributedDataParallel",
     "train.diloco": "DiLoCo LocalSGD",
+    "train.init_process_group": "init_process_group",
     "train.manager": "Manager",
     "train.optimizer": "Optimizer",
     "train.rng_state": "RngState",

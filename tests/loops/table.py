@@ -104,7 +104,8 @@ ROWS = (
     ),
     Row(
         "Reptile, first-order MAML",
-        "Wrap only the outer optimizer. For local inner steps use `model.no_sync()`: unlike DDP, Everstep also averages a pass through the inner module, and warns of such a step.",
+        "Wrap only the outer optimizer. For local inner steps use `model.no_sync()`: "
+        "unlike DDP, Everstep also averages a pass through the inner module, and warns of such a step.",
         "reptile first_order_maml",
     ),
     Row(

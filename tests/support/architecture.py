@@ -51,6 +51,7 @@ ROOMS: dict[str, dict[str, tuple[str, ...]]] = {
         "step": ("joining", "divergence", "reductions", "member"),
         "joining": ("state", "divergence", "reductions", "member"),
         "evaluation": ("ranks", "state", "divergence", "reductions", "member"),
+        "setup": ("ranks", "member"),
         "rescue": ("state", "divergence", "member"),
         "loop": ("state", "reductions", "member"),
         "ranks": ("state", "divergence", "reductions", "member"),
@@ -59,7 +60,7 @@ ROOMS: dict[str, dict[str, tuple[str, ...]]] = {
         "reductions": (),
         "member": (),
     },
-    "train": {"gradients": (), "optim": (), "data": (), "checkpoints": ()},
+    "train": {"gradients": (), "optim": (), "data": (), "checkpoints": (), "world": ()},
     "launcher": {
         "reports": ("hosting", "workers", "config"),
         "workers": ("config",),
@@ -203,6 +204,7 @@ PICKLING_CALLS = frozenset(
 # Files that may read or write pickles, each with why.
 PICKLING_ALLOWED: dict[str, str] = {
     f"src/{PACKAGE}/train/checkpoints/dcp_format.py": "torch's format of checkpoints; files only",
+    f"src/{PACKAGE}/train/world/functions.py": "passes on the script's own calls, and makes none",
 }
 
 WALL_CLOCKS = frozenset(

@@ -184,6 +184,17 @@ class AskDonor(msgspec.Struct, frozen=True, tag="ask-donor"):
     can_wait: bool = False
 
 
+class AskSetupHost(msgspec.Struct, frozen=True, tag="ask-setup-host"):
+    """Asks who combines the collectives of the script's setup. This comes before Hello."""
+
+    # Where the sender would do that itself.
+    address: str
+    # These are as in Hello.
+    replica_id: str
+    nonce: str = ""
+    workers: tuple[str, ...] = ()
+
+
 class Ready(msgspec.Struct, frozen=True, tag="ready"):
     """The answer to a Notice. The member is frozen for this round, and reports its state."""
 
@@ -283,6 +294,10 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     pause: Pause | None = None
     # This process has resumed from a checkpoint that `everstep rollback` has chosen.
     is_rolled_back: bool = False
+    # Why the script's own checkpoints are not being written, or "".
+    why_nobody_saves: str = ""
+    # Where the member serves the results of its script's setup (engine/setup/), or "".
+    setup_at: str = ""
     # The script's own timeout: it may keep the others waiting for this long. 0 says nothing.
     patience_s: Seconds = 0.0
     # The script lets joiners in only at places that it names, which may be hours apart.
@@ -414,6 +429,14 @@ class Probe(msgspec.Struct, frozen=True, tag="probe"):
     """Asks for a heartbeat at once."""
 
 
+class SetupHost(msgspec.Struct, frozen=True, tag="setup-host"):
+    """The answer to AskSetupHost."""
+
+    address: str = ""
+    # How many groups are in their setup. It is 0 if the host is a member of the running job.
+    groups: int = 0
+
+
 class Refused(msgspec.Struct, frozen=True, tag="refused"):
     """The lighthouse refuses the process, which then ends unless RefusalCode says otherwise."""
 
@@ -438,6 +461,7 @@ ToLighthouse = (
     | Goodbye
     | AskDonor
     | ClaimNumber
+    | AskSetupHost
 )
 ToMember = (
     Welcome
@@ -451,6 +475,7 @@ ToMember = (
     | Donor
     | Death
     | GroupNumber
+    | SetupHost
 )
 
 

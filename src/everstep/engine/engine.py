@@ -32,6 +32,7 @@ from everstep.engine.member.drain_on_sigterm import DrainOnSigterm
 from everstep.engine.member.job_ranks import JobRanks
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.participant import Participant
+from everstep.engine.range_loop import RangeLoop
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.ranks.rank_layout import RankLayout
 from everstep.engine.ranks.regrouping import start_again_as_groups
@@ -117,6 +118,9 @@ class Engine:
             decide=self.decide,
         )
         self._gate = self.loop.gate
+        self.ranges = RangeLoop(self.loop, self.participant, self.live_state)
+        # This is set while a wrapped optimizer updates the weights.
+        self.is_updating = False
         self.advice = Advice(
             warn=lambda text, *values: self.participant.session.runtime.log.warning(text, *values),
             is_main=self.participant.is_main,
@@ -160,8 +164,7 @@ class Engine:
             recovery,
             self._comparison,
             self._contribution,
-            self._gate.ends_iteration,
-            self._gate.needs_entry_vote,
+            self._gate,
             self.inquest,
         )
         divergence = DivergenceWatch(runtime, self._comparison, participant.is_main)
@@ -216,6 +219,8 @@ class Engine:
             self.inquest.script_ends(error, session.runtime, self.loop.step_so_far.current_batch)
             if error is None:
                 session.divergence.judge_latest_step()
+                if self.ranges.world is not None and not session.runtime.view().is_departing:
+                    self.ranges.world.script_has_finished()
             self.rescuing.script_ends(error)
         finally:
             self._leave(error, has_finished=has_finished)
@@ -486,6 +491,7 @@ class Engine:
             self._note_commit(decision)
         if decision.is_left_out:
             self.participant.main_rank.left_out()
+            self.loop.check_keeps_place(is_left_out=True)
         self.advice.step_decided(
             decision,
             has_script_reduction=self.loop.step_so_far.has_script_reduction,
@@ -568,6 +574,7 @@ class Engine:
             checkpoints.saved_at, checkpoints.failed_save, checkpoints.expects_save_since
         )
         runtime.log_if_back(decision.step, decision.contributions)
+        self.ranges.step_committed()
 
     def _warn_of_same_batches(self, alike: Sequence[MemberId], groups: int) -> None:
         if self.participant.session.runtime.group_rank == 0:
@@ -654,6 +661,7 @@ class Engine:
             "entrances": self._gate.iteration_starts.state_dict(),
             "positions": self.live_state.positions.unclaimed,
             "loop_top": self._gate.top.state_dict(),
+            "range": self.ranges.place.state(),
             "time": self.participant.saved_time(),
             "announces_passes": self.uneven_passes.are_announced,
             "first_members": self.uneven_passes.first_members,
@@ -665,6 +673,7 @@ class Engine:
         self._comparison.load_state_dict(state["comparison"])
         self._comparison.ask_at_next_vote()
         self.rank_layout.state_replaced()
+        self.ranges.place.load_state(state.get("range"))
         self.inquest.load_state(state.get("inquest"))
         self.live_state.positions.unclaimed = state.get("positions", "")
         self._gate.optimizer_order.load_state_dict(state["turns"])

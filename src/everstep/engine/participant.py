@@ -159,6 +159,14 @@ class Participant:
         is_main = self.main_rank.is_main
         return self.numbers.is_rank_zero(may_wait=may_wait) if is_main is None else is_main
 
+    def is_first_rank_present(self) -> bool:
+        """Return whether this is rank 0 of the quorum's first group, or of a group yet to join.
+
+        Unlike `is_main`, this follows a failure at once.
+        """
+        runtime = self.session.runtime
+        return runtime.group_rank == 0 and runtime.view().rank in (0, None)
+
     def is_first_in(self, quorum: Quorum) -> bool:
         """Return whether this group ranks lowest of the members that made the most recent step."""
         runtime = self.session.runtime

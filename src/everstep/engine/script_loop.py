@@ -32,6 +32,7 @@ from everstep.engine.state.live_state import LiveState
 from everstep.engine.state.wrapped_modules import WrappedModules
 from everstep.engine.step.stepper import Stepper
 from everstep.engine.suspects.inquest import NO_COMPLAINT, Complaint, Inquest
+from everstep.errors import ConfigError, GroupFailed
 from everstep.monitor.script_line import script_line
 from everstep.settings.config import JoinMode
 
@@ -42,6 +43,15 @@ _AVERAGED_INNER_STEP = (
     "average them without this warning, call the wrapped model"
 )
 _LET_IN_MID_ITERATION = "the others have let it in before the end of an iteration"
+_NEEDS_RANGE_LOOP = (
+    "after es.init_process_group(), train within `for epoch in manager.epochs(start, stop):` or "
+    "`for step in manager.steps(start, stop):`. That loop tells a group that returns where the "
+    "others are (`everstep help convert`)"
+)
+_HAS_LOST_PLACE = (
+    "the other groups have continued without this one in the middle of its loop. It exits, so that "
+    "its script neither uses nor saves outdated weights, and joins them again after its restart"
+)
 
 
 @dataclasses.dataclass
@@ -131,6 +141,8 @@ class ScriptLoop:
 
     def reach_start(self, start: Start) -> None:
         """Let waiting joiners in, if this call is the top of the loop (loop/loop_top.py)."""
+        if self.gate.range_place.is_used:
+            return
         so_far = self.step_so_far
         top = self.gate.top
         # A step with gradients stays open: the script may accumulate.
@@ -154,6 +166,31 @@ class ScriptLoop:
             self.skip_open_step()
         self.gate.leave_top()
 
+    def hold_entry_vote(self) -> None:
+        """Vote at the top of a range loop, and serve the state to the groups that this lets in."""
+        self.save_after_epoch()
+        self.get_ready()
+        self.step_so_far.is_between_iterations = True
+        turn = ANY_OPTIMIZER if self.step_so_far.has_gradients else ONLY_REDUCTIONS
+        if self._decide(objection=SkipReason.BETWEEN_STEPS.value, turn=turn).lets_in:
+            self.be_in_step()
+
+    def resume_script_at(self, step: int) -> None:
+        """Note that the script has loaded the state of this step itself. Call this before joining."""
+        session = self._participant.session
+        if step > session.recovery.held.scripts_step:
+            session.recovery.held.script_has_loaded(step)
+            self._participant.resume_at(step)
+
+    def check_keeps_place(self, *, is_left_out: bool = False) -> None:
+        """Raise GroupFailed if this group has lost the job's state within a range loop."""
+        loads_at_entry = self.gate.range_place.loads_at_entry
+        if loads_at_entry is None:
+            return
+        has_lost_state = is_left_out or self._participant.session.stepper.has_no_lineage
+        if has_lost_state or self._live_state.loads != loads_at_entry:
+            raise GroupFailed(_HAS_LOST_PLACE)
+
     def start_step(self) -> None:
         """Begin a step at an iteration start, such as a draw from the sampler."""
         if not self._participant.has_open_step:
@@ -165,7 +202,7 @@ class ScriptLoop:
     def get_ready(self) -> None:
         """Begin a step, and hold its inquiry if one is due."""
         self.be_in_step()
-        if self._inquest.has_work and not self.gate.sits_out:
+        if self._inquest.has_work and not self.gate.holds_step_back:
             self._participant.session.stepper.get_ready()
 
     def current_step(self) -> int:
@@ -202,7 +239,7 @@ class ScriptLoop:
         """Begin the step for a forward pass with gradients, unless the gate holds the step back."""
         self._begin_unless_start_follows()
         self.stale_gradients.forward_begins()
-        if not self.gate.awaits_iteration_start:
+        if not self.gate.awaits_iteration_start and not self.gate.awaits_range_loop:
             self.gate.iteration_starts.note_forward()
             self.step_so_far.has_forward = True
 
@@ -271,6 +308,10 @@ class ScriptLoop:
         This matters only if the step was put off until an iteration start that has not come. The
         gate then decides whether this group begins the step now, or sits it out.
         """
+        if self.gate.awaits_range_loop:
+            raise ConfigError(_NEEDS_RANGE_LOOP)
+        if self.gate.range_place.is_used and self._participant.is_between_steps:
+            self.be_in_step()
         must_begin = self.gate.give_up_iteration_start()
         if must_begin:
             self.be_in_step()
@@ -283,6 +324,8 @@ class ScriptLoop:
         """
         session = self._participant.session
         stepper = session.stepper
+        if self.gate.awaits_range_loop:
+            return
         self.gate.stop_awaiting_iteration_start()
         is_new_step = not stepper.is_in_step
         if is_new_step:
@@ -297,6 +340,7 @@ class ScriptLoop:
 
     def _prepare_step(self, session: Session) -> None:
         """Get ready to join, or tell the gate if this group has lost its place."""
+        self.check_keeps_place()
         if not session.stepper.has_ever_begun:
             session.stepper.along.choose(
                 self._join_mode if session.can_run_along else JoinMode.WAIT
@@ -314,6 +358,7 @@ class ScriptLoop:
         # `begin` may wait for long, and may replace the state. So this comes before and after it.
         self._note_state_between_steps(stepper)
         stepper.begin()
+        self.check_keeps_place()
         self._participant.main_rank.step_begun(session.runtime, stepper.current_beginning())
         # A joiner's script starts at the top of its loop. If the members have let this group join
         # in the middle of their iteration, the scripts would stay at different places. In that case
@@ -353,6 +398,8 @@ class ScriptLoop:
         if so_far.has_gradients:
             self._decide(objection=SkipReason.SKIPPED.value, turn=ANY_OPTIMIZER)
         else:
+            # In a range loop all ranks make the same passes, as they must under torch's DDP.
+            so_far.is_between_iterations |= self.gate.range_place.is_used
             self._decide(objection=SkipReason.BETWEEN_STEPS.value, turn=ONLY_REDUCTIONS)
 
     def step_made(self, turn: str) -> None:

@@ -27,6 +27,7 @@ from everstep.train.gradients.reducer import (
 )  # older pickles name it here
 from everstep.train.gradients.reducer import Reducer
 from everstep.train.manager import Manager, engine_of
+from everstep.train.members_group import MembersGroup, refuse_shards_across_groups
 
 _IGNORE_LIST_HAS_NO_EFFECT = (
     "%s: torch's DDP is told to ignore this parameter, but it is averaged over the replica groups "
@@ -78,7 +79,10 @@ class DistributedDataParallel(torch.nn.Module):
         check_reduce_dtype(reduce_dtype)
         self._engine = engine
         _check_module(module, manager.backend)
+        refuse_shards_across_groups(module.parameters())
         _warn_of_ignored_parameters(engine, module)
+        if engine.ranges.world is not None:
+            ranks = ranks or "copies"
         engine.rank_layout.add(
             name, module, ranks, shares_buffers=self._options.shares_initial_buffers
         )
@@ -289,7 +293,8 @@ def _check_module(module: torch.nn.Module, backend: str) -> None:
             f"{on_meta[0]} is on the meta device and has no values yet: call to_empty(device=...) "
             "and initialise the module before you wrap it"
         )
-    if any(isinstance(part, torch.nn.SyncBatchNorm) for part in module.modules()):
+    spans_job = isinstance(torch.distributed.group.WORLD, MembersGroup)
+    if not spans_job and any(isinstance(it, torch.nn.SyncBatchNorm) for it in module.modules()):
         log.warning(
             "SyncBatchNorm takes its statistics over the ranks of each replica group, not over all "
             "groups"

@@ -18,6 +18,7 @@ from everstep.core.batches.evidence import Objection
 from everstep.engine.divergence.comparison import WITHIN_STEPS
 from everstep.engine.engine import Engine
 from everstep.engine.loop.loop_top import Start
+from everstep.engine.range_loop import Unit
 from everstep.engine.reductions.step_result import StepResult as StepResult
 from everstep.engine.script_exit import leave_at_exit
 from everstep.engine.state.live_state import Stateful
@@ -31,7 +32,7 @@ from everstep.train import formats
 from everstep.train.members_group import MembersGroup
 from everstep.train.optim.registered_optimizer import register_optimizer
 from everstep.train.positions import load_positions, save_positions
-from everstep.train.script_loop import IsMain, Steps
+from everstep.train.script_loop import IsMain, Iterations, Steps
 
 STEPS_MAX = 1 << 48
 
@@ -50,6 +51,16 @@ def engine_of(manager: "Manager", call: str = "") -> Engine:
             f"es.{call}(manager, …)"
         )
     return given._engine
+
+
+def _checked_range(name: str, first: int, stop: int | None) -> range:
+    """Return `range(first)` or `range(first, stop)`. Raises ConfigError for other than counts."""
+    bounds = [first] if stop is None else [first, stop]
+    # `range` also takes NumPy's integers and tensors, which a script may get from its checkpoint.
+    bounds = [it.item() if hasattr(it, "item") else it for it in bounds]
+    for bound in bounds:
+        check_count(name, bound, 0, STEPS_MAX)
+    return range(*bounds)
 
 
 class Manager(FormerMethods):
@@ -206,7 +217,7 @@ class Manager(FormerMethods):
 
     # ---- the loop
 
-    def steps(self, count: int) -> Steps:
+    def steps(self, count: int, stop: int | None = None) -> Steps | Iterations:
         """Iterate until the job has made `count` steps: `for step in manager.steps(1000):`.
 
         `step` is the number of steps that the job has committed, so an undisturbed job counts as
@@ -215,8 +226,18 @@ class Manager(FormerMethods):
         its number is yielded again.
 
         Every optimizer's `step()` counts as one. `len()` is the number of steps left, for tqdm.
+
+        As with `range`, two arguments are a start and a stop. A script that has loaded a checkpoint
+        of its own passes that step as the start. After `es.init_process_group()` the loop counts
+        its iterations, as `epochs` does, whether their steps commit or not.
         """
-        check_count("steps", count, 0, STEPS_MAX)
+        numbers = _checked_range("steps", count, stop)
+        if self._engine.ranges.world is not None:
+            self._engine.participant.status.note_final_step(numbers.stop)
+            return Iterations(self._engine.ranges, numbers, Unit.STEP)
+        count = numbers.stop
+        if numbers.start > 0:
+            self._resume_at(numbers.start)
         # Turn off the warning about a script that counts its steps by itself, as with `range`.
         self._engine.loop.own_count.follows_job()
         self._engine.loop.prefer_running_along()
@@ -225,6 +246,26 @@ class Manager(FormerMethods):
             self._engine.participant.status.note_final_step(count)
             self._engine.prove_last_checkpoint(count)
         return Steps(count, self._engine.loop.begin_step_below, self._engine.loop.current_step)
+
+    def _resume_at(self, start: int) -> None:
+        participant = self._engine.participant
+        if not participant.has_ever_begun:
+            self._engine.loop.resume_script_at(start)
+        elif participant.known_step() < start:
+            raise ConfigError(
+                f"manager.steps() is to start at step {start}, but this group has joined the job "
+                f"at step {participant.known_step()} already: call it before the first zero_grad(), "
+                "forward pass or current_step()"
+            )
+
+    def epochs(self, start: int, stop: int | None = None) -> Iterations:
+        """Iterate over epochs as `range` does: `for epoch in manager.epochs(start_epoch, 90):`.
+
+        This is for a script with a sampler of its own. An epoch keeps its length through a failure,
+        and the absent group's share of the data is skipped. A group that returns waits for the top
+        of the next epoch, copies the state there, and begins with that epoch's number.
+        """
+        return Iterations(self._engine.ranges, _checked_range("epochs", start, stop), Unit.EPOCH)
 
     def start_step(self) -> None:
         """Begin a step: join the job, fetch its state and wait for other groups, as needed.

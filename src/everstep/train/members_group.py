@@ -11,8 +11,9 @@ member's script might read its rank before the failure, and another's after it.
 
 import datetime
 import itertools
+import logging
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
@@ -24,7 +25,9 @@ from everstep.collectives.torch_private.group_registry import (
     name_of_reduction,
     register_group,
 )
+from everstep.collectives.torch_private.modules import is_flattened
 from everstep.errors import ConfigError
+from everstep.recovery.sharded import is_sharded
 
 if TYPE_CHECKING:
     from everstep.engine.engine import Engine
@@ -36,6 +39,22 @@ if TYPE_CHECKING:
 # Each row begins with a header of this length, which keeps the data behind it aligned for every
 # dtype. The sender sets the header's first byte to 1. If it is 0 in the sum, the sender has failed.
 _HEADER_BYTES = 16
+
+SHARD_WITHIN_A_GROUP = (
+    "To shard, do so within each replica group: call dist.init_process_group(), train in `with "
+    "es.Manager() as manager:`, and leave torch's default group as it is (`everstep help sharded`)"
+)
+_SHARDED = (
+    "FSDP has sharded the model over torch's default group, which spans the replica groups, so a "
+    "part of the weights would be lost with each of them. "
+)
+_WITHIN_UPDATE = (
+    "the optimizer calls dist.{name}() across the replica groups within step(). Such an optimizer "
+    "usually divides its state among the ranks, and a part would be lost with each group. Use "
+    "its form for a single device. "
+)
+
+log = logging.getLogger("everstep")
 
 _group_numbers = itertools.count()
 
@@ -52,12 +71,13 @@ class MembersGroup(torch.distributed.ProcessGroup):
     broadcast, a scatter or an all-to-all that lacks the failed member's values aborts the step.
     """
 
-    def __init__(self, engine: "Engine") -> None:
-        # This form of the constructor needs no store. Its arguments, the rank and the size, are
-        # placeholders, since `rank` and `size` are overridden below.
-        super().__init__(0, 1)  # type: ignore[call-arg]
+    def __init__(self, engine: "Engine", rank: int = 0, size: int = 1) -> None:
+        # This form of the constructor needs no store. The rank and the size may be placeholders,
+        # since the methods of those names are overridden below.
+        super().__init__(rank, size)  # type: ignore[call-arg]
         self._engine: Engine = weakref.proxy(engine)
         self._name = f"everstep_{next(_group_numbers)}"
+        self._has_warned = False
         register_group(self, self._name)
         engine.while_running(allow_get_rank)
 
@@ -74,7 +94,9 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
         `dist.get_rank()` and `dist.get_world_size()` then follow the membership from step to step.
         Raises ConfigError if the replica group has several ranks, since this process group spans
-        only one rank of each replica group.
+        only one rank of each replica group. Nothing may be sharded over this group, so FSDP on it
+        and a collective within `optimizer.step()` raise ConfigError too. An `all_reduce` there is
+        only warned of.
         """
         _, ranks = self._engine.participant.group_place()
         if ranks > 1:
@@ -98,21 +120,21 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
     # ---- the operations; torch's overloads that take no `opts` are not implemented
 
-    def allreduce(self, tensors: Any, opts: Any = None) -> "_Work":  # type: ignore[override]
+    def allreduce(self, tensors: Any, opts: Any = None) -> "Work":  # type: ignore[override]
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         op = "sum" if opts is None else name_of_reduction(opts)
-        return _Work([self._engine.allreduce(tensor, op=op) for tensor in tensors], tensors)
+        return Work([self._reduce(tensor, op, "all_reduce") for tensor in tensors], tensors)
 
     allreduce_coalesced = allreduce
 
-    def reduce(self, tensors: Any, opts: Any = None) -> "_Work":  # type: ignore[override]
+    def reduce(self, tensors: Any, opts: Any = None) -> "Work":  # type: ignore[override]
         """Run an all-reduce whose result only the root keeps."""
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         _, my_rank = self._begin_step()
         is_root = my_rank == (0 if opts is None else opts.rootRank)
         return self.allreduce(tensors if is_root else [it.detach().clone() for it in tensors], opts)
 
-    def broadcast(self, tensors: Any, opts: Any = None) -> "_Work":  # type: ignore[override]
+    def broadcast(self, tensors: Any, opts: Any = None) -> "Work":  # type: ignore[override]
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         members, my_rank = self._begin_step()
         root = 0 if opts is None else opts.rootRank
@@ -128,11 +150,20 @@ class MembersGroup(torch.distributed.ProcessGroup):
             for table, tensor in zip(tables, tensors, strict=True):
                 _copy_rows(table, [tensor])
 
-        return _Work(
-            [self._engine.allreduce(table, op="sum") for table in tables], tensors, copy_results
+        return Work(
+            [self._reduce(table, "sum", "broadcast") for table in tables], tensors, copy_results
         )
 
-    def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> "_Work":  # noqa: ARG002
+    def try_broadcast(self, tensor: Tensor, root: int) -> bool:
+        """Broadcast the tensor and wait. Return False, and change nothing, if the root is missing."""
+        table = _make_rows(1, tensor, filled_row=0 if self.rank() == root else None)
+        self._reduce(table, "sum", "broadcast").wait()
+        if not _is_filled(table[0]):
+            return False
+        _copy_rows(table, [tensor.data])
+        return True
+
+    def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # noqa: ARG002
         members, my_rank = self._begin_step()
         for each in outputs:
             _check_count(len(each), members)
@@ -142,21 +173,21 @@ class MembersGroup(torch.distributed.ProcessGroup):
             for table, output in zip(tables, outputs, strict=True):
                 _copy_rows(table, output)
 
-        return _Work(
-            [self._engine.allreduce(table, op="sum") for table in tables], outputs, copy_results
+        return Work(
+            [self._reduce(table, "sum", "all_gather") for table in tables], outputs, copy_results
         )
 
-    def all_gather_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "_Work":
+    def all_gather_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Work":
         return self.allgather([_split_evenly(output, self.size())], [source], opts)
 
-    def gather(self, outputs: Any, inputs: Any, opts: Any = None) -> "_Work":  # type: ignore[override]
+    def gather(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # type: ignore[override]
         """This is an all-gather whose result only the root keeps."""
         members, _ = self._begin_step()
         # Only the root passes outputs. The other members gather into these scratch tensors.
         scratch = [[torch.empty_like(tensor) for _ in members] for tensor in inputs]
         return self.allgather(outputs if any(map(len, outputs)) else scratch, inputs, opts)
 
-    def scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "_Work":  # type: ignore[override]
+    def scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # type: ignore[override]
         """This is a broadcast of all parts, of which each member keeps its own."""
         members, my_rank = self._begin_step()
         root = 0 if opts is None else opts.rootRank
@@ -166,16 +197,16 @@ class MembersGroup(torch.distributed.ProcessGroup):
         _check_count(len(parts), members)
         stack = torch.stack([part.detach().reshape(output.shape) for part in parts])
         broadcast = self.broadcast([stack], opts)
-        return _Work([broadcast], outputs, lambda: output.copy_(stack[my_rank]))
+        return Work([broadcast], outputs, lambda: output.copy_(stack[my_rank]))
 
-    def alltoall(self, outputs: Any, inputs: Any, opts: Any = None) -> "_Work":  # noqa: ARG002
+    def alltoall(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # noqa: ARG002
         """Every member receives all parts, and keeps its own. The parts may differ in size."""
         members, my_rank = self._begin_step()
         _check_count(len(inputs), members)
         _check_count(len(outputs), members)
         # All members' tables must have the same shape, so they first agree on the longest part.
         longest = torch.tensor([max(part.nbytes for part in inputs)], device="cpu")
-        self._engine.allreduce(longest, op="max").wait()
+        self._reduce(longest, "max", "all_to_all").wait()
         # There is a table for each receiver, with a row for each sender.
         tables = torch.stack(
             [
@@ -192,7 +223,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
                     output.zero_()
                     self._abort_for_missing(member, "send its part")
 
-        return _Work([self._engine.allreduce(tables, op="sum")], outputs, copy_results)
+        return Work([self._reduce(tables, "sum", "all_to_all")], outputs, copy_results)
 
     def all_to_all_single(
         self,
@@ -201,7 +232,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         output_sizes: list[int],
         source_sizes: list[int],
         opts: Any = None,
-    ) -> "_Work":
+    ) -> "Work":
         members, _ = self._begin_step()
         size = len(members)
         outputs = torch.split(output, output_sizes) if output_sizes else _split_evenly(output, size)
@@ -210,14 +241,14 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
     def send(self, *_: object) -> NoReturn:
         raise ConfigError(
-            "manager.process_group does not support send and recv, since all groups must take part "
+            "this process group does not support send and recv, since all groups must take part "
             "in each operation of a step: let every group call "
             "dist.broadcast(tensor, src, group=...) instead"
         )
 
     recv = recv_anysource = send  # type: ignore[assignment]
 
-    def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "_Work":  # type: ignore[override]
+    def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # type: ignore[override]
         members, my_rank = self._begin_step()
         op = "sum" if opts is None else name_of_reduction(opts)
         for parts in inputs:
@@ -228,32 +259,68 @@ class MembersGroup(torch.distributed.ProcessGroup):
             for output, stack in zip(outputs, stacks, strict=True):
                 output.copy_(stack[my_rank].view(output.shape))
 
-        return _Work(
-            [self._engine.allreduce(stack, op=op) for stack in stacks],
+        return Work(
+            [self._reduce(stack, op, "reduce_scatter") for stack in stacks],
             outputs,
             copy_results,
         )
 
-    def reduce_scatter_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "_Work":
+    def reduce_scatter_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Work":
         return self.reduce_scatter([output], [_split_evenly(source, self.size())], opts)
 
-    def barrier(self, opts: Any = None) -> "_Work":  # noqa: ARG002
-        return self.allreduce([torch.zeros(1, device="cpu")])
+    def barrier(self, opts: Any = None) -> "Work":  # noqa: ARG002
+        token = torch.zeros(1, device="cpu")
+        return Work([self._reduce(token, "sum", "barrier")], [token])
 
     # torch before 2.13 calls them by these names.
     _allgather_base = all_gather_single  # type: ignore[assignment]
     _reduce_scatter_base = reduce_scatter_single  # type: ignore[assignment]
     alltoall_base = all_to_all_single  # type: ignore[assignment]
 
-    def _abort_for_missing(self, member: str, task: str) -> None:
+    def _reduce(self, tensor: Tensor, op: str, name: str) -> "AllReduce | Work":
+        """Start the all-reduce behind an operation. `name` is that of torch's function."""
+        if objection := self._objection_to(name):
+            # An optimizer that only reduces a norm is safe, and has worked in release 0.3.0.
+            if name not in ("all_reduce", "barrier"):
+                raise ConfigError(objection)
+            if not self._has_warned:
+                self._has_warned = True
+                log.warning("%s", objection)
+        return self._engine.allreduce(tensor, op=op)
+
+    def _objection_to(self, name: str) -> str:
+        """Return why this operation is unsafe if an optimizer makes it on the default group."""
+        engine = self._engine
+        is_default = torch.distributed.group.WORLD is self
+        if is_default and engine.is_updating and engine.participant.settings().lighthouse:
+            return _WITHIN_UPDATE.format(name=name) + SHARD_WITHIN_A_GROUP
+        return ""
+
+    def _abort_for_missing(self, member: object, task: str) -> None:
         """Make the step abort, because the values of a failed member are missing."""
         self._engine.report_error(RuntimeError(f"{member}, which was to {task}, has failed"))
 
-    def _begin_step(self) -> tuple[Sequence[str], int]:
+    def _begin_step(self) -> tuple[Sequence[object], int]:
         """Begin a step unless one is open. Return the step's members, and this member's rank."""
         self._engine.loop.start_step()
         members, _ = self._engine.participant.members()
         return members, self.rank()
+
+
+def refuse_shards_across_groups(parameters: Iterable[Tensor]) -> None:
+    """Raise ConfigError if FSDP has sharded parameters while such a group is torch's default."""
+    if isinstance(torch.distributed.group.WORLD, MembersGroup) and any(map(_is_shard, parameters)):
+        raise ConfigError(_SHARDED + SHARD_WITHIN_A_GROUP)
+
+
+def _is_shard(parameter: Any) -> bool:
+    if not is_sharded(parameter):
+        return is_flattened(parameter)
+    mesh = parameter.device_mesh
+    return any(
+        isinstance(mesh.get_group(dimension), MembersGroup) and not placement.is_replicate()
+        for dimension, placement in enumerate(parameter.placements)
+    )
 
 
 def _split_evenly(tensor: Tensor, size: int) -> list[Tensor]:
@@ -265,7 +332,7 @@ def _split_evenly(tensor: Tensor, size: int) -> list[Tensor]:
     return list(tensor.tensor_split(size))
 
 
-def _check_count(count: int, members: Sequence[str]) -> None:
+def _check_count(count: int, members: Sequence[object]) -> None:
     if count != len(members):
         raise ConfigError(
             f"got {count} tensors for {len(members)} members: call process_group.size() in each "
@@ -274,12 +341,12 @@ def _check_count(count: int, members: Sequence[str]) -> None:
         )
 
 
-class _Work(torch.distributed.Work):
+class Work(torch.distributed.Work):
     """An operation's Work handle. After `wait`, the outputs are filled or the step will abort."""
 
     def __init__(
         self,
-        handles: "Sequence[AllReduce | _Work]",
+        handles: "Sequence[AllReduce | Work]",
         outputs: Any,
         copy_results: Callable[[], object] = lambda: None,
     ) -> None:
@@ -331,7 +398,7 @@ def _is_filled(row: Tensor) -> bool:
 def _copy_rows(rows: Tensor, outputs: Sequence[Tensor]) -> None:
     """Copy each row to its output. For a failed member, copy the first filled row instead."""
     first_filled = int(rows[:, 0].argmax())
-    for row, output in zip(rows, outputs, strict=True):
-        source = row if _is_filled(row) else rows[first_filled]
+    for row, is_filled, output in zip(rows, rows[:, 0].tolist(), outputs, strict=True):
+        source = row if is_filled else rows[first_filled]
         content = source[_HEADER_BYTES : _HEADER_BYTES + output.nbytes]
         output.copy_(content.view(output.dtype).view(output.shape))

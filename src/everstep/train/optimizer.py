@@ -172,7 +172,11 @@ class Optimizer(torch.optim.Optimizer):
         self._script_schedulers.before_step()
         decision = self._engine.decide(turn=self._turn)
         if decision.committed:
-            self._optimizer.step()
+            self._engine.is_updating = True
+            try:
+                self._optimizer.step()
+            finally:
+                self._engine.is_updating = False
             self._updates += 1
             for scheduler in self._schedulers:
                 scheduler.step()  # type: ignore[attr-defined]

@@ -1,8 +1,9 @@
-"""The objects that `manager.steps(count)` and `manager.is_main` return."""
+"""The objects that `manager.steps()`, `manager.epochs()` and `manager.is_main` return."""
 
 import logging
 from collections.abc import Callable, Iterator
 
+from everstep.engine.range_loop import RangeLoop, Unit
 from everstep.errors import ConfigError
 
 # An iteration may end without a committed step: it accumulates gradients, or its step aborts. This
@@ -44,6 +45,21 @@ class Steps:
                     f"step, so it stays at step {step}: call optimizer.step() in every iteration. "
                     "To accumulate gradients, write an inner loop over the batches of one step"
                 )
+
+
+class Iterations:
+    """A range of epochs or steps, which a group that returns enters where the job is."""
+
+    def __init__(self, loop: RangeLoop, numbers: range, unit: Unit) -> None:
+        self._loop = loop
+        self._numbers = numbers
+        self._unit = unit
+
+    def __len__(self) -> int:
+        return len(self._numbers)
+
+    def __iter__(self) -> Iterator[int]:
+        return self._loop.iterate(self._numbers, self._unit)
 
 
 class IsMain:

@@ -96,11 +96,10 @@ def allow_get_rank() -> Undo:
     return replace(torch.distributed.distributed_c10d, "_get_default_group", _or_members_group)
 
 
-def make_default_group(group: torch.distributed.ProcessGroup) -> Undo:
+def make_default_group(group: torch.distributed.ProcessGroup, backend: str = "everstep") -> Undo:
     """Make a registered group torch's default group. Return a function that undoes this."""
     world = torch.distributed.distributed_c10d._world
     before = world.default_pg
-    backend = "everstep"
     # `destroy_process_group`, `get_backend` and the profiler look the default group up in these.
     tables_and_entries: list[tuple[Any, object]] = [
         (world.pg_map, (backend, _c10d.HashStore())),

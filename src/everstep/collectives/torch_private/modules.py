@@ -93,6 +93,11 @@ def fsdp2_reduce_dtype(module: Any) -> torch.dtype | None:
     return dtype
 
 
+def is_flattened(parameter: torch.Tensor) -> bool:
+    """Return whether this is one of FSDP1's flat parameters, or a view of one."""
+    return hasattr(parameter, "_fsdp_flattened") or hasattr(parameter, "_is_flat_param")
+
+
 def flat_parameters(module: torch.nn.Module) -> list[Tensor]:
     """Return FSDP1's flat parameters of this module. They are the ones that autograd sees."""
     return [handle.flat_param for handle in _flat_handles(module)]

@@ -43,6 +43,7 @@ from everstep.core.lighthouse.membership.founding import Founding
 from everstep.core.lighthouse.membership.group_numbers import GroupNumbers
 from everstep.core.lighthouse.membership.job_end import JobEnd
 from everstep.core.lighthouse.membership.proposals import Proposer
+from everstep.core.lighthouse.membership.setup_hosts import SetupHosts
 from everstep.core.lighthouse.overview import RecoveryBook, overview
 from everstep.core.lighthouse.split_brain.rivals import Rivals
 from everstep.core.lighthouse.split_brain.strangers import Strangers
@@ -59,6 +60,7 @@ from everstep.core.messages import (
     Activity,
     Adopted,
     AskDonor,
+    AskSetupHost,
     ClaimNumber,
     Close,
     Diverged,
@@ -158,6 +160,7 @@ class LighthouseMachine:
         self._numbers = GroupNumbers(self._state)
         self._drains = Drains(self._state, self._rounds, self._proposer)
         self._end = JobEnd(self._state, self._founding, self._workers)
+        self._setup_hosts = SetupHosts(self._state, self._workers)
         self._own_pauses = OwnPauses()
         # These four only collect what people are shown of the job.
         self._pace = Pace()
@@ -335,6 +338,8 @@ class LighthouseMachine:
                 # member asks to leave meanwhile, it waits a while for the sender to take over.
                 self._drains.note_reader(now)
             return [Send(donor, (link,))]
+        if isinstance(message, AskSetupHost):
+            return [Send(self._setup_hosts.answer(link, message, now), (link,))]
         peer = self._roster.on(link)
         if peer is None:
             return [Close(link, f"{type(message).__name__} before Hello")]
@@ -577,6 +582,7 @@ class LighthouseMachine:
         # The link may have been an agent's. For any other link, these two calls do nothing.
         self._workers.agent_gone(link)
         self._incidents.link_closed(link)
+        self._setup_hosts.link_closed(link)
         peer = self._roster.disconnect(link)
         if peer is None:
             return []

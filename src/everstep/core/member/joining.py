@@ -4,7 +4,7 @@ import dataclasses
 
 from everstep.core.member.learners import Setback, Setbacks
 from everstep.core.member.tree_wait import TreeWait
-from everstep.core.messages import Donor
+from everstep.core.messages import Donor, SetupHost
 
 
 @dataclasses.dataclass
@@ -32,6 +32,8 @@ class Joining:
     # come. The training thread waits for the count to grow, since two answers may be equal.
     donor: Donor = dataclasses.field(default_factory=Donor)
     donors_named: int = 0
+    # The latest answer to AskSetupHost. Only a group's leader asks.
+    setup_host: SetupHost = dataclasses.field(default_factory=SetupHost)
 
     def note_donor(self, donor: Donor) -> None:
         self.donor = donor

@@ -87,6 +87,7 @@ from everstep.core.messages import (
     Ready,
     Refused,
     Send,
+    SetupHost,
     Sever,
     Switch,
     ToMember,
@@ -327,6 +328,9 @@ class Replica(ReplicaState):
                 return []
             case GroupNumber():
                 self.group_number = message
+                return []
+            case SetupHost():
+                self.joining.setup_host = message
                 return []
             case Death():
                 self.deaths.note(message)

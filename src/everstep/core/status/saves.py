@@ -40,6 +40,7 @@ class Saves:
         self.folder = ""
         self._failure: _Failure | None = None
         self._longest_save_s = 0.0
+        self._why_nobody_saves = ""
         # Checkpoints that came due before the first heartbeat are not judged. Their writer may have
         # told an earlier lighthouse of them.
         self._first_heard_at: float | None = None
@@ -50,6 +51,9 @@ class Saves:
         if self._first_heard_at is None:
             self._first_heard_at = now
         self.folder = beat.saves_to or self.folder
+        # A group that waits to join knows nothing of that.
+        if beat.steps:
+            self._why_nobody_saves = beat.why_nobody_saves
         # An age of 0 means that the member knows of none.
         if beat.saved_s_ago:
             self._note_saved(now - beat.saved_s_ago, now)
@@ -81,7 +85,7 @@ class Saves:
             return failure.why
         patience_s = PATIENCE_S + PATIENCE_FACTOR * self._longest_save_s
         if self._missing is None or now < self._missing.since + patience_s:
-            return ""
+            return self._why_nobody_saves
         return (
             f"checkpoints are overdue, and none has been completed for "
             f"{span(now - self._known_good_at)}. Either the storage is slow, or the group that "

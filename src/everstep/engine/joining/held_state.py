@@ -33,9 +33,12 @@ class HeldState:
         # when this rank last got a state, or None if this rank has never got one.
         self._evictions_at_load: int | None = None
         # The step of the state that the script has made, or loaded by itself.
-        self._scripts_step = runtime.view().config.start_step
+        self.scripts_step = runtime.view().config.start_step
         # The step of the checkpoint that was read, until `confirm_start_step` has confirmed it.
         self._checkpoint_step: int | None = None
+
+    def script_has_loaded(self, step: int) -> None:
+        self.scripts_step = step
 
     def note_whole(self) -> None:
         """Note that this rank holds the job's state now, which has come from another group."""
@@ -73,7 +76,7 @@ class HeldState:
 
     def _read_checkpoint(self, lineage: Lineage) -> None:
         # A checkpoint must exist if the history begins at another step than the script's own state.
-        is_expected = lineage.step != self._scripts_step
+        is_expected = lineage.step != self.scripts_step
         # `save` writes nothing. It returns the script's state, which the checkpoint has to fit.
         read = self._state.checkpoints.begin_history(
             lineage, self._state.save, is_expected=is_expected
@@ -87,7 +90,7 @@ class HeldState:
             self.is_torn = False
         elif is_expected:
             # The job's only checkpoints were passed over.
-            self._checkpoint_step = self._scripts_step
+            self._checkpoint_step = self.scripts_step
 
     def confirm_start_step(self, lineage: Lineage) -> bool:
         """Return whether `lineage` is at the loaded checkpoint's step. If not, tell the machine.

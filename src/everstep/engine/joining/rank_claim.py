@@ -32,6 +32,8 @@ class RankClaim(msgspec.Struct, frozen=True, array_like=True):
     confirms_results: bool = False
     # The same for `Comparison.compare_all`, and for a majority of witnesses (core/witnesses.py).
     compares_fully: bool = False
+    # The group's number in the job, if its script has called `es.init_process_group()`.
+    group_number: int | None = None
 
 
 pack_claim = msgspec.msgpack.Encoder().encode

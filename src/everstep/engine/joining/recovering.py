@@ -74,6 +74,9 @@ class Recovery:
         self.steps_committed = 0
         # Whether every member of the quorum has `RankClaim.compares_fully`.
         self.do_all_compare_fully = False
+        # The `RankClaim.group_number` of this group, and those of the quorum's members.
+        self._group_number: int | None = None
+        self.group_numbers: frozenset[int] = frozenset()
         state.rank_exchange = RankExchange(runtime)
 
     @property
@@ -103,6 +106,10 @@ class Recovery:
                 self.checkpoints.save(self._state.save_checked())
 
     # ---- a new quorum
+
+    def tell_number(self, group_number: int) -> None:
+        """Tell the members of each quorum this group's number, so that they know who is away."""
+        self._group_number = group_number
 
     def settle(self, quorum: Quorum, claim: Claim, reduction_log: ReductionLog) -> None:
         """Build the quorum's process group, exchange claims, and serve the state to any joiners.
@@ -149,23 +156,15 @@ class Recovery:
             token=runtime.token,
             extra_wait_s=JOINER_EXTRA_WAIT_S if claim.lineage is None else 0.0,
         )
-        own = RankClaim(
-            msgspec.structs.replace(claim, can_relay=can_relay(runtime.transport)),
-            runtime.group_size,
-            runtime.recovery_address,
-            transport=runtime.transport.name,
-            saves_to=self.checkpoints.saves_to,
-            saved_job=self.checkpoints.saved_job,
-            warms_up=True,
-            confirms_results=True,
-            compares_fully=True,
-        )
+        own = self._rank_claim(claim)
         with runtime.parking, _building():
             claims = tuple(map(unpack_claim, group.configure(membership, pack_claim(own))))
         check_same_setup(claims, quorum_rank)
         self._tell_checkpoints(quorum, claims)
         self.transfers.enter(quorum, quorum_rank, claims)
         self.do_all_compare_fully = all(each.compares_fully for each in claims)
+        numbers = (each.group_number for each in claims)
+        self.group_numbers = frozenset(number for number in numbers if number is not None)
         # All members must make these two calls together, so each is skipped if a member runs a
         # release that lacks it.
         with _building():
@@ -188,6 +187,21 @@ class Recovery:
             has_joiners = bool(plan.source_of)
             if has_joiners and quorum_rank not in plan.source_of:
                 self._serve(plan)
+
+    def _rank_claim(self, claim: Claim) -> RankClaim:
+        runtime = self._runtime
+        return RankClaim(
+            msgspec.structs.replace(claim, can_relay=can_relay(runtime.transport)),
+            runtime.group_size,
+            runtime.recovery_address,
+            transport=runtime.transport.name,
+            saves_to=self.checkpoints.saves_to,
+            saved_job=self.checkpoints.saved_job,
+            warms_up=True,
+            confirms_results=True,
+            compares_fully=True,
+            group_number=self._group_number,
+        )
 
     def _tell_checkpoints(self, quorum: Quorum, claims: Sequence[RankClaim]) -> None:
         """Tell `checkpoints` the job's history, and the checkpoint folder of each group.

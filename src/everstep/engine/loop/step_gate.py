@@ -21,6 +21,7 @@ from types import CodeType
 from everstep.engine.loop.iteration_starts import IterationStarts
 from everstep.engine.loop.loop_top import LoopTop
 from everstep.engine.loop.optimizer_order import STEPS_KEPT, OptimizerOrder
+from everstep.engine.loop.range_place import RangePlace, Stage
 from everstep.engine.reductions.step_result import StepResult
 
 # A group sits out at most this many steps, in case the end of its iteration is never detected. The
@@ -33,7 +34,8 @@ class StepGate:
     """Follows one script's loop, and holds its steps back. Only the training thread uses it."""
 
     def __init__(self) -> None:
-        # These three find out where an iteration of the loop ends.
+        self.range_place = RangePlace()
+        # Without a range loop, these three find out where an iteration ends.
         self.top = LoopTop()
         self.optimizer_order = OptimizerOrder()
         self.iteration_starts = IterationStarts()
@@ -64,8 +66,16 @@ class StepGate:
 
     @property
     def holds_step_back(self) -> bool:
-        """Whether this group sits out, or awaits an iteration start."""
-        return self.sits_out or self.awaits_iteration_start
+        """Whether this group sits out, or awaits an iteration start or its range loop."""
+        return self.sits_out or self.awaits_iteration_start or self.awaits_range_loop
+
+    @property
+    def awaits_range_loop(self) -> bool:
+        return self.range_place.stage is Stage.BEFORE
+
+    def holds_joiners(self) -> bool:
+        """Return whether a vote that is cast now must put joiners off, however long they wait."""
+        return self.range_place.is_used and not self.ends_iteration()
 
     @property
     def does_transfer_follow_vote(self) -> bool:
@@ -80,6 +90,8 @@ class StepGate:
         which the optimizers step. Neither is asked if the script reduces between its steps, and the
         top of its loop is known.
         """
+        if self.range_place.is_used:
+            return self.range_place.stage is Stage.AT_TOP
         if self.top.decides_entry:
             return self.top.admits_joiners
         by_starts = self.iteration_starts.ends_iteration()
@@ -87,7 +99,7 @@ class StepGate:
 
     def needs_entry_vote(self) -> bool:
         """Return whether only a vote at the top of the loop lets joiners in."""
-        return self.top.decides_entry
+        return self.range_place.is_used or self.top.decides_entry
 
     @property
     def _may_join_again(self) -> bool:

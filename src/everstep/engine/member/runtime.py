@@ -55,6 +55,7 @@ from everstep.core.member.replica_events import (
 )
 from everstep.core.messages import (
     LEFT_WITHOUT_ERROR,
+    AskSetupHost,
     Effect,
     Exit,
     Goodbye,
@@ -379,6 +380,20 @@ class MemberRuntime:
     def lighthouse_target(self) -> LinkTarget | None:
         """Return all known addresses of the lighthouse, or None if this rank has no link to one."""
         return None if self._client is None else self._client.target_with_proxies
+
+    @property
+    def own_host(self) -> str:
+        """The local address at which other groups reach this process."""
+        return self._addresses.collectives
+
+    def ask_for_setup_host(self, own_address: str) -> None:
+        """Ask the lighthouse. Its answer becomes `view().setup_host`."""
+        with self.changed:
+            config = self.replica.config
+            if self._client is not None and not self.replica.departure.has_left:
+                self._client.send(
+                    AskSetupHost(own_address, config.replica_id, config.nonce, config.workers)
+                )
 
     def full_members(self) -> tuple[MemberId, ...]:
         with self.changed:

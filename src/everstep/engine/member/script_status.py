@@ -26,6 +26,9 @@ class ScriptStatus:
         self._saved_at: float | None = None
         self._failed_save: tuple[float, str] | None = None
         self._expects_save_since: float | None = None
+        # These are the heartbeat's fields of the same names.
+        self.why_nobody_saves = ""
+        self._setup_at = ""
 
     def note_final_step(self, step: int) -> None:
         """Note the step after which the script's loop ends. 0 means that it is not known."""
@@ -47,6 +50,9 @@ class ScriptStatus:
 
     def note_folder(self, saves_to: str) -> None:
         self._saves_to = saves_to
+
+    def note_setup_address(self, address: str) -> None:
+        self._setup_at = address
 
     def note_rollback(self) -> None:
         self._is_rolled_back = True
@@ -76,6 +82,8 @@ class ScriptStatus:
             saved_s_ago=_age(self._saved_at, now),
             save_expected_s_ago=_age(self._expects_save_since, now),
             failed_save=failed_save,
+            why_nobody_saves=self.why_nobody_saves,
+            setup_at=self._setup_at,
         )
 
 

@@ -5,7 +5,7 @@ import msgspec
 from everstep.core.member.follower import Follower
 from everstep.core.member.replica import Replica
 from everstep.core.member.replica_config import ReplicaConfig
-from everstep.core.messages import Donor
+from everstep.core.messages import Donor, GroupNumber, SetupHost
 from everstep.core.types import FailureRound, Lineage, MemberId, Quorum
 
 
@@ -25,6 +25,8 @@ class MemberView(msgspec.Struct, frozen=True, kw_only=True):
     donor: Donor
     donors_named: int
     is_departing: bool
+    group_number: GroupNumber | None
+    setup_host: SetupHost
     has_left: bool
     others_stay: bool
 
@@ -59,6 +61,8 @@ def view_of(machine: Replica | Follower) -> MemberView:
         donor=machine.joining.donor,
         donors_named=machine.joining.donors_named,
         is_departing=machine.is_departing,
+        group_number=machine.group_number,
+        setup_host=machine.joining.setup_host,
         has_left=machine.departure.has_left,
         others_stay=machine.departure.others_stay,
     )

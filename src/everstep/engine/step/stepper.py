@@ -54,7 +54,7 @@ from everstep.engine.reductions.weight_changes import ChangeReduction
 from everstep.engine.step.differing_scripts import agree_to_give_up_optional, blame_odd_script
 from everstep.engine.step.running_along import RunningAlong
 from everstep.engine.step.unequal_digests import UnequalDigests
-from everstep.engine.step.voter import AttemptRecord, Voter
+from everstep.engine.step.voter import AttemptRecord, LoopPlace, Voter
 from everstep.errors import GroupDrained, OperationsDiffer, ReplicasDiffer, StepInterrupted
 
 # After a wait of this length, the log says what the script waits for.
@@ -106,17 +106,13 @@ class Stepper:
         recovery: Recovery,
         comparison: Comparison,
         contribution: Callable[[bool], tuple[Contribution, Reduction | None]],
-        ends_iteration: Callable[[], bool],
-        needs_entry_vote: Callable[[], bool],
+        loop: LoopPlace,
         inquiry: Inquiry,
     ) -> None:
-        """`contribution` and `ends_iteration` call back into the Engine and the gate.
+        """`contribution` calls back into the Engine.
 
         `contribution(is_of_backward)` is called for each header. It returns the samples that this
         rank has drawn, and an extra reduction to make together with the header, or None.
-
-        `ends_iteration()` returns whether the step ends an iteration of the script's loop.
-        `needs_entry_vote()` returns whether joiners need a vote of their own (loop/loop_top.py).
         """
         self._runtime = runtime
         self._replica = runtime.replica  # read under `runtime.changed`
@@ -124,10 +120,10 @@ class Stepper:
         self._recovery = recovery
         self._comparison = comparison
         self._contribution = contribution
-        self._needs_entry_vote = needs_entry_vote
+        self._loop = loop
         self._inquiry = inquiry
         self.along = RunningAlong(runtime, recovery)
-        self._voter = Voter(runtime, self.along, comparison, recovery, ends_iteration)
+        self._voter = Voter(runtime, self.along, comparison, recovery, loop)
         self._unequal_digests = UnequalDigests(runtime, self.along, comparison, recovery)
 
         # These belong to the current attempt. `_begun` is None between two attempts.
@@ -169,8 +165,12 @@ class Stepper:
     @property
     def is_left_out(self) -> bool:
         """Whether this group has lost its state since its last step, and has not begun another."""
+        return self.has_ever_begun and self._begun is None and self.has_no_lineage
+
+    @property
+    def has_no_lineage(self) -> bool:
         with self._runtime.changed:
-            return self.has_ever_begun and self._begun is None and self._replica.lineage is None
+            return self._replica.lineage is None
 
     @property
     def contributions(self) -> Contributions:
@@ -246,7 +246,8 @@ class Stepper:
         runs_along = self.along.prepare_to_join()
         self.has_ever_begun = True
         newest = self._recovery.checkpoints.newest()
-        self._runtime.feed(ReadyToJoin(newest, runs_along, self._runtime.recovery_address))
+        start_step = self._recovery.held.scripts_step if newest is None else newest
+        self._runtime.feed(ReadyToJoin(start_step, runs_along, self._runtime.recovery_address))
 
     def settle(self) -> None:
         """Settle again if a failure has come since the current attempt was begun.
@@ -402,7 +403,7 @@ class Stepper:
         if extra_reduction is not None:
             self._reduction_log.append(extra_reduction)
         header = StepHeader(contribution, is_of_backward=is_of_backward)
-        if self._needs_entry_vote():
+        if self._loop.needs_entry_vote():
             with self._runtime.changed:
                 if self._replica.do_joiners_await_iteration_end:
                     header.ask_for_entry_vote()

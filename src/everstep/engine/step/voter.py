@@ -6,7 +6,7 @@ rank hands its ballot to the member's machine, and the group's vote travels as a
 """
 
 import dataclasses
-from collections.abc import Callable
+from typing import Protocol
 
 import msgspec
 
@@ -41,6 +41,16 @@ class AttemptRecord:
     objection: str = ""
 
 
+class LoopPlace(Protocol):
+    """What the script's place in its loop means for joiners (loop/step_gate.py)."""
+
+    def ends_iteration(self) -> bool: ...
+
+    def needs_entry_vote(self) -> bool: ...
+
+    def holds_joiners(self) -> bool: ...
+
+
 class Voter:
     """Votes for one rank."""
 
@@ -50,14 +60,13 @@ class Voter:
         along: RunningAlong,
         comparison: Comparison,
         recovery: Recovery,
-        ends_iteration: Callable[[], bool],
+        loop: LoopPlace,
     ) -> None:
-        """`ends_iteration` returns whether the step ends an iteration of the script's loop."""
         self._runtime = runtime
         self._along = along
         self._comparison = comparison
         self._recovery = recovery
-        self._ends_iteration = ends_iteration
+        self._loop = loop
         # The latest proposal for which `_before_members_change` has asked for a full comparison.
         self._compared_for: QuorumId | None = None
 
@@ -140,7 +149,8 @@ class Voter:
             weights=attempt.weights or self.weights_digest(begun),
             # A digest of how much each member has drawn. The ranks of a group must agree on it.
             shares=contributions.shares() if self._runtime.group_size > 1 else b"",
-            ends_iteration=self._ends_iteration(),
+            ends_iteration=self._loop.ends_iteration(),
+            holds_joiners=self._loop.holds_joiners(),
             stage=stage,
             is_asked=self._recovery.server.is_state_requested,
         )

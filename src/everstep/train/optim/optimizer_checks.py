@@ -7,7 +7,11 @@ from typing import Any
 import torch
 
 from everstep.errors import ConfigError
-from everstep.train.members_group import MembersGroup
+from everstep.train.members_group import (
+    SHARD_WITHIN_A_GROUP,
+    MembersGroup,
+    refuse_shards_across_groups,
+)
 from everstep.train.optim.optimizer_state import is_zero_redundancy
 
 
@@ -17,14 +21,15 @@ def check_optimizer(optimizer: Any) -> None:
             "LBFGS computes the loss several times within one step, and each would have to be "
             "averaged over the replica groups: use another optimizer"
         )
+    refuse_shards_across_groups(it for group in optimizer.param_groups for it in group["params"])
     # The remaining checks are for torch's ZeroRedundancyOptimizer.
     if not is_zero_redundancy(optimizer):
         return
     if isinstance(optimizer.process_group, MembersGroup):
         raise ConfigError(
             "this ZeroRedundancyOptimizer divides its state among the replica groups, so a part "
-            "would be lost with each of them: give it the ranks of one group, which is torch's "
-            "default group after init_process_group(), or use the plain optimizer"
+            "would be lost with each of them: use the plain optimizer, or give it the ranks of one "
+            f"group. {SHARD_WITHIN_A_GROUP}"
         )
     # With `overlap_with_ddp`, torch has not yet created the inner optimizer, `optim`.
     if not hasattr(optimizer, "optim"):

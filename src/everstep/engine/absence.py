@@ -1,0 +1,105 @@
+"""Says what it costs that ranks are away, and keeps the result of a job that ends without rank 0."""
+
+import time
+import warnings
+from collections.abc import Set
+from pathlib import Path
+
+from everstep.engine.engine import Engine
+from everstep.monitor import agent_notes
+
+# Once rank 0 has been away for this long, the job reports that it writes no checkpoints.
+UNSAVED_AFTER_S = 60.0
+GROUPS_NAMED_MAX = 4
+
+_SHARE_IS_SKIPPED = (
+    "%s away, so %s of the data is skipped. A group returns at the top of the next %s"
+)
+_NO_RANK_ZERO = "nobody does rank 0's work, such as logging and saving, until it is back"
+_UNSAVED = (
+    "rank 0 has been away for over a minute, and the script has no es.Checkpointer, so what rank 0 "
+    "saves is not saved. Add es.Checkpointer(manager, DIRECTORY), or save `if manager.is_main:`"
+)
+_FINAL_STATE = (
+    "rank 0 was away at the end of the training, so the script may not have saved its result. The "
+    "state_dict() of each model and optimizer is in {path}. To get one file, run: python -m "
+    "torch.distributed.checkpoint.format_utils dcp_to_torch {path} final.pt"
+)
+
+
+class Absence:
+    """Follows which groups are there. Every rank has one, and the main rank logs."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._ranks = engine.job_ranks
+        # The numbers of the groups that were in the quorum at the latest committed step.
+        self._present: Set[int] = frozenset(range(self._ranks.num_groups))
+        self._rank_zero_left_at = 0.0
+
+    def step_committed(self, unit: str) -> None:
+        """`unit` is the word for one iteration of the script's loop."""
+        engine = self._engine
+        session = engine.participant.session
+        present = session.recovery.group_numbers
+        if present is not self._present:
+            self._note_gone(sorted(self._present - present), len(present), unit)
+            self._present = present
+        is_unsaved = (
+            0 not in present
+            and not engine.live_state.has_checkpointer
+            and time.monotonic() >= self._rank_zero_left_at + UNSAVED_AFTER_S
+        )
+        status = session.runtime.status
+        if is_unsaved and not status.why_nobody_saves:
+            self._warn(_UNSAVED)
+        status.why_nobody_saves = _UNSAVED if is_unsaved else ""
+
+    def _note_gone(self, gone: list[int], groups_left: int, unit: str) -> None:
+        if not gone:
+            return
+        share = f"{100 * (1 - groups_left / self._ranks.num_groups):.3g} %"
+        self._warn(_SHARE_IS_SKIPPED, self._name(gone), share, unit)
+        if gone[0] == 0:
+            self._rank_zero_left_at = time.monotonic()
+            self._warn(_NO_RANK_ZERO)
+
+    def _name(self, groups: list[int]) -> str:
+        size = self._engine.participant.ranks_per_group
+        if len(groups) > GROUPS_NAMED_MAX:
+            return f"{len(groups) * size} ranks are"
+        if size == 1 and len(groups) == 1:
+            return f"rank {groups[0]} is"
+        names = (f"{it * size} to {(it + 1) * size - 1}" if size > 1 else str(it) for it in groups)
+        return f"ranks {', '.join(names)} are"
+
+    def script_has_finished(self) -> None:
+        """Save the state if rank 0 has missed the end, and nothing else has saved."""
+        engine = self._engine
+        participant = engine.participant
+        session = participant.session
+        has_missed_end = 0 not in self._present or 0 not in session.recovery.group_numbers
+        if not participant.commits or not has_missed_end or engine.live_state.has_checkpointer:
+            return
+        if not participant.is_first_rank_present():
+            return
+        registry = engine.registry
+        state = {name: it.state_dict() for name, it in registry.modules.items()}
+        state |= {name: it.state_dict() for name, it in registry.optimizers.items()}
+        path = Path(time.strftime("everstep-final-%Y%m%d-%H%M%S")).absolute()
+        with session.runtime.timekeeper.section("checkpoint"):
+            # This import takes a second, and few jobs get here.
+            from torch.distributed.checkpoint.state_dict_saver import save
+
+            with warnings.catch_warnings():
+                # torch warns that it saves in a single process, which is what is meant.
+                warnings.simplefilter("ignore")
+                save(state, checkpoint_id=path, no_dist=True)
+        text = _FINAL_STATE.format(path=path)
+        if not agent_notes.leave_last_line(text):
+            self._warn("%s", text)
+
+    def _warn(self, text: str, *values: object) -> None:
+        participant = self._engine.participant
+        if participant.is_first_rank_present():
+            participant.session.runtime.log.warning(text, *values)

@@ -1,0 +1,145 @@
+"""Gives each collective of the setup its result: a real one, or the one in the record.
+
+The ranks of a group first combine their tensors. The leader then gets the result for all groups,
+and passes it on. So a barrier always holds within the group, also in a group that returns.
+
+A script that returns need not take the path that the others took at the start. It finds the data
+prepared, or a checkpoint to load. So it gets the next recorded result of the same operation.
+"""
+
+import contextlib
+
+import torch
+
+from everstep.engine.member.job_ranks import JobRanks
+from everstep.engine.member.runtime import MemberRuntime
+from everstep.engine.ranks.copies import Copies
+from everstep.engine.setup.caller import OUTLIVED, Caller
+from everstep.engine.setup.host import RECORD_BYTES_MAX, VALUES_BYTES_MAX, SetupServer
+from everstep.engine.setup.record import BARRIER, END, Operation, Record, Result, Value
+from everstep.errors import ConfigError, GroupFailed
+from everstep.monitor.script_line import script_line
+
+_OLD_LIGHTHOUSE = (
+    "es.init_process_group() needs a lighthouse of release 0.4 or newer: upgrade this job's "
+    "lighthouse (`everstep help upgrade`)"
+)
+_TOO_LARGE = (
+    "the collectives before the training loop are too large: their results are kept for groups "
+    f"that return, up to {RECORD_BYTES_MAX >> 30} GiB. Do not broadcast the weights yourself, "
+    "since es.DistributedDataParallel does that, and let each rank read large data from a file"
+)
+_NOT_RECORDED = (
+    "%s: the script makes a collective here that it did not make at the job's start (%s). The "
+    "other groups are training, so only the ranks of this group take part"
+)
+_SKIPPED = (
+    "the script has left out a collective that it made at the job's start (%s). If that was one "
+    "of several with the same shape, the others may have got the wrong results: make the same "
+    "collectives at every start"
+)
+
+
+class SetupCollectives:
+    """The setup of one rank. Only the training thread calls it."""
+
+    def __init__(self, runtime: MemberRuntime, copies: Copies | None, ranks: JobRanks) -> None:
+        self._runtime = runtime
+        self._copies = copies
+        self._ranks = ranks
+        self._record = Record()
+        # Only a leader has this, and only if there may be other groups.
+        self._caller: Caller | None = None
+        # The index of the first result that the script has not passed.
+        self._position = 0
+        self._reduced_bytes = 0
+
+    def start(self, at_end: contextlib.ExitStack) -> None:
+        runtime = self._runtime
+        if runtime.group_rank > 0 or self._ranks.num_groups == 1:
+            return
+        number = runtime.view().group_number
+        if number is not None and number.is_by_name:
+            raise ConfigError(_OLD_LIGHTHOUSE)
+        server = SetupServer(self._record, runtime.own_host, runtime.token)
+        at_end.callback(server.close)
+        runtime.status.note_setup_address(server.address)
+        expected = runtime.view().config.expected_replicas or self._ranks.num_groups
+        self._caller = Caller(runtime, self._record, self._ranks.group_number, expected)
+        at_end.callback(self._caller.close)
+        self._caller.start(server.address)
+
+    def reduce(self, tensor: torch.Tensor, op: str, name: str) -> int:
+        """Reduce this group's tensor with the other groups', in place. Return how many took part."""
+        if self._ranks.num_groups == 1:
+            return 1
+        self._reduced_bytes += tensor.nbytes
+        # In the other collectives each byte has one sender.
+        senders = 1 if tensor.dtype is torch.uint8 else self._ranks.num_groups
+        if self._reduced_bytes > RECORD_BYTES_MAX or senders * tensor.nbytes > VALUES_BYTES_MAX:
+            raise ConfigError(_TOO_LARGE)
+        # The followers wait on the CPU, where a wait has no timeout, and holds no GPU up.
+        groups = torch.ones(1, dtype=torch.int64, device="cpu")
+        if self._caller is not None:
+            operation = BARRIER if name == BARRIER.name else Operation.on(tensor, name, op)
+            result = self._result_of(operation, Value.of(tensor))
+            groups[0] = result.groups
+            if operation != BARRIER:
+                tensor.copy_(result.value.as_tensor(operation))
+        if self._copies is not None:
+            self._copies.share([groups, tensor])
+        return int(groups)
+
+    def end(self) -> None:
+        """Wait until all groups have reached their loops, unless the job is running already."""
+        if self._copies is not None:
+            self._copies.siblings.check_same_place(END.name)
+            self._copies.siblings.gather(b"")
+        if self._caller is not None:
+            self._result_of(END, Value())
+
+    @property
+    def is_job_running(self) -> bool:
+        """Whether the results have come from a group that trains. Only a leader knows."""
+        return bool(self._record.history)
+
+    @property
+    def digest(self) -> str:
+        return self._record.digest
+
+    def note_entered(self, history: str, digest: str) -> None:
+        """Raise GroupFailed unless the job that this group has entered has had the same setup.
+
+        Suppose that this group has waited for the next epoch, and all others have died meanwhile.
+        It would now begin a history with whatever checkpoint its script has loaded back then.
+        """
+        if self._caller is None:
+            return
+        self._caller.close()
+        if self._record.history not in ("", history) or digest != self.digest:
+            raise GroupFailed(OUTLIVED)
+        self._record.history = history
+
+    def _result_of(self, operation: Operation, value: Value) -> Result:
+        assert self._caller is not None
+        results = self._record.results
+        index = self._position
+        while index < len(results) or not self._record.is_complete:
+            if index == len(results):
+                with self._runtime.waiting():
+                    self._caller.fetch(index, operation, value)
+            if results[index].operation == operation:
+                self._warn_of_skipped(results[self._position : index])
+                self._position = index + 1
+                return results[index]
+            if operation == BARRIER:
+                # The other groups have all come further.
+                return Result(BARRIER, Value(), results[index].groups)
+            index += 1
+        self._runtime.log.warning(_NOT_RECORDED, script_line() or "before the loop", operation.name)
+        return Result(operation, value, groups=1)
+
+    def _warn_of_skipped(self, skipped: list[Result]) -> None:
+        names = [result.operation.name for result in skipped if result.operation != BARRIER]
+        if names:
+            self._runtime.log.warning(_SKIPPED, names[0])

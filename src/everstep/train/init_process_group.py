@@ -1,0 +1,114 @@
+"""`es.init_process_group()`: the Manager of a script that keeps torchrun's world (train/world/)."""
+
+import datetime
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from everstep.collectives.torch_private.group_registry import make_default_group
+from everstep.engine.ranks.regrouping import start_again_with_job_ranks
+from everstep.engine.world import World
+from everstep.errors import ConfigError
+from everstep.settings.worker_environment import local_rank, show_job_ranks
+from everstep.train.manager import Manager, engine_of
+from everstep.train.world.functions import check_numbers, install
+from everstep.train.world.world_group import WorldGroup
+
+# This is torch's default for NCCL, which scripts are written to stay within.
+TIMEOUT_S = 600.0
+
+_HAS_OWN_GROUP = (
+    "the script has called dist.init_process_group() already. Call es.init_process_group() in its "
+    "place, or before it"
+)
+
+_managers: dict[WorldGroup, Manager] = {}
+
+
+def init_process_group(
+    backend: str | None = None,
+    init_method: str | None = None,  # noqa: ARG001 - the groups meet at the lighthouse
+    timeout: datetime.timedelta | None = None,
+    world_size: int = -1,
+    rank: int = -1,
+    *,
+    device_id: torch.device | int | None = None,
+    **options: Any,
+) -> Manager:
+    """Start a Manager in the place of `dist.init_process_group()`, and return it.
+
+    RANK, WORLD_SIZE and torch's default group then cover the whole job, and stay fixed through
+    failures. So the script keeps its sampler, its rank 0 and its checkpoints. It wraps its model
+    and its optimizer, and loops over `manager.epochs()` or `manager.steps()`. No `with` block is
+    needed. A second call returns the same Manager. See `everstep help convert`.
+
+    - `backend`: "nccl" or "gloo". The default is "nccl" if there is a GPU.
+    - `timeout`: how long one rank may keep the others waiting, as when rank 0 saves. After that
+      they continue without its group. The default is 10 minutes.
+    - `device_id`: this rank's GPU. The default is the current one, or else that of LOCAL_RANK.
+    - `rank` and `world_size` must be the job's, if they are given. `init_method` is ignored.
+    - `options` are those of `es.Manager`.
+    """
+    group = dist.group.WORLD
+    if not isinstance(group, WorldGroup):
+        if group is not None:
+            raise ConfigError(_HAS_OWN_GROUP)
+        group = _start(_backend_name(backend), _seconds(timeout), device_id, options)
+    check_numbers(group, rank, world_size)
+    return _managers[group]
+
+
+def _start(
+    backend: str, timeout_s: float, device: torch.device | int | None, options: dict[str, Any]
+) -> WorldGroup:
+    if options.pop("join", "wait") != "wait":
+        raise ConfigError(
+            "after es.init_process_group() the groups pause while one copies the state, since a "
+            "rank 0 that is still catching up could save its weights: leave `join` out"
+        )
+    # Under torchrun, the ranks may reach this call that far apart.
+    options.setdefault("connect_timeout_s", timeout_s)
+    manager = Manager(backend=backend, join="wait", **options)
+    # The script may have read RANK and WORLD_SIZE already. If they covered only its replica group,
+    # this call does not return.
+    start_again_with_job_ranks(max(timeout_s, TIMEOUT_S))
+    if backend == "nccl" and torch.cuda.is_available():
+        _choose_gpu(device)
+    manager.start()
+    manager.leave_with_script()
+    engine = engine_of(manager)
+    show_job_ranks(manager.rank, manager.world_size, *engine.participant.group_place())
+    world = World(engine)
+    world.start(timeout_s)
+    group = WorldGroup(engine, world)
+    engine.at_end(make_default_group(group, backend))
+    engine.at_end(install(group))
+    _managers[group] = manager
+    return group
+
+
+def _backend_name(backend: str | None) -> str:
+    if backend is None:
+        return "nccl" if torch.cuda.is_available() else "gloo"
+    # torch also takes a backend for each device, as in "cpu:gloo,cuda:nccl".
+    names = {part.rpartition(":")[2].strip() for part in str(backend).lower().split(",")}
+    if not names <= {"nccl", "gloo"}:
+        raise ConfigError(f"backend={backend!r} is not supported: use 'nccl' or 'gloo'")
+    return "nccl" if "nccl" in names else "gloo"
+
+
+def _seconds(timeout: object) -> float:
+    if timeout is None:
+        return TIMEOUT_S
+    if not isinstance(timeout, datetime.timedelta) or timeout.total_seconds() <= 0:
+        raise ConfigError(f"timeout={timeout!r} must be a positive datetime.timedelta")
+    return timeout.total_seconds()
+
+
+def _choose_gpu(device: torch.device | int | None) -> None:
+    """Set the current GPU, which the Manager reduces on. Many scripts do so only after this call."""
+    if device is None and torch.cuda.current_device() == 0:
+        device = local_rank() % torch.cuda.device_count()
+    if device is not None:
+        torch.cuda.set_device(device)

@@ -1,0 +1,118 @@
+"""The four functions of torch.distributed that cannot be served by a process group's methods.
+
+They act as below for as long as the world exists. No class of torch's is replaced.
+
+Two of them send a script's objects in several collectives, and only the source knows their sizes.
+This file only chooses that source. torch's own code encodes the objects, as it does under torchrun.
+"""
+
+import contextlib
+import functools
+import inspect
+import secrets
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from everstep.collectives.torch_private.c10d_functions import replace_body
+from everstep.collectives.torch_private.patches import Undo
+from everstep.errors import ConfigError
+from everstep.train.members_group import SHARD_WITHIN_A_GROUP
+from everstep.train.world.world_group import SourceAway, WorldGroup
+
+_OTHER_NUMBER = (
+    "init_process_group() is given {name}={given}, but that is {own} in this job. Call "
+    "es.init_process_group() before the script reads RANK and WORLD_SIZE, and let `everstep run` "
+    "start the processes, in place of torch.multiprocessing"
+)
+_SUBGROUP = (
+    "after es.init_process_group(), dist.new_group() can only have all ranks, since each holds a "
+    f"copy of the model. {SHARD_WITHIN_A_GROUP}"
+)
+
+_torchs_broadcast = inspect.unwrap(dist.broadcast_object_list)
+_torchs_scatter = inspect.unwrap(dist.scatter_object_list)
+
+
+def check_numbers(group: WorldGroup, rank: int, world_size: int) -> None:
+    """Raise ConfigError if the script passes other numbers than the job's. -1 stands for none."""
+    for name, given, own in ("rank", rank, group.rank()), ("world_size", world_size, group.size()):
+        if given not in (-1, own):
+            raise ConfigError(_OTHER_NUMBER.format(name=name, given=given, own=own))
+
+
+def install(group: WorldGroup) -> Undo:
+    """Make the functions use the group. Each is passed the script's arguments by their names."""
+    bodies: dict[Callable[..., Any], Callable[..., Any]] = {
+        dist.init_process_group: _init_again,
+        dist.new_group: _new_group,
+        dist.broadcast_object_list: _broadcast_objects,
+        dist.scatter_object_list: _scatter_objects,
+    }
+    undo = contextlib.ExitStack()
+    for function, body in bodies.items():
+        undo.callback(replace_body(function, _called_by_name(function, body, group)))
+    return undo.close
+
+
+def _called_by_name(
+    function: Callable[..., Any], body: Callable[..., Any], world: WorldGroup
+) -> Callable[..., Any]:
+    signature = inspect.signature(function)
+    return lambda *args, **kwargs: body(world, **signature.bind(*args, **kwargs).arguments)
+
+
+def _init_again(world: WorldGroup, rank: int = -1, world_size: int = -1, **_: object) -> None:
+    """Accept the script's old call, which may lie in a library that the user cannot edit."""
+    check_numbers(world, rank, world_size)
+
+
+def _new_group(world: WorldGroup, ranks: Sequence[int] | None = None, **_: object) -> WorldGroup:
+    """Return the world. Scripts ask for a second group to send CPU tensors, which it does too."""
+    if ranks is not None and sorted(ranks) != list(range(world.size())):
+        raise ConfigError(_SUBGROUP)
+    return world
+
+
+def _broadcast_objects(
+    world: WorldGroup, object_list: list[Any], src: int = 0, group_src: int = 0, **_: object
+) -> None:
+    source = src or group_src or 0
+    while not _try_from(source, world, functools.partial(_torchs_broadcast, object_list)):
+        source = world.stand_in_for(source)
+
+
+def _scatter_objects(
+    world: WorldGroup,
+    scatter_object_output_list: list[Any],
+    scatter_object_input_list: list[Any] | None = None,
+    src: int = 0,
+    group_src: int = 0,
+    **_: object,
+) -> None:
+    source = src or group_src or 0
+    lists = (scatter_object_output_list, scatter_object_input_list)
+    if not _try_from(source, world, functools.partial(_torchs_scatter, *lists)):
+        world.miss_scatter(source)
+
+
+def _try_from(source: int, world: WorldGroup, send_from: Callable[[int], object]) -> bool:
+    """Run torch's function with this source. Return False if the source is away, or dies in it."""
+    # A source that has returned must receive what it sent at the job's start, such as the name of
+    # the run's directory. It knows that case by getting another number back than it has sent, and
+    # then names a neighbor as the source.
+    sent = secrets.randbits(62)
+    received = torch.tensor([sent], device="cpu")
+    if not world.try_broadcast(received, source):
+        return False
+    is_recorded = world.rank() == source and int(received) != sent
+    world.needs_source = True
+    try:
+        send_from((source + 1) % world.size() if is_recorded else source)
+    except SourceAway:
+        return False
+    finally:
+        world.needs_source = False
+    return True

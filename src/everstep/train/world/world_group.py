@@ -1,0 +1,125 @@
+"""torch's default group after `es.init_process_group()`, and its rules for ranks that are away.
+
+As in its base class, every operation is an all-reduce, which engine/world.py makes. Each call waits
+for the other ranks, also with `async_op=True`.
+"""
+
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from everstep.engine.engine import Engine
+from everstep.engine.step.script_reductions import AllReduce
+from everstep.engine.world import World
+from everstep.errors import ConfigError
+from everstep.train.members_group import MembersGroup, Work
+
+_SCALED = "a sum is scaled up, so that sum / world_size is the mean of the ranks that are there"
+_REDUCTION = f"covers the other ranks: {_SCALED}"
+_RULES = {
+    "all_reduce": _REDUCTION,
+    "reduce_scatter": _REDUCTION,
+    "all_gather": "repeats the value of the lowest rank that is there in their places",
+    "barrier": "waits only for the other ranks",
+    "all_to_all": "gives zeros in their places",
+}
+_STAND_IN = "dist.broadcast() from rank %d, which is away, sends the value of rank %d instead"
+_NO_SCATTER = "dist.scatter() from rank %d, which is away, changes nothing, and aborts the step"
+
+
+class SourceAway(Exception):
+    """The source of a broadcast or a scatter is away, and `needs_source` is set."""
+
+
+class WorldGroup(MembersGroup):
+    """Has all ranks of the job, whether they are there or not."""
+
+    def __init__(self, engine: Engine, world: World) -> None:
+        self._ranks = engine.job_ranks
+        super().__init__(engine, self._ranks.rank, self._ranks.world_size)
+        self._world = world
+        # While this is set, the caller handles an absent source itself (functions.py).
+        self.needs_source = False
+
+    def size(self) -> int:
+        return self._ranks.world_size
+
+    def rank(self) -> int:
+        return self._ranks.rank
+
+    getSize = size  # noqa: N815 - torch's name
+    getRank = rank  # noqa: N815 - torch's name
+
+    def shutdown(self) -> None:
+        """Finish the job. `destroy_process_group()` calls this."""
+        # The call may stand in a `finally`. The process's exit then tells how the script has ended.
+        if sys.exc_info()[1] is None:
+            self._engine.end(None, has_finished=True)
+
+    def monitored_barrier(self, *_: object, **__: object) -> None:
+        self.barrier()
+
+    def broadcast(self, tensors: Any, opts: Any = None) -> Work:  # type: ignore[override]
+        tensors = [tensors] if isinstance(tensors, Tensor) else tensors
+        source = 0 if opts is None else opts.rootRank
+        for tensor in tensors:
+            while not self.try_broadcast(tensor, source):
+                source = self.stand_in_for(source)
+        return Work([], tensors)
+
+    def scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> Work:  # type: ignore[override]
+        source = 0 if opts is None else opts.rootRank
+        (output,) = outputs
+        parts = inputs[0] if self.rank() == source else [output] * self.size()
+        stack = torch.stack([part.detach().reshape(output.shape) for part in parts])
+        if self.try_broadcast(stack, source):
+            output.detach().copy_(stack[self.rank()])
+        else:
+            self.miss_scatter(source)
+        return Work([], outputs)
+
+    def stand_in_for(self, source: int) -> int:
+        """Return the lowest rank that is there, which broadcasts in the place of `source`."""
+        if self.needs_source:
+            raise SourceAway
+        lowest = torch.tensor([self.rank()], device="cpu")
+        self._reduce(lowest, "min", "broadcast")
+        self._world.explain_once(_STAND_IN, source, int(lowest))
+        return int(lowest)
+
+    def miss_scatter(self, source: int) -> None:
+        if self.needs_source:
+            raise SourceAway
+        self._world.explain_once(_NO_SCATTER, source)
+        self._engine.report_error(RuntimeError(f"rank {source}, which was to scatter, is away"))
+
+    # ---- what the base class calls
+
+    def _begin_step(self) -> tuple[Sequence[object], int]:
+        return range(self.size()), self.rank()
+
+    def _abort_for_missing(self, member: object, task: str) -> None:
+        """Let the step go on. A rank may be away for an hour, and no step would commit."""
+
+    def _reduce(self, tensor: Tensor, op: str, name: str) -> AllReduce | Work:
+        if objection := self._objection_to(name):
+            raise ConfigError(objection)
+        ranks = self._ranks
+        reduced, groups = self._world.reduce(tensor, op, name)
+        if groups < ranks.num_groups and name in _RULES:
+            self._world.explain_once(f"while ranks are away, dist.{name}() {_RULES[name]}")
+            if op == "sum" and name in ("all_reduce", "reduce_scatter"):
+                reduced = _scaled(reduced, ranks.num_groups, groups)
+        # torch's own collectives do not tell autograd of the change either.
+        tensor.data.copy_(reduced)
+        return Work([], [tensor])
+
+
+def _scaled(total: Tensor, all_groups: int, groups: int) -> Tensor:
+    """Return what the sum would be if each absent group had added the mean of the others."""
+    if total.is_floating_point() or total.is_complex():
+        return total / groups * all_groups
+    return (total.long() * all_groups + groups // 2) // groups

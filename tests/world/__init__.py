@@ -1,0 +1,1 @@
+"""Scripts that keep torchrun's world, by `es.init_process_group()`."""

@@ -1,0 +1,36 @@
+"""examples/ddp has a plain DDP script and its port."""
+
+import difflib
+
+import torch
+
+from tests.kit.agents import ROOT
+from tests.world.jobs import under_torchrun
+
+PLAIN = ROOT / "examples/ddp/plain.py"
+PORTED = ROOT / "examples/ddp/ported.py"
+
+
+def test_the_port_differs_in_five_lines_which_the_guide_shows():
+    lines = difflib.ndiff(PLAIN.read_text().splitlines(), PORTED.read_text().splitlines())
+    changes = [line[0] + line[2:] for line in lines if line[0] in "+-" and line[2:]]
+    assert [line for line in changes if line[0] == "+"] == [
+        "+import everstep as es",
+        '+manager = es.init_process_group("nccl" if has_gpu else "gloo")',
+        "+model = es.DistributedDataParallel(manager, model)",
+        "+optimizer = es.Optimizer(manager, optimizer)",
+        "+for epoch in manager.epochs(start_epoch, args.epochs):",
+    ]
+    assert len(changes) == 5 + 3
+    assert set(changes) <= set((ROOT / "docs/convert.md").read_text().splitlines())
+
+
+def test_the_port_trains_the_weights_that_the_plain_script_does_under_torchrun(
+    start, spawn, tmp_path
+):
+    job = start(PORTED, "--epochs=2", "--checkpoint", tmp_path / "ported.pt")
+    under_torchrun(spawn, 2, PLAIN, "--epochs=2", "--checkpoint", tmp_path / "plain.pt")
+    assert "WARNING" not in job.wait().log
+    ported, plain = (torch.load(tmp_path / name) for name in ("ported.pt", "plain.pt"))
+    torch.testing.assert_close(ported["model"], plain["model"])
+    assert ported["scheduler"] == plain["scheduler"]
