@@ -1,3 +1,5 @@
+import os
+
 import pytest
 
 from tests.kit.agents import start_agent
@@ -19,3 +21,12 @@ def start(spawn, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with reserved_port() as port:
         yield start_job
+
+
+@pytest.fixture
+def own_environment():
+    """Remove the variables that `es.init_process_group()` sets in this process."""
+    before = set(os.environ)
+    yield
+    for name in set(os.environ) - before:
+        del os.environ[name]

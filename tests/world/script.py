@@ -27,9 +27,8 @@ parser.add_argument("--loop", default="epochs")
 parser.add_argument("--count", type=int, default=1_000_000)
 parser.add_argument("--batches", type=int, default=3)
 parser.add_argument("--width", type=int, default=8)
-parser.add_argument("--dies", nargs="*", default=[], help="RANK@ITERATION, or RANK@setup")
+parser.add_argument("--dies", nargs="*", default=[], help="RANK@ITERATION, or @setup, @end")
 parser.add_argument("--until-back", action="store_true")
-parser.add_argument("--checkpointer", action="store_true")
 parser.add_argument("--compile", action="store_true")
 args = parser.parse_args()
 device = f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu"
@@ -93,6 +92,9 @@ def collectives():
     gathered, objects = [None] * WORLD_SIZE, ["x" * (RANK + 1)]
     dist.all_gather_object(gathered, RANK + 1, group=on_cpu)
     broadcast_object_list(objects)
+    large = own(50_001)
+    dist.all_reduce(large)
+    tensors["large"] = large.unique()
     dist.barrier()
     results = {name: tensor.tolist() for name, tensor in tensors.items()}
     return results | {"gathered": gathered, "objects": objects}
@@ -116,7 +118,6 @@ truth = torch.load(data).to(device)
 say("setup", name=name[0], size=dist.get_world_size(), results=collectives())
 
 torch.manual_seed(RANK)
-random.seed(0)
 net = Net(args.width).to(device)
 if args.compile:
     net.last.compile()
@@ -127,13 +128,12 @@ else:
     model, numbers = es.DistributedDataParallel(manager, net), getattr(manager, args.loop)
     optimizer = es.Optimizer(manager, optimizer)
 start, checkpoint = 0, args.folder / "checkpoint.pt"
-if args.checkpointer:
-    es.Checkpointer(manager, args.folder / "checkpoints", every_steps=2)
-elif checkpoint.exists():
+if checkpoint.exists():
     start, weights, momentum = torch.load(checkpoint)
     net.load_state_dict(weights)
     optimizer.load_state_dict(momentum)
 
+random.seed(start)
 optimizer.zero_grad()
 has_missed_somebody = False
 for number in numbers(start, args.count):
@@ -159,4 +159,10 @@ for number in numbers(start, args.count):
 
 weights = [value for it in net.parameters() for value in it.flatten()[:4].tolist()]
 say("end", weights=weights, results=collectives())
+dist.destroy_process_group(on_cpu)
+if RANK == 0:
+    # Scripts load their best weights for a last test.
+    nn.init.zeros_(net.first[0].weight)
+dist.barrier()
+die_once("end")
 dist.destroy_process_group()

@@ -20,6 +20,7 @@ def results_among(present, size):
     total = sum(values) / len(values) * size
     return {
         "sum": total,
+        "large": [total],
         "count": int(total + 0.5),
         "min": values[0],
         "broadcast": values[0],
@@ -104,8 +105,9 @@ def test_the_others_wait_for_groups_that_die_in_the_setup_also_for_its_host(star
 
 
 @soak
-def test_a_job_that_ends_without_rank_0_keeps_its_weights(start, tmp_path):
-    job = start(SCRIPT, tmp_path, "--count=3", "--dies=0@2").wait()
+@pytest.mark.parametrize("place", ["2", "end"])
+def test_a_job_that_ends_without_rank_0_keeps_its_weights(start, tmp_path, place):
+    job = start(SCRIPT, tmp_path, "--count=3", f"--dies=0@{place}").wait()
     (path,) = tmp_path.glob("everstep-final-*")
     assert str(path) in job.log
     dcp_to_torch_save(path, "final.pt")
@@ -147,15 +149,7 @@ def test_the_user_is_notified_when_rank_0_stays_away_and_nothing_saves(start, tm
     assert "rank 0 has been away for over a minute" in job.log
     job.agents[0].kill(signal.SIGTERM)
     job.agents[0].wait(DEADLINE_S)
-
-
-@soak
-@pytest.mark.parametrize("loop", ["steps", "epochs"])
-def test_a_checkpointer_keeps_the_place_in_the_loop(start, tmp_path, loop):
-    command = (SCRIPT, tmp_path, f"--loop={loop}", "--checkpointer")
-    start(*command, "--count=4").wait()
-    job = start(*command, "--count=6").wait()
-    assert [it["number"] for it in job.said("iteration", rank=1)] == [4, 5]
+    assert list(tmp_path.glob("everstep-final-*/.metadata")), job.log
 
 
 @pytest.mark.extra

@@ -1,7 +1,5 @@
 """What cannot work over the whole job is refused at once, with the other way."""
 
-import os
-
 import pytest
 import torch
 import torch.distributed as dist
@@ -53,15 +51,11 @@ manager.process_group.make_default()
 
 
 @pytest.fixture
-def manager():
+def manager(own_environment):
     """The world of a script that is run by `python` alone."""
-    before = dict(os.environ)
     started = es.init_process_group("gloo")
-    added = dict(os.environ).keys() - before
     yield started
     started.shutdown()
-    for name in added:
-        del os.environ[name]
 
 
 def trainer(manager):

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 import everstep as es
+from everstep.engine.setup.record import END
 from everstep.engine.setup.setup_collectives import SetupCollectives
 from everstep.train.manager import engine_of
 from tests.support.waiting import wait_until
@@ -29,6 +30,9 @@ class Group:
         tensor = torch.tensor(values)
         self.setup.reduce(tensor, "sum", "all_reduce")
         return tensor.tolist()
+
+    def end(self):
+        self.setup.reduce(torch.zeros(END.shape, dtype=torch.int64), END.op, END.name)
 
     def barrier(self):
         self.setup.reduce(torch.zeros(1), "sum", "barrier")
@@ -86,7 +90,7 @@ def test_different_collectives_are_named(group):
 def test_a_late_group_is_told_of_collectives_that_the_start_did_not_have(group, caplog):
     host, other = group(0), group(1)
     together(lambda: host.sum(1), lambda: other.sum(2))
-    together(host.setup.end, other.setup.end)
+    together(host.end, other.end)
     other.manager.shutdown()
     late = group(1)
     late.barrier()

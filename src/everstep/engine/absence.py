@@ -18,10 +18,10 @@ _SHARE_IS_SKIPPED = (
 _NO_RANK_ZERO = "nobody does rank 0's work, such as logging and saving, until it is back"
 _UNSAVED = (
     "rank 0 has been away for over a minute, and the script has no es.Checkpointer, so what rank 0 "
-    "saves is not saved. Add es.Checkpointer(manager, DIRECTORY), or save `if manager.is_main:`"
+    "saves is not saved. Add es.Checkpointer(manager, DIRECTORY), which any group writes"
 )
 _FINAL_STATE = (
-    "rank 0 was away at the end of the training, so the script may not have saved its result. The "
+    "rank 0 was away when the training ended, so the script may not have saved its result. The "
     "state_dict() of each model and optimizer is in {path}. To get one file, run: python -m "
     "torch.distributed.checkpoint.format_utils dcp_to_torch {path} final.pt"
 )
@@ -73,16 +73,17 @@ class Absence:
         names = (f"{it * size} to {(it + 1) * size - 1}" if size > 1 else str(it) for it in groups)
         return f"ranks {', '.join(names)} are"
 
-    def script_has_finished(self) -> None:
-        """Save the state if rank 0 has missed the end, and nothing else has saved."""
+    @property
+    def has_rank_zero_missed_last_step(self) -> bool:
+        participant = self._engine.participant
+        if self._ranks.group_number == 0:
+            # This group may have returned only after the last iteration.
+            return participant.commits == 0
+        return 0 not in self._present or 0 not in participant.session.recovery.group_numbers
+
+    def save_final_state(self) -> None:
         engine = self._engine
-        participant = engine.participant
-        session = participant.session
-        has_missed_end = 0 not in self._present or 0 not in session.recovery.group_numbers
-        if not participant.commits or not has_missed_end or engine.live_state.has_checkpointer:
-            return
-        if not participant.is_first_rank_present():
-            return
+        session = engine.participant.session
         registry = engine.registry
         state = {name: it.state_dict() for name, it in registry.modules.items()}
         state |= {name: it.state_dict() for name, it in registry.optimizers.items()}
@@ -97,7 +98,7 @@ class Absence:
                 save(state, checkpoint_id=path, no_dist=True)
         text = _FINAL_STATE.format(path=path)
         if not agent_notes.leave_last_line(text):
-            self._warn("%s", text)
+            session.runtime.log.warning("%s", text)
 
     def _warn(self, text: str, *values: object) -> None:
         participant = self._engine.participant

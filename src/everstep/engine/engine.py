@@ -63,6 +63,7 @@ _STALE_GRADIENTS = (
     "this group has taken over the job's state after its forward pass, so its gradients are "
     "outdated. To take the state over in time, call manager.start_step() before each forward pass"
 )
+_IS_IN_CHECKPOINT = "the checkpoint's weights have been trained on this batch already"
 _ENDS_WITHOUT_STATE = (
     "the script's training has ended before this group had all of the job's state. It ends here, "
     "so that nothing uses its weights"
@@ -219,8 +220,8 @@ class Engine:
             self.inquest.script_ends(error, session.runtime, self.loop.step_so_far.current_batch)
             if error is None:
                 session.divergence.judge_latest_step()
-                if self.ranges.world is not None and not session.runtime.view().is_departing:
-                    self.ranges.world.script_has_finished()
+            if self.ranges.world is not None and isinstance(error, GroupDrained | None):
+                self.ranges.world.script_ends()
             self.rescuing.script_ends(error)
         finally:
             self._leave(error, has_finished=has_finished)
@@ -479,6 +480,8 @@ class Engine:
         `turn` names the optimizer whose step it is, as `add_optimizer` has returned it.
         """
         session = self.participant.session
+        if not objection and self.ranges.repeats_step():
+            objection = _IS_IN_CHECKPOINT
         self._prepare_vote(turn)
         if self._gate.sits_out:
             decision = self._gate.sit_step_out(self.participant.known_step())

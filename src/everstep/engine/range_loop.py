@@ -20,8 +20,12 @@ _NESTED = (
     "and write the inner one with range()"
 )
 _REPEATS_EPOCH = (
-    "the checkpoint was written within epoch %d. The position of the script's own loader is not "
-    "known, so that epoch begins again, with the checkpoint's weights and schedulers"
+    "the checkpoint was written within epoch %d. The script's own loader begins that epoch again, "
+    "so its first %d steps are computed, and do not change the weights"
+)
+_IS_AHEAD = (
+    "this script resumes at {unit} {start}, but the other groups are only at {unit} {number}, so "
+    "they have not found its checkpoint. Let all nodes read the same one, and start the job again"
 )
 
 
@@ -35,14 +39,19 @@ class Unit(str, enum.Enum):
 class WorldEvents(Protocol):
     """What the world of `es.init_process_group()` is told (world.py)."""
 
-    def loop_begins(self, unit: Unit) -> None:
+    def setup_ends(self, unit: Unit, start: int) -> None:
         """The script has made its state, and its group is about to join."""
 
     def group_has_entered(self) -> None: ...
 
     def step_committed(self) -> None: ...
 
-    def script_has_finished(self) -> None: ...
+    def loop_begins(self, unit: Unit) -> None: ...
+
+    def loop_ends(self) -> None: ...
+
+    def script_ends(self) -> None:
+        """The script has finished, or its group was asked to leave."""
 
 
 class RangeLoop:
@@ -55,6 +64,9 @@ class RangeLoop:
         self.place = loop.gate.range_place
         self.world: WorldEvents | None = None
         self._loops_begun = 0
+        # The latest loop has ended in its last iteration or after it, and so in all groups.
+        self.has_run_out = False
+        self._steps_to_repeat = 0
 
     def require(self, world: WorldEvents) -> None:
         """Let no step begin before the script's first range loop does."""
@@ -72,11 +84,14 @@ class RangeLoop:
         self._loops_begun += 1
         this_loop = self._loops_begun
         if place.loop < this_loop:
-            place.load_state([this_loop, numbers.start, False])
+            place.load_state([this_loop, numbers.start, 0])
         if place.loads_at_entry is None:
             self._enter(numbers.start, unit)
-        if place.loop == this_loop and place.has_stepped:
+        if place.loop == this_loop and place.steps:
             self._resume_within_iteration(unit)
+        self.has_run_out = False
+        if self.world is not None:
+            self.world.loop_begins(unit)
         try:
             while place.loop == this_loop and place.number < numbers.stop:
                 place.stage = Stage.WITHIN
@@ -85,16 +100,33 @@ class RangeLoop:
                 if self._loops_begun != this_loop:
                     raise ConfigError(_NESTED)
                 place.number += 1
-                place.has_stepped = False
+                place.steps = 0
+                self._steps_to_repeat = 0
                 self._pass_top(unit)
             self._loop.note_end_of_loop()
         finally:
             if self._loops_begun == this_loop:
-                place.stage = Stage.AFTER
+                self._end(numbers, unit)
+
+    def _end(self, numbers: range, unit: Unit) -> None:
+        place = self.place
+        place.stage = Stage.AFTER
+        # Many loops over steps keep the `break` with which they ended as a `while True`.
+        has_broken_off_last_step = unit is Unit.STEP and place.number == numbers.stop - 1
+        self.has_run_out = place.number >= numbers.stop or has_broken_off_last_step
+        if self.world is not None and self._participant.is_running:
+            self.world.loop_ends()
+
+    def repeats_step(self) -> bool:
+        """Return whether the checkpoint has this step of the epoch already, and count it."""
+        if self._steps_to_repeat == 0:
+            return False
+        self._steps_to_repeat -= 1
+        return True
 
     def step_committed(self) -> None:
         if self.place.stage is Stage.WITHIN:
-            self.place.has_stepped = True
+            self.place.steps += 1
         if self.world is not None:
             self.world.step_committed()
 
@@ -106,7 +138,7 @@ class RangeLoop:
         # A learner's weights are inexact, and the script's rank 0 might save them.
         self._loop.forbid_running_along()
         if self.world is not None:
-            self.world.loop_begins(unit)
+            self.world.setup_ends(unit, start)
         if not self._participant.has_ever_begun:
             # The group that has resumed furthest begins the history. How many steps the earlier
             # epochs had is not known, so each counts as one.
@@ -116,14 +148,24 @@ class RangeLoop:
         self.place.loads_at_entry = self._live_state.loads
         if self.world is not None:
             self.world.group_has_entered()
+        # Scripts differ by one in which number they save. This group might overwrite a checkpoint
+        # that is further ahead than that.
+        is_ahead = self.place.loop == self._loops_begun and start > self.place.number + 1
+        if is_ahead and not self._live_state.has_checkpointer:
+            raise ConfigError(
+                _IS_AHEAD.format(unit=unit.value, start=start, number=self.place.number)
+            )
 
     def _resume_within_iteration(self, unit: Unit) -> None:
         """Choose the first number after a Checkpointer has saved between a step and the top."""
-        self.place.has_stepped = False
+        place = self.place
         if unit is Unit.STEP:
-            self.place.number += 1
-        elif self._participant.is_main():
-            self._participant.session.runtime.log.warning(_REPEATS_EPOCH, self.place.number)
+            place.number += 1
+            place.steps = 0
+            return
+        self._steps_to_repeat = place.steps
+        if self._participant.is_main():
+            self._participant.session.runtime.log.warning(_REPEATS_EPOCH, place.number, place.steps)
 
     def _pass_top(self, unit: Unit) -> None:
         """Let waiting groups in."""

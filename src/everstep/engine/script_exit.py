@@ -27,6 +27,11 @@ def leave_at_exit(engine: Engine) -> None:
     atexit.register(_leave, engine, os.getpid(), is_on_main_thread=is_on_main_thread)
 
 
+def was_asked_to_end(engine: Engine) -> bool:
+    """Return whether a clean end may be early: a script may catch GroupDrained, or the signal."""
+    return engine.participant.session.runtime.view().is_departing or saves.has_agent_signalled()
+
+
 def _leave(engine: Engine, pid: int, *, is_on_main_thread: bool) -> None:
     # A forked child inherits the exit handlers, but is no member.
     if os.getpid() != pid or not engine.participant.is_running:
@@ -36,11 +41,11 @@ def _leave(engine: Engine, pid: int, *, is_on_main_thread: bool) -> None:
         engine.end(error)
         return
     session = engine.participant.session
-    # A script may catch GroupDrained, or handle the signal itself, and then exit with code 0.
-    was_asked_to_end = session.runtime.view().is_departing or saves.has_agent_signalled()
     # The script's end says nothing of a training on another thread, which may have failed.
     is_known = SCRIPT_END.is_known and is_on_main_thread
-    may_leave_returned_behind = session.stepper.has_returned_members and not was_asked_to_end
+    may_leave_returned_behind = session.stepper.has_returned_members and not was_asked_to_end(
+        engine
+    )
     if not is_known and may_leave_returned_behind and engine.participant.is_main():
         session.runtime.log.warning(_END_UNKNOWN)
-    engine.end(None, has_finished=is_known and not was_asked_to_end)
+    engine.end(None, has_finished=is_known and not was_asked_to_end(engine))

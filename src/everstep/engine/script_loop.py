@@ -64,6 +64,9 @@ class StepSoFar:
     has_gradients: bool = False
     # The script has reduced a tensor of its own.
     has_script_reduction: bool = False
+    # The number and the size of its collectives after `es.init_process_group()`.
+    collectives: int = 0
+    collective_bytes: int = 0
     # No member can have made a backward pass in this step, so its vote needs no gradients.
     is_between_iterations: bool = False
     # The first error that the script has reported. This group then votes no.
@@ -382,6 +385,12 @@ class ScriptLoop:
         # A script may iterate over the batches without training on any, as `list(batches)` does.
         if self.has_begun_batch:
             self._modules.average_gradients()
+
+    def drop_gradients(self) -> None:
+        """End the open step, since the script calls `zero_grad()`."""
+        # In a range loop no group enters here, so other reductions can wait for the next vote.
+        if self.step_so_far.has_gradients or not self.gate.range_place.is_used:
+            self.skip_open_step()
 
     def skip_open_step(self) -> None:
         """Vote no on a step that has reductions but no vote yet, so that a new step can begin.

@@ -4,26 +4,33 @@ Before the script's loop, a reduction goes through the setup's host (setup/). Fr
 part of the current step. train/world/ builds torch's default group on that.
 """
 
+import contextlib
 from typing import Any
 
 import torch
 
+from everstep.collectives.process_group import ReduceOp
 from everstep.engine.absence import Absence
 from everstep.engine.engine import Engine
 from everstep.engine.loop.range_place import Stage
 from everstep.engine.range_loop import Unit
 from everstep.engine.reductions.reduction_log import TensorReduction
+from everstep.engine.setup.record import END
 from everstep.engine.setup.setup_collectives import SetupCollectives
 from everstep.engine.state.random_streams import RandomStreams
 from everstep.engine.state.registry import Part
 from everstep.engine.step.script_reductions import checked_reduce_op
-from everstep.errors import ConfigError
+from everstep.errors import ConfigError, GroupDrained
 from everstep.logs import announce
 
 # A step keeps the results of its reductions until its vote. A validation makes no steps, so its
 # reductions get a vote of their own at either of these limits.
 UNVOTED_COLLECTIVES_MAX = 100
 UNVOTED_BYTES_MAX = 64 << 20
+# From this size on, each rank of a group reduces only a slice with the other groups.
+SLICED_FROM_BYTES = 64 << 10
+# After the loop, the other ranks only wait for rank 0 to finish. torchrun does not limit that.
+TIMEOUT_AFTER_LOOP_S = 7 * 86400.0
 
 _NO_STATE = (
     "the loop begins, and Everstep has not been given the model. Before it, write `model = "
@@ -34,8 +41,10 @@ _NO_STATE = (
 class World:
     """The world of one running engine."""
 
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
+    def __init__(self, engine: Engine, timeout_s: float) -> None:
+        """`timeout_s` is how long this group may keep the others waiting."""
+        self._timeout_s = timeout_s
+        self.engine = engine
         self._session = engine.participant.session
         self._setup = SetupCollectives(
             self._session.runtime, engine.rank_layout.among_ranks, engine.job_ranks
@@ -46,13 +55,10 @@ class World:
         # The digest of the setup of the group whose state this one has fetched, if it has.
         self._donors_digest = ""
         self._explained: set[str] = set()
-        self._unvoted_collectives = 0
-        self._unvoted_bytes = 0
 
-    def start(self, timeout_s: float) -> None:
-        """`timeout_s` is how long this group may keep the others waiting."""
-        engine = self._engine
-        self._session.runtime.note_patience(timeout_s)
+    def start(self) -> None:
+        engine = self.engine
+        self._session.runtime.note_patience(self._timeout_s)
         self._session.recovery.tell_number(engine.job_ranks.group_number)
         engine.ranges.require(self)
         # A sum is scaled to the world's size, so a count of tokens stays right through a failure.
@@ -67,7 +73,7 @@ class World:
 
         `name` is the script's word for the collective, such as "broadcast".
         """
-        engine = self._engine
+        engine = self.engine
         reduce_op = checked_reduce_op(tensor, op)
         is_in_setup = engine.ranges.place.stage is Stage.BEFORE
         if not is_in_setup:
@@ -83,49 +89,65 @@ class World:
         elif engine.ranges.is_behind:
             groups = 1
         else:
-            groups = self._reduce_in_step(TensorReduction(reduced, reduce_op, False, reduced))
+            groups = self._reduce_across_groups(reduced, reduce_op)
+            self._bound_step(reduced.nbytes)
         if op == "avg":
             reduced /= groups * engine.participant.ranks_per_group
         return reduced, groups
 
-    def _reduce_in_step(self, reduction: TensorReduction) -> int:
-        """Reduce with the other groups, and return how many took part."""
-        engine = self._engine
-        loop = engine.loop
-        engine.issue(reduction).wait()
-        loop.check_keeps_place()
-        self._unvoted_collectives += 1
-        self._unvoted_bytes += reduction.result().nbytes
-        is_vote_due = (
-            self._unvoted_collectives >= UNVOTED_COLLECTIVES_MAX
-            or self._unvoted_bytes >= UNVOTED_BYTES_MAX
-            # No group may exit before all have the result of the script's last collective.
-            or engine.ranges.place.stage is Stage.AFTER
-        )
-        if is_vote_due and not loop.step_so_far.has_gradients and not engine.modules.are_used:
-            loop.skip_open_step()
-            self._note_vote()
+    def _reduce_across_groups(self, tensor: torch.Tensor, op: ReduceOp) -> int:
+        """Reduce in place what all ranks of this group hold. Return how many groups took part."""
+        copies = self.engine.rank_layout.among_ranks
+        if copies is None or tensor.nbytes < SLICED_FROM_BYTES:
+            return self._reduce_in_step(tensor, op)
+        own_slice = tensor.view(-1).tensor_split(copies.siblings.size)[copies.siblings.rank]
+        reduced = own_slice.clone()
+        groups = self._reduce_in_step(reduced, op)
+        tensor.zero_()
+        own_slice.copy_(reduced)
+        tensor.copy_(copies.reduce(tensor, ReduceOp.SUM))
+        return groups
+
+    def _reduce_in_step(self, tensor: torch.Tensor, op: ReduceOp) -> int:
+        reduction = TensorReduction(tensor, op, is_average=False, contribution=tensor)
+        self.engine.issue(reduction).wait()
+        self.engine.loop.check_keeps_place()
         return reduction.contributors
+
+    def _bound_step(self, reduced_bytes: int) -> None:
+        """Deal with a step that no `optimizer.step()` may end, as in a validation."""
+        engine = self.engine
+        so_far = engine.loop.step_so_far
+        so_far.collectives += 1
+        so_far.collective_bytes += reduced_bytes
+        is_large = (
+            so_far.collectives >= UNVOTED_COLLECTIVES_MAX
+            or so_far.collective_bytes >= UNVOTED_BYTES_MAX
+        )
+        if is_large and not so_far.has_gradients and not engine.modules.are_used:
+            engine.loop.skip_open_step()
+        elif engine.ranges.place.stage is Stage.AFTER:
+            # No group may exit before all have the result, which one more reduction proves. A vote
+            # would also compare the weights, and rank 0 may have loaded its best ones by now.
+            self._reduce_in_step(torch.zeros(1, device="cpu"), ReduceOp.SUM)
 
     def explain_once(self, text: str, *values: object) -> None:
         """Log a rule for absent ranks when it first applies."""
-        participant = self._engine.participant
+        participant = self.engine.participant
         if text not in self._explained and participant.is_first_rank_present():
             self._explained.add(text)
             participant.session.runtime.log.warning(text, *values)
 
-    def _note_vote(self) -> None:
-        self._unvoted_collectives = 0
-        self._unvoted_bytes = 0
-
     # ---- what the range loop calls (WorldEvents)
 
-    def loop_begins(self, unit: Unit) -> None:
-        if not self._engine.registry.modules:
+    def setup_ends(self, unit: Unit, start: int) -> None:
+        if not self.engine.registry.modules:
             raise ConfigError(_NO_STATE)
-        self._unit = unit
-        self._streams.loop_begins()
-        self._setup.end()
+        # A script that begins at 0 may only lack the checkpoint, which is on rank 0's own disk.
+        self._setup.needs_rank_zero = start == 0 and not self.engine.live_state.has_checkpointer
+        # This reduction also makes the groups wait for each other, so that they begin together.
+        extremes, _ = self.reduce(self._streams.digests(), END.op, END.name)
+        self._streams.note_extremes(extremes)
         if self._setup.is_job_running and unit is Unit.EPOCH:
             announce(self._session.runtime.log, "this group joins at the top of the next epoch")
 
@@ -134,19 +156,40 @@ class World:
         if lineage is not None:
             self._setup.note_entered(lineage.history, self._donors_digest or self._setup.digest)
 
+    def loop_begins(self, unit: Unit) -> None:
+        self._unit = unit
+        self._session.runtime.note_patience(self._timeout_s)
+
+    def loop_ends(self) -> None:
+        self._session.runtime.note_patience(TIMEOUT_AFTER_LOOP_S)
+
     def step_committed(self) -> None:
-        self._note_vote()
         self._absence.step_committed(self._unit.value)
 
-    def script_has_finished(self) -> None:
-        self._absence.script_has_finished()
+    def script_ends(self) -> None:
+        """Keep the state if the job ends here, and rank 0 cannot have saved it."""
+        engine = self.engine
+        view = self._session.runtime.view()
+        if engine.live_state.has_checkpointer or not view.holds_state or view.others_stay:
+            return
+        is_first = engine.participant.is_main()
+        is_unsaved = self._absence.has_rank_zero_missed_last_step
+        if engine.ranges.has_run_out and not view.is_departing:
+            # All groups come here. They hold the state until rank 0 has come too, or has died.
+            own = engine.job_ranks.rank
+            with contextlib.suppress(GroupDrained):
+                lowest, _ = self.reduce(torch.tensor([own], device="cpu"), "min", "the end")
+                is_first = int(lowest) == own
+                is_unsaved |= int(lowest) > 0
+        if is_first and is_unsaved and engine.participant.batches_committed:
+            self._absence.save_final_state()
 
     def _state_dict(self) -> dict[str, object]:
         return {"setup": self._setup.digest, "random": self._streams.state_dict()}
 
     def _load_state_dict(self, state: dict[str, Any]) -> None:
-        if not self._engine.live_state.is_from_checkpoint:
+        if not self.engine.live_state.is_from_checkpoint:
             self._donors_digest = state["setup"]
         # Before the job's first step, each rank keeps the seed that its script has set.
-        if self._engine.participant.batches_committed:
+        if self.engine.participant.batches_committed:
             self._streams.load_state_dict(state["random"])

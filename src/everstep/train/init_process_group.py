@@ -79,9 +79,9 @@ def _start(
     manager.leave_with_script()
     engine = engine_of(manager)
     show_job_ranks(manager.rank, manager.world_size, *engine.participant.group_place())
-    world = World(engine)
-    world.start(timeout_s)
-    group = WorldGroup(engine, world)
+    world = World(engine, timeout_s)
+    world.start()
+    group = WorldGroup(world)
     engine.at_end(make_default_group(group, backend))
     engine.at_end(install(group))
     _managers[group] = manager

@@ -49,7 +49,8 @@ _SHARDED = (
     "part of the weights would be lost with each of them. "
 )
 _WITHIN_UPDATE = (
-    "the optimizer calls dist.{name}() across the replica groups within step(). Such an optimizer "
+    "the optimizer makes a collective across the replica groups within step(): {name}. Such an "
+    "optimizer "
     "usually divides its state among the ranks, and a part would be lost with each group. Use "
     "its form for a single device. "
 )
@@ -157,7 +158,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
     def try_broadcast(self, tensor: Tensor, root: int) -> bool:
         """Broadcast the tensor and wait. Return False, and change nothing, if the root is missing."""
         table = _make_rows(1, tensor, filled_row=0 if self.rank() == root else None)
-        self._reduce(table, "sum", "broadcast").wait()
+        self._reduce(table, "sum", f"broadcast of {tensor.dtype} {list(tensor.shape)}").wait()
         if not _is_filled(table[0]):
             return False
         _copy_rows(table, [tensor.data])
@@ -291,7 +292,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
     def _objection_to(self, name: str) -> str:
         """Return why this operation is unsafe if an optimizer makes it on the default group."""
         engine = self._engine
-        is_default = torch.distributed.group.WORLD is self
+        is_default = isinstance(torch.distributed.group.WORLD, type(self))
         if is_default and engine.is_updating and engine.participant.settings().lighthouse:
             return _WITHIN_UPDATE.format(name=name) + SHARD_WITHIN_A_GROUP
         return ""

@@ -258,7 +258,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         # Abort the previous step if its gradients were reduced, but `step()` was never called.
-        self._engine.loop.skip_open_step()
+        self._engine.loop.drop_gradients()
         # A `zero_grad()` at the top of the loop begins a step, and one right after `step()` must
         # not. The engine tells them apart by the script's line that makes the call.
         caller = sys._getframe(1)

@@ -7,7 +7,7 @@ job. Unlike the ranks of torch's own groups, those come and go. These private na
 
 `_world.pg_group_ranks`: `broadcast` and `get_rank` translate ranks with this table.
 
-`_world.default_pg`, `pg_map`, `pg_names` and `pg_backend_config` are set to make our group the
+`_world.default_pg`, `pg_map`, `pg_names`, `pg_backend_config` and `pg_to_tag` make our group the
 default group. The public way, `init_process_group`, needs a backend and a fixed number of ranks.
 
 `_get_default_group` is replaced while the Manager runs: `get_rank(group)` always calls it, and so
@@ -96,23 +96,34 @@ def allow_get_rank() -> Undo:
     return replace(torch.distributed.distributed_c10d, "_get_default_group", _or_members_group)
 
 
-def make_default_group(group: torch.distributed.ProcessGroup, backend: str = "everstep") -> Undo:
-    """Make a registered group torch's default group. Return a function that undoes this."""
+def describe_group(group: torch.distributed.ProcessGroup, backend: str) -> Undo:
+    """Let `destroy_process_group`, `get_backend` and the profiler find a registered group."""
     world = torch.distributed.distributed_c10d._world
-    before = world.default_pg
-    # `destroy_process_group`, `get_backend` and the profiler look the default group up in these.
     tables_and_entries: list[tuple[Any, object]] = [
         (world.pg_map, (backend, _c10d.HashStore())),
         (world.pg_names, group.group_name),
         (world.pg_backend_config, backend),
+        (world.pg_to_tag, f"ptd:{group.group_name}"),
     ]
     for table, entry in tables_and_entries:
         table[group] = entry
-    world.default_pg = group
 
     def undo() -> None:
         for table, _ in tables_and_entries:
             table.pop(group, None)
+
+    return undo
+
+
+def make_default_group(group: torch.distributed.ProcessGroup, backend: str = "everstep") -> Undo:
+    """Make a registered group torch's default group. Return a function that undoes this."""
+    world = torch.distributed.distributed_c10d._world
+    before = world.default_pg
+    forget = describe_group(group, backend)
+    world.default_pg = group
+
+    def undo() -> None:
+        forget()
         if world.default_pg is group:
             world.default_pg = before
 

@@ -27,8 +27,8 @@ class RangePlace:
     # counted from 1, and at this number of its range.
     loop: int = 0
     number: int = 0
-    # A step has committed since the top. A checkpoint may be written at such a place.
-    has_stepped: bool = False
+    # How many steps have committed since the top. A checkpoint may be written after any of them.
+    steps: int = 0
     # `LiveState.loads` when this group entered the job, or None before that.
     loads_at_entry: int | None = None
 
@@ -37,12 +37,12 @@ class RangePlace:
         return self.stage is not Stage.UNUSED
 
     def state(self) -> list[int]:
-        return [self.loop, self.number, self.has_stepped]
+        return [self.loop, self.number, self.steps]
 
     def load_state(self, state: list[int] | None) -> None:
         """Take the job's place over. The state of a script without a range loop changes nothing."""
-        loop, number, has_stepped = state or (0, 0, False)
+        loop, number, steps = state or (0, 0, 0)
         if loop:
             self.loop = loop
             self.number = number
-            self.has_stepped = bool(has_stepped)
+            self.steps = steps

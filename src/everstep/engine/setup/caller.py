@@ -1,8 +1,7 @@
 """Gets the next results of the setup from the host, whichever group that is by now.
 
 A collective waits for every group that the lighthouse hears from, however long its script takes.
-It waits ABSENT_S for one that is expected and is not there. The script's own collectives always
-wait for rank 0, which may have died halfway through preparing the data.
+It waits ABSENT_S for one that is expected and is not there. Most wait for rank 0 without a limit.
 """
 
 import select
@@ -71,6 +70,8 @@ class Caller:
         self._error = ""
         self._groups_here = 0
         self._groups_changed_at = 0.0
+        # These three belong to the current collective.
+        self._needs_rank_zero = True
         self._wait_began_at = 0.0
         self._log_after_s = LOG_AFTER_S
 
@@ -88,8 +89,11 @@ class Caller:
         self._has_stopped_asking.set()
         self._disconnect()
 
-    def fetch(self, index: int, operation: Operation, value: Value) -> None:
+    def fetch(
+        self, index: int, operation: Operation, value: Value, *, needs_rank_zero: bool
+    ) -> None:
         """Wait until the record has this result. From a host that trains, fetch all results."""
+        self._needs_rank_zero = needs_rank_zero
         self._wait_began_at = time.monotonic()
         self._log_after_s = LOG_AFTER_S
         record = self._record
@@ -140,7 +144,9 @@ class Caller:
             self._sock = complete(call, time.monotonic() + CONNECT_TIMEOUT_S, check)
             self._sock.setblocking(False)
             self._error = ""
-        request = frame(Request(index, self._group, operation, value, needed, operation != END))
+        request = frame(
+            Request(index, self._group, operation, value, needed, self._needs_rank_zero)
+        )
         reply = _exchange(self._sock, request, check)
         while isinstance(reply, Lacking):
             if self._record.history:
@@ -166,7 +172,7 @@ class Caller:
             self._log_after_s *= 2
             self._runtime.log.warning(
                 "waiting: for %s to reach %s; %d of %d groups have started%s",
-                "the other groups" if operation == END else "rank 0 and the other groups",
+                "all ranks, and rank 0 in any case," if self._needs_rank_zero else "all ranks",
                 operation.name if operation == END else f"the script's {operation.name}",
                 here,
                 max(here, self._expected),

@@ -3,7 +3,7 @@
 import functools
 import math
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 import torch
@@ -12,7 +12,11 @@ import xxhash
 from everstep.recovery.layout import as_bytes
 from everstep.recovery.manifest import dtype_name
 
-_COMBINE = {"sum": torch.add, "min": torch.minimum, "max": torch.maximum}
+_COMBINE: dict[str, Callable[..., torch.Tensor]] = {
+    "sum": torch.add,
+    "min": torch.minimum,
+    "max": torch.maximum,
+}
 
 
 class Operation(msgspec.Struct, frozen=True):
@@ -29,12 +33,16 @@ class Operation(msgspec.Struct, frozen=True):
         return cls(name, op, dtype_name(tensor.dtype), tuple(tensor.shape))
 
     def __str__(self) -> str:
-        return f"{self.name} ({self.dtype} {list(self.shape)})" if all(self.shape) else self.name
+        return (
+            f"{self.name} ({self.dtype} {list(self.shape)})"
+            if self.name == "all_reduce"
+            else self.name
+        )
 
 
 BARRIER = Operation("barrier")
-# Every setup ends with this operation, so that all groups begin to train together.
-END = Operation("the start of the loop")
+# Every setup ends with this operation, which compares the ranks' random generators.
+END = Operation("the start of the loop", "min", "int64", (4, 2))
 
 
 class Value(msgspec.Struct, frozen=True):

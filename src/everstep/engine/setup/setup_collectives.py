@@ -16,7 +16,7 @@ from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.setup.caller import OUTLIVED, Caller
 from everstep.engine.setup.host import RECORD_BYTES_MAX, VALUES_BYTES_MAX, SetupServer
-from everstep.engine.setup.record import BARRIER, END, Operation, Record, Result, Value
+from everstep.engine.setup.record import BARRIER, Operation, Record, Result, Value
 from everstep.errors import ConfigError, GroupFailed
 from everstep.monitor.script_line import script_line
 
@@ -53,6 +53,9 @@ class SetupCollectives:
         # The index of the first result that the script has not passed.
         self._position = 0
         self._reduced_bytes = 0
+        # Whether a collective waits for rank 0 however long it is away. The script's own do, since
+        # rank 0 may have died halfway through preparing the data.
+        self.needs_rank_zero = True
 
     def start(self, at_end: contextlib.ExitStack) -> None:
         runtime = self._runtime
@@ -90,14 +93,6 @@ class SetupCollectives:
             self._copies.share([groups, tensor])
         return int(groups)
 
-    def end(self) -> None:
-        """Wait until all groups have reached their loops, unless the job is running already."""
-        if self._copies is not None:
-            self._copies.siblings.check_same_place(END.name)
-            self._copies.siblings.gather(b"")
-        if self._caller is not None:
-            self._result_of(END, Value())
-
     @property
     def is_job_running(self) -> bool:
         """Whether the results have come from a group that trains. Only a leader knows."""
@@ -127,7 +122,9 @@ class SetupCollectives:
         while index < len(results) or not self._record.is_complete:
             if index == len(results):
                 with self._runtime.waiting():
-                    self._caller.fetch(index, operation, value)
+                    self._caller.fetch(
+                        index, operation, value, needs_rank_zero=self.needs_rank_zero
+                    )
             if results[index].operation == operation:
                 self._warn_of_skipped(results[self._position : index])
                 self._position = index + 1

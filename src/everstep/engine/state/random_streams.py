@@ -3,15 +3,18 @@
 Its script has set the same seed as then. One that draws its batches at random would train on the
 same batches after every restart. So each generator continues as the script has set it up:
 
-- If it began like the donor's, the ranks are meant to draw alike, and it takes the donor's state.
+- If it was equal on all ranks when the job's loop began, it takes the donor's state.
 - Otherwise it gets a new seed.
 """
 
 from typing import Any
 
+import torch
 import xxhash
 
 from everstep.engine.state.generators import generators
+
+_NAMES = ("torch", "cuda", "python", "numpy")
 
 
 class RandomStreams:
@@ -19,24 +22,30 @@ class RandomStreams:
 
     def __init__(self, rank: int) -> None:
         self._rank = rank
-        # A digest of each generator's state at the beginning of the loop.
-        self._first: dict[str, int] = {}
+        # The names of the generators from which all ranks draw the same numbers.
+        self._shared: set[str] = set()
 
-    def loop_begins(self) -> None:
-        self._first = {each.name: _digest(each.get_state()) for each in generators()}
+    def digests(self) -> torch.Tensor:
+        """Return a digest of each generator, and its negation, for a minimum over all ranks."""
+        own = {each.name: _digest(each.get_state()) for each in generators()}
+        digests = torch.tensor([own.get(name, 0) for name in _NAMES], device="cpu")
+        return torch.stack([digests, -digests], dim=1)
+
+    def note_extremes(self, extremes: torch.Tensor) -> None:
+        rows = zip(_NAMES, extremes.tolist(), strict=True)
+        self._shared = {name for name, (lowest, negated) in rows if lowest == -negated}
 
     def state_dict(self) -> dict[str, object]:
-        return {"first": self._first, "now": {each.name: each.get_state() for each in generators()}}
+        return {each.name: each.get_state() for each in generators()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         for generator in generators():
-            name = generator.name
-            if name not in state["first"]:
+            if generator.name not in state:
                 continue
-            if state["first"][name] == self._first.get(name):
-                generator.set_state(state["now"][name])
+            if generator.name in self._shared:
+                generator.set_state(state[generator.name])
             else:
-                generator.seed(_digest((self._rank, state["now"][name])))
+                generator.seed(_digest((self._rank, state[generator.name])))
 
 
 def _digest(state: object) -> int:

@@ -69,11 +69,13 @@ def _init_again(world: WorldGroup, rank: int = -1, world_size: int = -1, **_: ob
     check_numbers(world, rank, world_size)
 
 
-def _new_group(world: WorldGroup, ranks: Sequence[int] | None = None, **_: object) -> WorldGroup:
-    """Return the world. Scripts ask for a second group to send CPU tensors, which it does too."""
+def _new_group(
+    world: WorldGroup, ranks: Sequence[int] | None = None, backend: str | None = None, **_: object
+) -> WorldGroup:
+    """Return a second group of all ranks, which scripts ask for to send CPU tensors."""
     if ranks is not None and sorted(ranks) != list(range(world.size())):
         raise ConfigError(_SUBGROUP)
-    return world
+    return world.duplicate(backend or dist.get_backend())
 
 
 def _broadcast_objects(
@@ -102,9 +104,9 @@ def _try_from(source: int, world: WorldGroup, send_from: Callable[[int], object]
     """Run torch's function with this source. Return False if the source is away, or dies in it."""
     # A source that has returned must receive what it sent at the job's start, such as the name of
     # the run's directory. It knows that case by getting another number back than it has sent, and
-    # then names a neighbor as the source.
+    # then names a neighbor as the source. The odd shape keeps the script's own broadcasts apart.
     sent = secrets.randbits(62)
-    received = torch.tensor([sent], device="cpu")
+    received = torch.tensor([[[sent]]], device="cpu")
     if not world.try_broadcast(received, source):
         return False
     is_recorded = world.rank() == source and int(received) != sent

@@ -11,7 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from everstep.engine.engine import Engine
+from everstep.collectives.torch_private.group_registry import describe_group
+from everstep.engine.script_exit import was_asked_to_end
 from everstep.engine.step.script_reductions import AllReduce
 from everstep.engine.world import World
 from everstep.errors import ConfigError
@@ -37,7 +38,8 @@ class SourceAway(Exception):
 class WorldGroup(MembersGroup):
     """Has all ranks of the job, whether they are there or not."""
 
-    def __init__(self, engine: Engine, world: World) -> None:
+    def __init__(self, world: World) -> None:
+        engine = world.engine
         self._ranks = engine.job_ranks
         super().__init__(engine, self._ranks.rank, self._ranks.world_size)
         self._world = world
@@ -56,8 +58,14 @@ class WorldGroup(MembersGroup):
     def shutdown(self) -> None:
         """Finish the job. `destroy_process_group()` calls this."""
         # The call may stand in a `finally`. The process's exit then tells how the script has ended.
-        if sys.exc_info()[1] is None:
-            self._engine.end(None, has_finished=True)
+        if torch.distributed.group.WORLD is self and sys.exc_info()[1] is None:
+            self._engine.end(None, has_finished=not was_asked_to_end(self._engine))
+
+    def duplicate(self, backend: str) -> "WorldGroup":
+        """Return another group of all ranks, which the script may destroy without ending the job."""
+        group = WorldGroup(self._world)
+        self._engine.at_end(describe_group(group, backend))
+        return group
 
     def monitored_barrier(self, *_: object, **__: object) -> None:
         self.barrier()
