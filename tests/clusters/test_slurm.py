@@ -207,7 +207,7 @@ def test_a_job_whose_script_fails_before_its_first_step_ends_though_it_was_queue
     slurm.run("scancel", "--signal=TERM", job.id)
     job.start_again()
     job.expect_state("FAILED", START_S)
-    job.expect("3 attempts in a row raised this before the first step")
+    job.expect("3 attempts in a row ended before the first step")
 
 
 def test_a_task_of_an_array_shares_a_node_and_leaves_alone(slurm: Slurm) -> None:
