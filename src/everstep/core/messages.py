@@ -405,6 +405,8 @@ class Donor(msgspec.Struct, frozen=True, tag="donor"):
     addresses: tuple[str, ...] = ()
     # There are donors, but each serves as many groups as it should.
     are_all_busy: bool = False
+    # There is no donor, but members hold the state, and send it when the group joins.
+    has_holders: bool = False
 
     @property
     def exists(self) -> bool:

@@ -102,6 +102,8 @@ class Advice:
         self._last_abort_reason = ""
         # The warning _GROUP_LOST_AFTER_COUNT is logged at most once.
         self.may_warn_of_counts = True
+        # An integration adds the packages whose collectives it means for this group's ranks alone.
+        self.packages_within_group: set[str] = set()
         self._has_summed_over_copies = False
         self._has_shared_batches = False
         self._has_counted_early = False
@@ -217,6 +219,8 @@ class Advice:
             if self._is_main() or is_main_unknown:
                 self._warn("%s", text)
 
-        watch = DefaultGroupWatch(runtime.group_size, has_other_groups, warn)
+        watch = DefaultGroupWatch(
+            runtime.group_size, has_other_groups, warn, self.packages_within_group
+        )
         watch.start()
         return watch

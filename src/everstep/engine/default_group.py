@@ -5,7 +5,7 @@ Under `everstep run` it has only this replica group's ranks.
 torch's own wrappers, such as FSDP, are meant to stay within the replica group, and get no warning.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from types import FrameType
 
 import torch.distributed
@@ -44,9 +44,14 @@ class DefaultGroupWatch:
     """Warns of the first such collective, and then stops watching."""
 
     def __init__(
-        self, ranks: int, has_other_groups: Callable[[], bool], warn: Callable[[str], None]
+        self,
+        ranks: int,
+        has_other_groups: Callable[[], bool],
+        warn: Callable[[str], None],
+        exempt: Container[str],
     ) -> None:
-        """`ranks` is the size of this replica group."""
+        """`ranks` is the size of this replica group. The packages in `exempt` get no warning."""
+        self._exempt = exempt
         self._group_size = ranks
         self._has_other_groups = has_other_groups
         self._warn = warn
@@ -75,7 +80,7 @@ class DefaultGroupWatch:
                 call = frame.f_code.co_name
             frame = frame.f_back
         package, _, _ = _module_of(frame).partition(".")
-        is_exempt = package in _EXEMPT_PACKAGES
+        is_exempt = package in _EXEMPT_PACKAGES or package in self._exempt
         # Functions such as `destroy_process_group` use the default group, but are no collectives.
         if is_exempt or call.endswith("process_group") or not self._has_other_groups():
             return

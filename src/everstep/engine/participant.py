@@ -167,6 +167,17 @@ class Participant:
         runtime = self.session.runtime
         return runtime.group_rank == 0 and runtime.view().rank in (0, None)
 
+    def finds_job_running(self) -> bool:
+        """Ask the lighthouse whether other groups hold the job's state.
+
+        All ranks of the group call this together, once, before the group joins.
+        """
+        session = self.session
+        return (
+            session.runtime.has_lighthouse
+            and session.recovery.catch_up.first_weights.is_job_running()
+        )
+
     def is_first_in(self, quorum: Quorum) -> bool:
         """Return whether this group ranks lowest of the members that made the most recent step."""
         runtime = self.session.runtime

@@ -81,14 +81,22 @@ class Accelerated:
         self._wrappers: dict[torch.nn.Module, DistributedDataParallel] = {}
         self._finite = FiniteWeights()
         self.is_main = False
+        self._states = (importlib.import_module("accelerate").PartialState(), accelerator.state)
+        # Under FSDP accelerate stays in charge of this group's ranks (huggingface_fsdp.py).
+        if accelerator.distributed_type.value != "FSDP":
+            self._take_over_ranks()
+        manager.register_state_dict_fn("scaler", self._load_scaler, self._scaler_state)
+
+    def _take_over_ranks(self) -> None:
+        accelerator = self._accelerator
         # accelerate sees LOCAL_RANK, so it would average gradients and divide the samples among
         # this group's ranks by itself. Its `DistributedType.NO` switches that off.
-        self._states = (importlib.import_module("accelerate").PartialState(), accelerator.state)
         for state in self._states:
             state.distributed_type = type(state.distributed_type)("NO")
             state.num_processes = 1
+        # Otherwise only the main process would read a validation stream, to send it to the others.
+        accelerator.dataloader_config.dispatch_batches = False
         override_methods(accelerator, self.prepare_model, self.prepare_optimizer, self.no_sync)
-        manager.register_state_dict_fn("scaler", self._load_scaler, self._scaler_state)
 
     def set_main(self, is_main: bool) -> None:
         """Tell accelerate whether this is the main process, the one that saves and logs.
@@ -116,24 +124,25 @@ class Accelerated:
             parameter.requires_grad for parameter in model.parameters()
         )
         if is_trained and model not in self._wrappers:
-            name = f"model.{len(self._wrappers)}"
-            handler = self._accelerator.ddp_handler
-            options = {} if handler is None else handler.to_kwargs()
-            hook = "no" if handler is None else handler.comm_hook.value
-            if hook in ("bf16", "fp16"):
-                options["reduce_dtype"] = torch.bfloat16 if hook == "bf16" else torch.float16
-            elif hook != "no":
-                log.warning("comm_hook %s has no effect: Everstep supports bf16 and fp16", hook)
-            # "copies" says that each rank of this group holds the whole model.
-            wrapper = DistributedDataParallel(
-                self.manager, model, name=name, ranks="copies", **options
-            )
-            # Buffers are normally synchronised between the groups when the wrapper is called. This
-            # script calls only the model, so have them synchronised at that call.
-            reducer_of(wrapper).is_wrapper_hidden = True
-            self._wrappers[model] = wrapper
-            self._finite.watch(model)
+            self.average_gradients_of(model, ranks="copies")
         return model
+
+    def average_gradients_of(self, model: torch.nn.Module, *, ranks: str) -> None:
+        """Wrap the model. `ranks` says whether this group's ranks hold "copies" or "parts" of it."""
+        name = f"model.{len(self._wrappers)}"
+        handler = self._accelerator.ddp_handler
+        options = {} if handler is None else handler.to_kwargs()
+        hook = "no" if handler is None else handler.comm_hook.value
+        if hook in ("bf16", "fp16"):
+            options["reduce_dtype"] = torch.bfloat16 if hook == "bf16" else torch.float16
+        elif hook != "no":
+            log.warning("comm_hook %s has no effect: Everstep supports bf16 and fp16", hook)
+        wrapper = DistributedDataParallel(self.manager, model, name=name, ranks=ranks, **options)
+        # Buffers are normally synchronised between the groups when the wrapper is called. This
+        # script calls only the model, so have them synchronised at that call.
+        reducer_of(wrapper).is_wrapper_hidden = True
+        self._wrappers[model] = wrapper
+        self._finite.watch(model)
 
     def prepare_optimizer(
         self, original: Callable[..., Any], optimizer: torch.optim.Optimizer, **kwargs: Any

@@ -9,9 +9,12 @@ group takes over.
 
 This file replaces the Trainer's methods. huggingface_progress.py has the state that joiners and
 checkpoints get, and huggingface_loggers.py opens the loggers in a new main process.
+huggingface_stream.py divides a streaming dataset. Under FSDP2 the Trainer does know of the other
+ranks of its group, and huggingface_fsdp.py has what differs then.
 """
 
 import functools
+import json
 import math
 import sys
 import time
@@ -20,11 +23,13 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch.utils.data import IterableDataset
 
 from everstep.core.commands import everstep_command
 from everstep.engine.state.live_state import Checkpoints
-from everstep.errors import ConfigError
+from everstep.errors import ConfigError, RecoveryFailed
 from everstep.integrations.accelerate import Accelerated
+from everstep.integrations.huggingface_fsdp import ShardedRanks, check_sharding, warn_of_grouping
 from everstep.integrations.huggingface_loggers import log_job_metrics, open_loggers
 from everstep.integrations.huggingface_progress import (
     POSITION_KEY,
@@ -33,6 +38,7 @@ from everstep.integrations.huggingface_progress import (
     progress_of,
     read_step_and_position,
 )
+from everstep.integrations.huggingface_stream import StreamLoader
 from everstep.integrations.trainer import (
     NOT_FINITE,
     ReplicaGroupLoader,
@@ -51,8 +57,8 @@ def prepare(trainer: Any, *, skip_nonfinite: bool = False, **manager: Any) -> No
     Call this before `trainer.train()`. `skip_nonfinite` is that of `es.Optimizer`, and `manager`
     holds arguments of `es.Manager`. The default backend is the one that the trainer's device needs.
 
-    Raises ConfigError for several GPUs in one process, FSDP, DeepSpeed and `auto_find_batch_size`.
-    Later, `trainer.train()` raises it for a dataset without a length, or a sampler of your own.
+    Raises ConfigError for several GPUs in one process, FSDP1, DeepSpeed and `auto_find_batch_size`.
+    Later, `trainer.train()` raises it for a sampler of your own.
     """
     args = trainer.args
     if args.n_gpu > 1:
@@ -61,18 +67,17 @@ def prepare(trainer: Any, *, skip_nonfinite: bool = False, **manager: Any) -> No
             f"this Trainer would use {args.n_gpu} GPUs from one process: start a process for each "
             f"with `{command}`"
         )
-    unsupported = {
-        "FSDP": trainer.is_fsdp_enabled,
-        "DeepSpeed": trainer.is_deepspeed_enabled,
-        "auto_find_batch_size": args.auto_find_batch_size,
-    }
-    for name, is_used in unsupported.items():
-        if is_used:
-            raise ConfigError(
-                f"everstep.integrations.huggingface does not work with {name}: switch it off"
-            )
+    if args.auto_find_batch_size:
+        raise ConfigError(
+            "everstep.integrations.huggingface does not work with auto_find_batch_size: switch it "
+            "off"
+        )
+    check_sharding(trainer)
+    if trainer.is_fsdp_enabled:
+        warn_of_grouping(args)
+    own_manager = make_manager(args.device, manager, is_sharded=trainer.is_fsdp_enabled)
     # The _ReplicaGroup installs its methods in the trainer, so no other reference is needed.
-    _ReplicaGroup(trainer, make_manager(args.device, manager), skip_nonfinite=skip_nonfinite)
+    _ReplicaGroup(trainer, own_manager, skip_nonfinite=skip_nonfinite)
 
 
 class _ReplicaGroup(Accelerated, Checkpoints):
@@ -86,7 +91,10 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     def __init__(self, trainer: Any, manager: Manager, *, skip_nonfinite: bool) -> None:
         super().__init__(trainer.accelerator, manager, skip_nonfinite=skip_nonfinite)
         self._trainer = trainer
-        self._loader: ReplicaGroupLoader | None = None
+        self._sharded = ShardedRanks(trainer, self) if trainer.is_fsdp_enabled else None
+        self._loader: ReplicaGroupLoader | StreamLoader | None = None
+        # Whether this group was to resume, but has found the job running and read no checkpoint.
+        self._has_skipped_checkpoint = False
         # The position in the data, from the checkpoint that the job resumes from.
         self._resume_position: dict[str, Any] | None = None
         self._has_opened_loggers = False
@@ -140,36 +148,69 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         """Train as a member of the job, and leave the job afterwards.
 
         `resume_from_checkpoint=True` resumes from the newest complete checkpoint, if there is one.
+
+        A group that finds the job running reads no checkpoint. It gets a newer state from the
+        others, who may delete the checkpoint at any moment, because of `save_total_limit`.
         """
         if self._loader is not None:
             raise ConfigError("train() was called before: make another Trainer, and prepare it")
-        if resume_from_checkpoint is True:
-            resume_from_checkpoint = newest_checkpoint(self._trainer.args.output_dir)
-        if resume_from_checkpoint:
-            step, self._resume_position = read_step_and_position(resume_from_checkpoint)
-            # `batches_committed` is the number of groups in a step, summed over all steps. The
-            # checkpoint lacks it, so assume that each step had one group.
-            self.manager.load_state_dict({"step": step, "batches_committed": step})
+        checkpoint, unreadable = None, None
+        try:
+            checkpoint = self._announce_checkpoint(resume_from_checkpoint)
+        except (OSError, json.JSONDecodeError) as error:
+            unreadable = error
         with self.manager:
-            result = original(resume_from_checkpoint or None, **kwargs)
+            if resume_from_checkpoint and engine_of(self.manager).participant.finds_job_running():
+                self._has_skipped_checkpoint = True
+                checkpoint = self._resume_position = None
+            elif unreadable is not None:
+                raise unreadable
+            result = original(checkpoint, **kwargs)
             self._is_done = True
             return result
 
-    def get_train_dataloader(self, original: Callable[[], Any]) -> ReplicaGroupLoader:
+    def _announce_checkpoint(self, wanted: str | bool | None) -> str | None:
+        """Tell the Manager the step of the checkpoint to resume from, and return its folder."""
+        checkpoint = newest_checkpoint(self._trainer.args.output_dir) if wanted is True else wanted
+        if not checkpoint:
+            return None
+        step, self._resume_position = read_step_and_position(checkpoint)
+        # `batches_committed` is the number of groups in a step, summed over all steps. The
+        # checkpoint lacks it, so assume that each step had one group.
+        self.manager.load_state_dict({"step": step, "batches_committed": step})
+        return checkpoint
+
+    def get_train_dataloader(
+        self, original: Callable[[], Any]
+    ) -> ReplicaGroupLoader | StreamLoader:
         if self._loader is None:
             args = self._trainer.args
             seed = args.seed if args.data_seed is None else args.data_seed
-            self._loader = ReplicaGroupLoader(self.manager, original(), seed=seed)
+            loader = self._undivided(original)
+            if isinstance(getattr(loader, "dataset", None), IterableDataset):
+                self._loader = StreamLoader(self.manager, loader, args, seed=seed)
+                self._loader.check_stream()
+            else:
+                self._loader = ReplicaGroupLoader(self.manager, loader, seed=seed)
             if self._resume_position is not None:
                 self._loader.restore_position(self._resume_position)
         return self._loader
+
+    def _undivided(self, make_loader: Callable[[], Any]) -> Any:
+        """Make the trainer's loader, and keep accelerate from dividing it among the ranks."""
+        prepare_data_loader = self._accelerator.prepare_data_loader
+        self._accelerator.prepare_data_loader = lambda loader, **_: loader
+        try:
+            return make_loader()
+        finally:
+            self._accelerator.prepare_data_loader = prepare_data_loader
 
     def get_resumed_dataloader(self, _: object, loader: Any, __: int) -> Any:
         """Skip no batches, since the loader already resumes at the saved position."""
         return loader
 
     def set_initial_training_values(
-        self, original: Callable[..., Any], args: Any, loader: ReplicaGroupLoader
+        self, original: Callable[..., Any], args: Any, loader: ReplicaGroupLoader | StreamLoader
     ) -> tuple[Any, ...]:
         """Return the trainer's plan for the run, with no limit on the length of an epoch.
 
@@ -177,9 +218,11 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         Instead, `on_step_end` and `get_batch_samples` end the epoch when its samples are used up.
         """
         epochs, _, dataset_size, samples_in_run, batch_size, _, max_steps = original(args, loader)
-        # The trainer has counted the samples of a step for one process. Count them for all groups.
-        batch_size *= announced_workers(self.manager)
-        if args.max_steps > 0:
+        # The trainer has counted a step's samples for the processes that it knows of.
+        batch_size *= announced_workers(self.manager) // args.world_size
+        if args.max_steps > 0 and isinstance(loader, StreamLoader):
+            epochs = sys.maxsize
+        elif args.max_steps > 0:
             # The trainer has derived `epochs` from `max_steps`, also for one process.
             epochs = math.ceil(max_steps * batch_size / len(loader.dataset))
         steps_per_epoch = batches_per_epoch = sys.maxsize
@@ -239,14 +282,18 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         return accumulation - self._batches_in_epoch % accumulation
 
     def _average_over_groups(self, token_count: Any) -> torch.Tensor:
+        """Return the mean count of the groups whose batches count in this step."""
+        assert self._loader is not None
         count = torch.as_tensor(token_count, dtype=torch.float32)
+        weighted = torch.stack([count, torch.ones_like(count)]) * (not self._loader.is_idle)
         # If a group dies between this allreduce and `backward()`, the engine normally warns that
         # the loss may be scaled wrongly. That is a problem for a sum over the groups, but this
         # count is an average. The warning also asks for a change to the code around the allreduce,
         # which is not the user's code. So turn the warning off.
         engine_of(self.manager).advice.may_warn_of_counts = False
-        self.manager.allreduce(count).wait()
-        return count
+        self.manager.allreduce(weighted).wait()
+        tokens, weight = weighted
+        return torch.where(weight > 0, tokens / weight, count)
 
     def evaluation_loop(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run the whole evaluation in every group, but return the first group's metrics in all.
@@ -279,7 +326,12 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             # The engine reads `saved_at` to report the age of the newest checkpoint.
             self.saved_at = time.monotonic()
 
-        write_on_main(self.manager, self._set_trainer_main, write)
+        write_on_main(
+            self.manager,
+            lambda is_first: self._set_trainer_main(is_first and self._is_leader),
+            write,
+            self._is_writer,
+        )
         # The trainer also sets `best_model_checkpoint`, but it has saved only in the main process.
         if not self.is_main and state.best_global_step:
             state.best_model_checkpoint = str(
@@ -287,11 +339,18 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             )
         self._saved_step = state.global_step
 
+    def _is_writer(self, is_main: bool) -> bool:
+        """Return whether this rank saves. Under FSDP all ranks call this, and follow rank 0."""
+        return is_main if self._sharded is None else self._sharded.as_on_rank_0(is_main)
+
     def _write_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         """Let the trainer save. If it has diverged, it saves and rotates in a subfolder."""
         settings = self._trainer.args
         usual = settings.output_dir, settings.push_to_hub
-        if diverged := self._finite.diverged():
+        diverged = self._finite.diverged()
+        if self._sharded is not None:
+            diverged = self._sharded.weights_of_any_rank(diverged)
+        if diverged:
             self._diverged_step = self._trainer.state.global_step
             settings.output_dir = str(Path(settings.output_dir, NOT_FINITE))
             settings.push_to_hub = False
@@ -397,7 +456,11 @@ class _ReplicaGroup(Accelerated, Checkpoints):
 
     def _set_trainer_main(self, is_main: bool) -> None:
         """Tell accelerate, the trainer and its callbacks whether this is the main process."""
-        self.set_main(is_main)
+        if self._sharded is None:
+            self.set_main(is_main)
+        else:
+            self.is_main = is_main
+            self._sharded.set_main(is_main)
         self._trainer.state.is_world_process_zero = is_main
         self._trainer.state.is_local_process_zero = is_main
         if is_main and not self._has_opened_loggers:
@@ -408,6 +471,14 @@ class _ReplicaGroup(Accelerated, Checkpoints):
 
     def open(self, rank: int, ranks: int) -> None:  # noqa: ARG002
         self._is_leader = rank == 0
+
+    def begin_history(self, *args: Any, **kwargs: Any) -> Any:
+        if self._has_skipped_checkpoint:
+            raise RecoveryFailed(
+                "the groups that held the job's state are gone: start this replica group again, "
+                "and it resumes from the checkpoint"
+            )
+        return super().begin_history(*args, **kwargs)
 
     def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:  # noqa: ARG002
         self.is_main = is_first and self._is_leader
@@ -426,7 +497,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             self._trainer.args.save_strategy != "no"
             and self._trainer.state.global_step > self._saved_step
         )
-        if self.is_main and is_wanted and not self._is_done:
+        if is_wanted and not self._is_done and self._is_writer(self.is_main):
+            self._set_trainer_main(self.is_main)
             # If the most recent step has aborted, the trainer has stepped the scheduler anyway.
             # `state()` undoes that as a side effect. Its result is not needed.
             state()

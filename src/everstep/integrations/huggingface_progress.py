@@ -68,6 +68,7 @@ def newest_checkpoint(folder: str) -> str | None:
 def read_step_and_position(checkpoint: str) -> tuple[int, dict[str, Any]]:
     """Return the step of the checkpoint in this folder, and its position in the data."""
     state = json.loads(Path(checkpoint, STATE_FILE).read_text())
-    # A checkpoint that was written without Everstep gives only the epoch as its position.
-    position = state["stateful_callbacks"].get(POSITION_KEY, {"epoch": state["epoch"]})
+    # A checkpoint that was written without Everstep gives only the epoch and the step.
+    plain = {"epoch": state["epoch"], "step": state["global_step"]}
+    position = state["stateful_callbacks"].get(POSITION_KEY, plain)
     return state["global_step"], position

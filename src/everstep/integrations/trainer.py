@@ -48,18 +48,22 @@ def override_methods(owner: Any, *methods: Callable[..., Any]) -> None:
         setattr(owner, name, functools.partial(method, original))
 
 
-def make_manager(device: torch.device, arguments: Mapping[str, Any]) -> Manager:
+def make_manager(
+    device: torch.device, arguments: Mapping[str, Any], *, is_sharded: bool = False
+) -> Manager:
     """Return the Manager of a trainer on this device. `arguments` come from the script.
 
     By default the agent starts all workers as one torch.distributed world, since the model might be
     sharded over them. Under these trainers each worker holds the whole model, and can be a replica
     group. So in such a world, `start_again_as_groups` asks the agent to restart the workers as
     groups, and never returns. If the workers were started in any other way, it returns at once.
+
+    If the model `is_sharded`, the workers stay as they are: it may not fit into a smaller group.
     """
     script_chooses_lighthouse_or_group = any(
         arguments.get(name) is not None for name in PLACE_ARGUMENTS
     )
-    if not script_chooses_lighthouse_or_group:
+    if not script_chooses_lighthouse_or_group and not is_sharded:
         start_again_as_groups()
     default_backend = "nccl" if device.type == "cuda" else "gloo"
     manager = Manager(**{"backend": default_backend, **arguments})
@@ -77,7 +81,10 @@ def announced_workers(manager: Manager) -> int:
 
 
 def write_on_main(
-    manager: Manager, set_main: Callable[[bool], object], write: Callable[[], object]
+    manager: Manager,
+    set_main: Callable[[bool], object],
+    write: Callable[[], object],
+    as_on_rank_0: Callable[[bool], bool] = bool,
 ) -> None:
     """Call `write` in the main process, while the other groups wait. All groups call this together.
 
@@ -87,6 +94,9 @@ def write_on_main(
     A trainer has its own flag for "this is the main process", and writes only if the flag is set.
     `set_main` sets or clears the flag. It is called right before `write`, because this group may
     have only just become the first.
+
+    If the model is sharded, `set_main` and `write` are called on all ranks of the group. They may
+    learn of a death at different times, so `as_on_rank_0` must then return rank 0's argument.
     """
 
     def write_if(is_main: bool) -> bool:
@@ -97,7 +107,7 @@ def write_on_main(
         return is_main
 
     def write_if_first() -> bool:
-        return write_if(is_main=manager.participating_rank() == 0)
+        return write_if(is_main=as_on_rank_0(manager.participating_rank() == 0))
 
     # `run_in_first_group` calls `write_if_first` in the first group, and sends the result to the
     # other groups. A group that gets no result calls `write_if_first` itself. There are four cases:
@@ -111,7 +121,7 @@ def write_on_main(
     is_written = engine_of(manager).run_in_first_group(write_if_first)
     # In case 4, the next group writes here. `run_in_first_group` has noticed the death, and has set
     # `manager.is_main` in that group.
-    if not is_written and manager.is_main:
+    if not is_written and as_on_rank_0(bool(manager.is_main)):
         write_if(is_main=True)
 
 
@@ -147,6 +157,9 @@ class ReplicaGroupLoader:
 
     The groups divide the samples of one dataset among themselves. Each loop is one epoch.
     """
+
+    # The sampler has batches that count for every group, in every step.
+    is_idle = False
 
     def __init__(self, manager: Manager, loader: Any, *, seed: int) -> None:
         batch_sampler: Any = getattr(loader, "batch_sampler", None)
@@ -223,7 +236,7 @@ class ReplicaGroupLoader:
     def restore_position(self, position: dict[str, Any]) -> None:
         """Continue at a position from a checkpoint.
 
-        For a checkpoint that was written without Everstep, `position` is just `{"epoch": n}`.
+        For a checkpoint that was written without Everstep, `position` has just an "epoch".
         """
         if not is_position(position):
             # The cursor counts samples over all epochs: epoch 2.5 of 1000 samples is cursor 2500.

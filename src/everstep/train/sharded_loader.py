@@ -9,6 +9,7 @@ data/__init__.py explains slots, paths and batch sets.
 
 import collections
 import functools
+import itertools
 import logging
 import operator
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -310,7 +311,8 @@ class ShardedLoader(Generic[Shard]):
     def _filler_batch(self) -> Any:
         """Return a filler batch for a group that never had a shard. Its gradients do not count."""
         suspect = {*self._queue.aside, *self._queue.skipped_by_shard()}
-        for index in sorted(range(len(self._shards)), key=suspect.__contains__):
+        sound = (index for index in range(len(self._shards)) if index not in suspect)
+        for index in itertools.chain(sound, sorted(suspect)):
             for batch in self._make_loader(self._shards[index]):
                 return batch
         raise ConfigError("no shard holds a batch")

@@ -91,14 +91,19 @@ class FirstWeights:
         may_fetch = not self._has_tried and self._ask_for_donor().exists
         # `save()` calls the modules' `state_dict()`, which may be a collective. So all ranks of the
         # group call `save()`, or none.
-        if not self._is_true_on_any_rank(may_fetch):
+        if not self._is_true_on_any_rank(may_fetch, "first weights"):
             return self._has_tried
         own_state = self._state.save()
         if may_fetch and _bytes_in(own_state) > SMALL_STATE_BYTES:
             self._fetch(own_state, self._ask_for_donor)
         return True
 
-    def _is_true_on_any_rank(self, condition: bool) -> bool:
+    def is_job_running(self) -> bool:
+        """Return whether other groups hold the job's state. All ranks call this together, once."""
+        donor = self._ask_for_donor()
+        return self._is_true_on_any_rank(donor.exists or donor.has_holders, "job running")
+
+    def _is_true_on_any_rank(self, condition: bool, name: str) -> bool:
         siblings = self._runtime.siblings
         if siblings is None:
             return condition
@@ -107,7 +112,7 @@ class FirstWeights:
             if self._runtime.view().has_left:
                 raise GroupDrained
 
-        answers = siblings.gather(bytes([condition]), end_if_drained, name="first weights")
+        answers = siblings.gather(bytes([condition]), end_if_drained, name=name)
         # `gather` leaves this rank marked as COMPUTING, but it has not joined yet.
         self._runtime.timekeeper.mark(Activity.STARTING)
         return bytes([True]) in answers

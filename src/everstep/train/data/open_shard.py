@@ -13,6 +13,7 @@ The ranks of a group take the loader's batches in turn. So `start_batch`, `commi
 import contextlib
 import itertools
 import logging
+from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -122,7 +123,7 @@ class OpenShard:
         self._loader.load_state_dict(loader_state)
         batches = iter(self._loader)
         first_set = list(itertools.islice(batches, self._ranks))
-        if _digest(first_set) != digest_of_next:
+        if digest_of_next and digest_of(first_set) != digest_of_next:
             return False
         self.state = state
         self._read_count = state.batches
@@ -192,11 +193,10 @@ class OpenShard:
         """Read the loader's next batch into the buffer. Return False at the shard's end."""
         # The state is taken before the read, and stored with a hash of what the read returns. With
         # that hash `_seek_by_state` checks that a loader really continues at this position.
-        is_state_due = self._is_state_due()
-        loader_state = self._loader.state_dict() if is_state_due else None
+        loader_state = self._loader.state_dict() if self._is_state_due() else None
         next_set = list(itertools.islice(self._batches, self._ranks))
-        if is_state_due:
-            self.state = LoaderState(self._read_count, pack([loader_state, _digest(next_set)]))
+        if loader_state is not None:
+            self.state = LoaderState(self._read_count, pack([loader_state, digest_of(next_set)]))
         if not next_set:
             # Drop the iterator, since some loaders misbehave if `next` is called after their end.
             self._batches = iter(())
@@ -218,8 +218,10 @@ class OpenShard:
         return batches[self._rank % len(batches)]
 
 
-def _digest(batches: list[Any]) -> int:
+def digest_of(batches: list[Any]) -> int:
     """Return a hash of the batches, or 0 if they hold objects that `pack` cannot serialize."""
+    # A tokenizer's batch is a mapping of its own class.
+    batches = [dict(it) if isinstance(it, UserDict) else it for it in batches]
     try:
         return xxhash.xxh3_64_intdigest(pack(batches))
     except ConfigError:

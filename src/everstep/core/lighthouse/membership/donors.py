@@ -40,7 +40,7 @@ class Donors:
     def answer(self, request: AskDonor, now: float) -> Donor:
         """Name a member with as many ranks as the asking group, and the same releases of Everstep.
 
-        An empty `Donor()` means that there is none.
+        An answer without addresses means that there is none.
         """
         donor = self._kept_donor(request, now)
         self._readers.pop(request.replica_id, None)
@@ -48,7 +48,9 @@ class Donors:
             fitting = self._fitting(request)
             donor = self._choose(fitting, request, now)
             if donor is None:
-                return Donor(are_all_busy=bool(fitting))
+                holders = self._state.connected_holders()
+                has_holders = not fitting and any(self._stays(it, request) for it in holders)
+                return Donor(are_all_busy=bool(fitting), has_holders=has_holders)
         self._readers[request.replica_id] = _Reader(donor.member, now)
         return Donor(str(donor.member), donor.lends_at)
 

@@ -1,0 +1,194 @@
+"""Lets Hugging Face's Trainer shard its model over the ranks of one replica group, with FSDP2.
+
+accelerate goes on as under torchrun, with this group as its world: it shards the model, divides an
+evaluation among the ranks, and gathers the weights for a checkpoint. So all ranks of a group must
+save and load together. huggingface.py adds the other groups.
+"""
+
+import contextlib
+import logging
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from everstep.core.commands import everstep_command
+from everstep.errors import ConfigError
+from everstep.integrations.accelerate import Accelerated
+from everstep.integrations.huggingface_progress import STATE_FILE
+from everstep.integrations.trainer import override_methods
+from everstep.settings.worker_environment import Grouping, grouping
+from everstep.train.manager import engine_of
+
+_USE_FSDP2 = 'use FSDP2 instead, with TrainingArguments(fsdp=True, fsdp_config={"version": 2})'
+
+log = logging.getLogger("everstep")
+
+
+def check_sharding(trainer: Any) -> None:
+    """Raise ConfigError if the trainer divides its model in another way than by FSDP2 alone."""
+    state = trainer.accelerator.state
+    parallelism = getattr(state, "parallelism_config", None)
+    unsupported = {
+        "DeepSpeed": trainer.is_deepspeed_enabled,
+        "FSDP1": trainer.is_fsdp_enabled and state.fsdp_plugin.fsdp_version != 2,
+        "FSDP for XLA": trainer.is_fsdp_xla_enabled,
+        "tensor, context or sequence parallelism": (
+            parallelism is not None and parallelism.non_data_parallel_size > 1
+        ),
+        "a model that from_pretrained() has sharded": getattr(
+            trainer, "is_distributed_loading_by_transformers", False
+        ),
+    }
+    for name, is_used in unsupported.items():
+        if is_used:
+            raise ConfigError(
+                f"everstep.integrations.huggingface does not work with {name}: {_USE_FSDP2}"
+            )
+
+
+def warn_of_grouping(args: Any) -> None:
+    """Warn if the launcher's groups leave FSDP either no other group, or no other rank."""
+    if grouping() is Grouping.WORLD:
+        problem = f"all {args.world_size} workers hold one model, so a failure stops them all"
+    elif grouping() is Grouping.AUTOMATIC and args.world_size == 1:
+        problem = "each worker is a replica group, so each holds the whole model"
+    else:
+        return
+    if args.process_index == 0:
+        log.warning(
+            "FSDP shards the model within a replica group, and %s. For two groups of four GPUs, "
+            "use `%s`. On several nodes, --replica-groups auto makes a group of each node",
+            problem,
+            everstep_command("run", "SCRIPT", replica_groups=2, nproc_per_node=4, max_restarts=10),
+        )
+
+
+class ShardedRanks:
+    """Replaces the methods of a Trainer and its Accelerator that differ under FSDP2."""
+
+    def __init__(self, trainer: Any, group: Accelerated) -> None:
+        self._trainer = trainer
+        self._group = group
+        # The trainer saves and logs where `args.process_index` is 0, but accelerate needs a rank 0
+        # in every group. Both read a PartialState, and all instances of that class share one
+        # `__dict__`. So `args` gets an instance with a `__dict__` of its own.
+        self._real_state = trainer.args.distributed_state
+        self._trainer_state = object.__new__(type(self._real_state))
+        vars(self._trainer_state).update(vars(self._real_state))
+        trainer.args.distributed_state = self._trainer_state
+        engine_of(group.manager).advice.packages_within_group |= {"accelerate", "transformers"}
+        override_methods(trainer.accelerator, self._prepare_fsdp2, self.no_sync)
+        override_methods(
+            trainer,
+            self.evaluation_loop,
+            self._save_optimizer_and_scheduler,
+            self._load_optimizer_and_scheduler,
+            self._save_rng_state,
+            self._load_rng_state,
+            self._load_best_model,
+        )
+
+    def set_main(self, is_main: bool) -> None:
+        """Tell the trainer whether this is the main process. Only a group's rank 0 can be that."""
+        real = self._real_state
+        if real.process_index == 0:
+            self._trainer_state.process_index = 0 if is_main else real.num_processes
+        self._trainer_state.local_process_index = 0 if is_main else 1
+
+    def as_on_rank_0(self, condition: bool) -> bool:
+        """Return rank 0's `condition`. All ranks of the group call this together."""
+        flag = torch.tensor([int(condition)], device=self._trainer.args.device)
+        dist.broadcast(flag, src=0)
+        return bool(flag)
+
+    def weights_of_any_rank(self, own: set[str]) -> set[str]:
+        """Return the union of the ranks' names of weights. All ranks call this together."""
+        names = [name for name, _ in self._trainer.model.named_parameters()]
+        flags = torch.tensor([int(name in own) for name in names], device=self._trainer.args.device)
+        dist.all_reduce(flags)
+        return {name for name, flag in zip(names, flags.tolist(), strict=True) if flag}
+
+    # ---- replacements of the accelerator's methods
+
+    def _prepare_fsdp2(self, original: Callable[..., Any], *objects: Any) -> Any:
+        """Wrap the model and its optimizer once the sharding has replaced their parameters."""
+        accelerator = self._trainer.accelerator
+        prepared = original(*objects)
+        if not any(isinstance(it, torch.optim.Optimizer) for it in objects):
+            # This is a loader, or a model that is only evaluated.
+            return prepared
+        model, optimizer = prepared
+        self._group.average_gradients_of(model, ranks="parts")
+        accelerator._optimizers.remove(optimizer)
+        return model, self._group.prepare_optimizer(
+            accelerator.prepare_optimizer, optimizer.optimizer
+        )
+
+    @contextlib.contextmanager
+    def no_sync(self, original: Callable[..., Any], model: Any) -> Iterator[None]:
+        """Reduce gradients neither within this group, nor between the groups."""
+        with original(model), self._group.no_sync(contextlib.nullcontext, model):
+            yield
+
+    # ---- replacements of the trainer's methods
+
+    def evaluation_loop(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Evaluate, and free the weights that FSDP keeps gathered for a backward pass.
+
+        A joiner's shards may be replaced before the next pass, which must then gather them again.
+        """
+        from torch.distributed.fsdp import FSDPModule
+
+        output = original(*args, **kwargs)
+        for module in self._trainer.model.modules():
+            if isinstance(module, FSDPModule):
+                module.reshard()
+        return output
+
+    def _save_optimizer_and_scheduler(self, original: Callable[..., Any], folder: str) -> None:
+        with self._torchs_optimizer():
+            original(folder)
+
+    def _load_optimizer_and_scheduler(self, original: Callable[..., Any], folder: str) -> None:
+        with self._torchs_optimizer():
+            original(folder)
+
+    @contextlib.contextmanager
+    def _torchs_optimizer(self) -> Iterator[None]:
+        """Take Everstep's optimizer out of accelerate's.
+
+        torch.distributed.checkpoint steps an optimizer to create its state. Everstep's would join
+        the job at that, with half of the checkpoint loaded.
+        """
+        accelerated = self._trainer.optimizer
+        wrapper = accelerated.optimizer
+        accelerated.optimizer = wrapper.optimizer
+        try:
+            yield
+        finally:
+            accelerated.optimizer = wrapper
+
+    def _save_rng_state(self, original: Callable[..., Any], folder: str) -> None:
+        """Wait for each rank's file, since rank 0 marks the checkpoint as complete after this."""
+        original(folder)
+        self._trainer.accelerator.wait_for_everyone()
+
+    def _load_rng_state(self, original: Callable[..., Any], folder: str | None) -> None:
+        """Load the file of this rank's real number, which `set_main` may have hidden."""
+        self._trainer.args.distributed_state = self._real_state
+        try:
+            original(folder)
+        finally:
+            self._trainer.args.distributed_state = self._trainer_state
+
+    def _load_best_model(self, original: Callable[[], None]) -> None:
+        """Load the best checkpoint, unless another group is still writing it, after the last step."""
+        state = self._trainer.state
+        is_current = state.best_global_step == state.global_step
+        is_complete = Path(state.best_model_checkpoint, STATE_FILE).exists()
+        # A checkpoint of the current step holds the weights that this group has anyway.
+        if self.as_on_rank_0(is_complete or not is_current):
+            original()

@@ -1,0 +1,110 @@
+"""A small Llama under Hugging Face's Trainer: `huggingface_job.py FOLDER SETTINGS`.
+
+Under torchrun it is the plain Trainer. Each rank writes its events to GROUP-RANK.jsonl.
+"""
+
+import json
+import os
+import signal
+import sys
+from pathlib import Path
+
+import datasets
+import torch
+from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
+
+from everstep.integrations.huggingface import prepare
+
+folder, settings = Path(sys.argv[1]), json.loads(sys.argv[2])
+place = f"{os.environ.get('REPLICA_GROUP_ID', 'plain')}-{os.environ['RANK']}"
+samples, shards = settings.pop("samples", 48), settings.pop("shards", 0)
+min_replicas, resume = settings.pop("min_replicas", 2), settings.pop("resume", True)
+victim, dies_at = settings.pop("victim", ""), settings.pop("dies_at", 0)
+stops_at = settings.pop("stops_at", 0)
+# With this, the training ends once the victim has made so many steps after its return.
+steps_after_return = settings.pop("steps_after_return", 0)
+has_returned = (folder / "died").exists()
+drawn = []
+
+
+def write(**what):
+    with (folder / f"{place}.jsonl").open("a") as file:
+        file.write(json.dumps(what) + "\n")
+
+
+def dataset(size):
+    """Sentences of different lengths. The first token of each is its number."""
+    ids = torch.randint(64, (size, 8), generator=torch.Generator().manual_seed(size))
+    ids[:, 0] = torch.arange(size)
+    labels = ids.where(torch.arange(8) < 3 + ids[:, :1] % 5, -100)
+    rows = datasets.Dataset.from_dict({"input_ids": ids.tolist(), "labels": labels.tolist()})
+    return rows.to_iterable_dataset(shards) if shards else rows
+
+
+class Watched(Trainer):
+    def training_step(self, model, inputs, *args):
+        drawn.extend(inputs["input_ids"][:, 0].tolist())
+        return super().training_step(model, inputs, *args)
+
+    def _load_from_checkpoint(self, checkpoint, *args):
+        write(loaded=Path(checkpoint).name)
+        super()._load_from_checkpoint(checkpoint, *args)
+
+
+class Watch(TrainerCallback):
+    def on_train_begin(self, args, state, control, **_):
+        self.step = state.global_step
+        write(began=self.step)
+        if steps_after_return and has_returned and place == victim:
+            (folder / f"end-{self.step + steps_after_return}").touch()
+
+    def on_step_end(self, args, state, control, **_):
+        if state.global_step > self.step:
+            write(step=state.global_step, samples=drawn)
+        self.step = state.global_step
+        drawn.clear()
+        control.should_training_stop |= (folder / f"end-{self.step}").exists()
+        if self.step == dies_at and place == victim and not has_returned:
+            (folder / "died").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        if self.step == stops_at and place == "0-0":
+            os.kill(os.getppid(), signal.SIGTERM)
+
+    def on_save(self, args, state, control, **_):
+        if args.should_save:
+            write(saved=state.global_step)
+
+    def on_evaluate(self, args, state, control, metrics, **_):
+        write(loss=metrics["eval_loss"])
+
+
+defaults = {
+    "use_cpu": not torch.cuda.is_available(),
+    "disable_tqdm": True,
+    "report_to": "none",
+    "per_device_train_batch_size": 2,
+    "learning_rate": 0.01,
+    # With its default epsilon, Adam would hide a wrong scale of the gradients, and enlarge noise.
+    "adam_epsilon": 1e-2,
+    "train_sampling_strategy": "sequential",
+}
+args = TrainingArguments(str(folder / "out"), **defaults | settings)
+torch.manual_seed(0)
+sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
+config = LlamaConfig(vocab_size=64, num_hidden_layers=1, attn_implementation="eager", **sizes)
+trainer = Watched(
+    LlamaForCausalLM(config),
+    args,
+    train_dataset=dataset(samples),
+    eval_dataset=dataset(16),
+    callbacks=[Watch()],
+)
+if place.startswith("plain"):
+    trainer.train()
+else:
+    prepare(trainer, min_replicas=min_replicas)
+    trainer.train(resume_from_checkpoint=resume)
+trainer.evaluate()
+trainer.save_model(str(folder / f"final-{place}"))
+weights = [getattr(it, "_local_tensor", it) for it in trainer.model.state_dict().values()]
+write(ended=trainer.state.global_step, held=sum(it.numel() for it in weights))
