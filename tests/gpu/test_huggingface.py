@@ -23,7 +23,10 @@ def test_sharded_groups_match_the_plain_trainer_through_a_kill_of_the_writer_and
     assert "default group" not in log
     assert told(tmp_path, "began", "0-1") == [0, 2]
     assert sorted(told(tmp_path, "saved")) == [2, 4, 6]
-    assert sorted(it.name for it in tmp_path.glob("out/*")) == ["checkpoint-4", "checkpoint-6"]
+    assert sorted(it.name for it in tmp_path.glob("out/checkpoint-*")) == [
+        "checkpoint-4",
+        "checkpoint-6",
+    ]
     weights = final_weights(tmp_path)
     assert told(tmp_path, "held") == [sum(it.numel() for it in weights.values()) // 2] * 4
 

@@ -20,6 +20,7 @@ place = f"{os.environ.get('REPLICA_GROUP_ID', 'plain')}-{os.environ['RANK']}"
 samples, shards = settings.pop("samples", 48), settings.pop("shards", 0)
 min_replicas, resume = settings.pop("min_replicas", 2), settings.pop("resume", True)
 victim, dies_at = settings.pop("victim", ""), settings.pop("dies_at", 0)
+has_length = settings.pop("has_length", False)
 stops_at = settings.pop("stops_at", 0)
 # With this, the training ends once the victim has made so many steps after its return.
 steps_after_return = settings.pop("steps_after_return", 0)
@@ -41,9 +42,18 @@ def dataset(size):
     return rows.to_iterable_dataset(shards) if shards else rows
 
 
+class StreamWithLength(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(dataset(samples))
+
+    def __len__(self):
+        return samples
+
+
 class Watched(Trainer):
     def training_step(self, model, inputs, *args):
-        drawn.extend(inputs["input_ids"][:, 0].tolist())
+        if not getattr(self.callback_handler.train_dataloader, "is_idle", False):
+            drawn.extend(inputs["input_ids"][:, 0].tolist())
         return super().training_step(model, inputs, *args)
 
     def _load_from_checkpoint(self, checkpoint, *args):
@@ -95,7 +105,7 @@ config = LlamaConfig(vocab_size=64, num_hidden_layers=1, attn_implementation="ea
 trainer = Watched(
     LlamaForCausalLM(config),
     args,
-    train_dataset=dataset(samples),
+    train_dataset=StreamWithLength() if has_length else dataset(samples),
     eval_dataset=dataset(16),
     callbacks=[Watch()],
 )

@@ -53,6 +53,17 @@ def test_a_group_returns_though_the_others_have_deleted_the_checkpoint_that_its_
     assert trained(tmp_path) == dict.fromkeys(range(48), 1)
 
 
+def test_parts_of_unequal_length_are_each_trained_on_once_in_every_epoch(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    """One part has 13 batches, and the other 12. So a group has nothing to read at the end."""
+    settings = {"num_train_epochs": 3, "gradient_accumulation_steps": 3, "eval_strategy": "epoch"}
+    run_groups(spawn, tmp_path, samples=50, has_length=True, **settings)
+    assert trained(tmp_path) == dict.fromkeys(range(50), 3)
+    assert len(told(tmp_path, "loss", "0-0")) == 3 + 1
+    assert told(tmp_path, "loss", "0-0") == told(tmp_path, "loss", "1-0")
+
+
 # ---- alone, in this process
 
 

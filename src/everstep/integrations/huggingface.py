@@ -225,6 +225,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         elif args.max_steps > 0:
             # The trainer has derived `epochs` from `max_steps`, also for one process.
             epochs = math.ceil(max_steps * batch_size / len(loader.dataset))
+        if args.max_steps > 0:
+            samples_in_run = max_steps * batch_size
         steps_per_epoch = batches_per_epoch = sys.maxsize
         return (
             epochs,
@@ -334,9 +336,10 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         )
         # The trainer also sets `best_model_checkpoint`, but it has saved only in the main process.
         if not self.is_main and state.best_global_step:
-            state.best_model_checkpoint = str(
-                Path(trainer.args.output_dir, f"checkpoint-{state.best_global_step}")
-            )
+            best = Path(trainer.args.output_dir, f"checkpoint-{state.best_global_step}")
+            # The best evaluation may have been at a step without a checkpoint.
+            if state.best_global_step == state.global_step or best.exists():
+                state.best_model_checkpoint = str(best)
         self._saved_step = state.global_step
 
     def _is_writer(self, is_main: bool) -> bool:

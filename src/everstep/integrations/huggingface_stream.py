@@ -72,6 +72,7 @@ class StreamLoader(ShardedLoader[int]):
         # A digest of the stream's first sample, or 0 if it is not known.
         self._first_sample = 0
         super().__init__(manager, range(self._epochs * self._parts), self._open, name="stream")
+        self._queue.shards_in_epoch = self._parts
 
     @property
     def _has_enough_shards(self) -> bool:
@@ -230,6 +231,7 @@ class StreamLoader(ShardedLoader[int]):
         self._is_cut_by_shards = state["is_cut_by_shards"]
         self._shards = range(self._epochs * self._parts)
         self._queue.shards = len(self._shards)
+        self._queue.shards_in_epoch = self._parts
 
     def position(self) -> dict[str, Any]:
         """Return the job's position in the data, as the trainer's JSON file can hold it."""

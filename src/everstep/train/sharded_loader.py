@@ -15,7 +15,6 @@ import operator
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
-from everstep.core.batches.sample_stream import slots_of
 from everstep.engine.loop.loop_top import Start
 from everstep.engine.reductions.header import Contribution
 from everstep.engine.reductions.sample_sources import LeftOut
@@ -225,8 +224,7 @@ class ShardedLoader(Generic[Shard]):
         """Work out this group's slot and path, and how many batches this rank takes in the step."""
         self._drop_readers_after_resume()
         members, me = self._engine.participant.members()
-        # This lists the member of each slot: first the previous step's readers, then new members.
-        readers = slots_of([*self._queue.readers], members)
+        readers = self._queue.slots(members)
         # Usually this group is in that list. Exception: it has just been left out of the job. It
         # then keeps its old slot, and its batches will not count.
         if me in readers:

@@ -201,6 +201,23 @@ def test_members_that_allow_it_only_after_they_have_joined_are_donors(ranks: int
     assert any(len(donor.addresses) == ranks for donor in donors)
 
 
+def test_a_group_learns_that_others_hold_the_state_though_they_are_too_few_to_be_donors() -> None:
+    world = World(0, groups=2, steps=8, climate=HEAVY, faults=Faults(), runs_along=True)
+    answers = []
+
+    def ask() -> None:
+        for member in world.living():
+            request = AskDonor(member.replica.config.releases, min_replicas=3, replica_id="another")
+            answers.append(Donors(world.lighthouse.machine._state).answer(request, world.now))
+
+    for tenths in range(1, 1000):
+        world.at(tenths / 10, ask)
+    assert world.run().is_ok
+    assert not any(answer.exists for answer in answers)
+    assert not answers[0].has_holders
+    assert any(answer.has_holders for answer in answers)
+
+
 def test_a_group_keeps_its_donor_whichever_member_it_would_get_now() -> None:
     world = World(0, groups=3, steps=8, climate=HEAVY, faults=Faults(), runs_along=True)
     answers = []

@@ -11,7 +11,6 @@ import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from everstep.core.batches.sample_stream import slots_of
 from everstep.train.data.shard_queue import NO_SHARD, ShardQueue, batch_after
 from everstep.train.data.skipped import SkippedBatch
 
@@ -116,7 +115,7 @@ class ShardDealer:
             self._plan_again()
 
     def order(self, members: Sequence[str]) -> list[str]:
-        return slots_of([*self._queue.readers], members)
+        return self._queue.slots(members)
 
     def place_of(self, number: int, groups: int) -> int | None:
         paths = self._queue.paths(groups)

@@ -5,8 +5,9 @@ a member dies, its shard is the next one to be handed out. The queue depends on 
 alone, so every member computes the same queue without communication.
 """
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 
+from everstep.core.batches.sample_stream import slots_of
 from everstep.engine.reductions.header import Contribution
 from everstep.train.data.skipped import SkippedBatch
 
@@ -18,6 +19,9 @@ class ShardQueue:
 
     def __init__(self, shards: int) -> None:
         self.shards = shards
+        # If this is not 0, the list repeats its data after so many shards. A shard may take days,
+        # so no member then reads in a later epoch while a shard of an earlier one lacks a reader.
+        self.shards_in_epoch = 0
         # This is the first shard that nobody has begun.
         self.next = 0
         # The first batch that is neither committed nor skipped, of each shard that was begun and
@@ -34,6 +38,18 @@ class ShardQueue:
     def has_ended(self) -> bool:
         return self.next >= self.shards and not self.begun
 
+    def slots(self, members: Sequence[str]) -> list[str]:
+        """Return the member of each slot: first the last step's readers, then the newcomers.
+
+        In a list with epochs, newcomers first take the slots of readers that are gone.
+        """
+        readers = [*self.readers]
+        if self.shards_in_epoch:
+            present = set(members)
+            newcomers = (member for member in members if member not in self.readers)
+            readers = [it if it in present else next(newcomers, it) for it in readers]
+        return slots_of(readers, members)
+
     def paths(self, slots: int) -> list[list[int]]:
         """Return for each slot the shards that it may read in the next step.
 
@@ -49,11 +65,21 @@ class ShardQueue:
         unassigned = iter(free)
         # Every slot gets its first shard before any slot gets a second.
         firsts = [next(unassigned, NO_SHARD) if shard == NO_SHARD else shard for shard in held]
+        if self.shards_in_epoch:
+            unassigned = iter(self._prefer_earlier_epochs(firsts, [*unassigned]))
         paths = []
         for first in firsts:
             second = next(unassigned, NO_SHARD)
             paths.append([shard for shard in (first, second) if shard != NO_SHARD])
         return paths
+
+    def _prefer_earlier_epochs(self, firsts: list[int], free: list[int]) -> list[int]:
+        """Swap shards in `firsts` for `free` ones of earlier epochs. Return those now free."""
+        latest_first = sorted(range(len(firsts)), key=firsts.__getitem__, reverse=True)
+        for index, slot in enumerate(latest_first[: len(free)]):
+            if free[index] // self.shards_in_epoch < firsts[slot] // self.shards_in_epoch:
+                firsts[slot], free[index] = free[index], firsts[slot]
+        return sorted(free)
 
     def commit(self, readings: Mapping[str, Contribution]) -> None:
         """Note what each member has read of its path in a committed step."""
