@@ -17,9 +17,9 @@ FSDP = {"fsdp": True, "gpus": 2}
 def test_sharded_groups_match_the_plain_trainer_through_a_kill_of_the_writer_and_a_resume(
     spawn: Spawner, tmp_path: Path
 ) -> None:
-    settings = FSDP | {"shards": 1, "max_steps": 6, "gradient_accumulation_steps": 2}
+    settings = {"shards": 1, "max_steps": 6, "gradient_accumulation_steps": 2}
     settings |= {"eval_strategy": "steps", "eval_steps": 2, "save_steps": 2, "save_total_limit": 2}
-    log = run_groups(spawn, tmp_path, victim="0-1", dies_at=2, **settings)
+    log = run_groups(spawn, tmp_path, victim="0-1", dies_at=2, **FSDP, **settings)
     assert "default group" not in log
     assert told(tmp_path, "began", "0-1") == [0, 2]
     assert sorted(told(tmp_path, "saved")) == [2, 4, 6]
@@ -37,7 +37,7 @@ def test_sharded_groups_match_the_plain_trainer_through_a_kill_of_the_writer_and
 
     resumed = tmp_path / "resumed"
     resumed.mkdir()
-    run_groups(spawn, resumed, resume=str(tmp_path / "out/checkpoint-4"), **settings)
+    run_groups(spawn, resumed, resume=str(tmp_path / "out/checkpoint-4"), **FSDP, **settings)
     assert told(resumed, "began") == [4] * 4
     torch.testing.assert_close(final_weights(resumed), weights)
 

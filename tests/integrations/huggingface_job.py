@@ -98,6 +98,9 @@ defaults = {
     "adam_epsilon": 1e-2,
     "train_sampling_strategy": "sequential",
 }
+if settings.get("fsdp_config", {}).get("state_dict_type") == "SHARDED_STATE_DICT":
+    # The ranks gather their plans for such a checkpoint, and the emulated NCCL has no gather.
+    torch.distributed.init_process_group("cpu:gloo,cuda:nccl")
 args = TrainingArguments(str(folder / "out"), **defaults | settings)
 torch.manual_seed(0)
 sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}

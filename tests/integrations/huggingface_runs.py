@@ -27,13 +27,13 @@ def run_groups(
     return stderr_of(agent)
 
 
-def run_plain(spawn: Spawner, folder: Path, *, gpus: int = 0, **settings: Any) -> None:
-    """Run the plain Trainer under torchrun, on so many GPUs, or on two CPUs."""
+def run_plain(spawn: Spawner, folder: Path, **settings: Any) -> None:
+    """Run the plain Trainer under torchrun, on two CPUs."""
     folder.mkdir()
-    torchrun = ["-m", "torch.distributed.run", "--nproc-per-node", str(gpus or 2)]
+    torchrun = ["-m", "torch.distributed.run", "--nproc-per-node", "2"]
     torchrun += ["--standalone", "--local-addr", "127.0.0.1"]
-    environment = QUIET | {"CUDA_VISIBLE_DEVICES": ",".join(map(str, range(gpus)))}
-    job = spawn([*torchrun, JOB, str(folder), json.dumps(settings)], env=environment)
+    settings["use_cpu"] = True
+    job = spawn([*torchrun, JOB, str(folder), json.dumps(settings)], env=QUIET)
     assert job.wait(DEADLINE_S) == 0, job.output()
 
 
