@@ -56,7 +56,7 @@ RIVALS = {"torchft": torchft, "torchrun": torchrun}
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python bench/language_model", description=__doc__)
     add = parser.add_argument
-    add("--failures", type=int, default=60, help="Everstep's, in the last round")
+    add("--failures", type=int, default=100, help="Everstep's, in the last round")
     add("--rounds", type=int, default=3, help="without rivals there is only one")
     add("--round", type=int, help="run only this round, counted from 1")
     add("--seed", type=int, default=0)
