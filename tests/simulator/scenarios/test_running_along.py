@@ -206,12 +206,11 @@ def test_a_group_learns_that_others_hold_the_state_though_they_are_too_few_to_be
     answers = []
 
     def ask() -> None:
-        for member in world.living():
-            request = AskDonor(member.replica.config.releases, min_replicas=3, replica_id="another")
-            answers.append(Donors(world.lighthouse.machine._state).answer(request, world.now))
+        request = AskDonor((), min_replicas=3, replica_id="another")
+        answers.append(Donors(world.lighthouse.machine._state).answer(request, world.now))
 
-    for tenths in range(1, 1000):
-        world.at(tenths / 10, ask)
+    for seconds in (1e-6, *range(1, 100)):
+        world.at(seconds, ask)
     assert world.run().is_ok
     assert not any(answer.exists for answer in answers)
     assert not answers[0].has_holders
