@@ -39,3 +39,55 @@ def test_with_a_constant_input_the_gradients_decide_also_beside_a_sampler(seeds,
 
     run_groups(3, script)
     assert len(warnings_in(caplog)) == (seeds == (0, 1, 1))
+
+
+def test_a_compiled_wrapper_shows_its_inputs_and_its_module_stays_one_graph(caplog):
+    graphs = []
+
+    def script(manager, group):
+        random = torch.Generator().manual_seed(0)
+        model, optimizer = wrap(manager, torch.nn.Sequential(torch.nn.Linear(4, 1), Doubles()))
+        if group == 0:
+            model = torch.compile(model, backend=lambda graph, _: graphs.append(graph) or graph)
+        for _ in manager.steps(8):
+            optimizer.zero_grad()
+            # The gradients differ a little, as those of a GPU's kernels do.
+            (model(torch.randn(8, 4, generator=random)).sum() * (1 + group / 1e3)).backward()
+            optimizer.step()
+
+    run_groups(2, script)
+    assert (len(warnings_in(caplog)), len(graphs)) == (1, 1)
+
+
+class Doubles(torch.nn.Module):
+    def forward(self, inputs):
+        return 2 * inputs
+
+
+def test_an_input_that_is_a_view_is_not_copied_whole(caplog):
+    class Masked(torch.nn.Linear):
+        def forward(self, inputs, mask):
+            return super().forward(inputs) * mask[0, 0]
+
+    def script(manager, group):
+        model, optimizer = wrap(manager, Masked(4, 1))
+        # No machine has the memory for a copy of this.
+        mask = torch.ones(2, 1).expand(2, 1 << 55)
+        for step in manager.steps(8):
+            optimizer.zero_grad()
+            model(torch.full((4,), float(step)), mask).sum().backward()
+            optimizer.step()
+
+    run_groups(2, script)
+    assert len(warnings_in(caplog)) == 1
+
+
+def test_groups_without_a_shard_are_not_named_for_batches_that_do_not_count(caplog):
+    def script(manager, group):
+        model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
+        for number in es.ShardedLoader(manager, [10], range):
+            make_step(model, optimizer, torch.full((4,), number / 10))
+        return manager.current_step()
+
+    assert run_groups(3, script) == [10] * 3
+    assert not warnings_in(caplog)

@@ -119,7 +119,7 @@ class DistributedDataParallel(torch.nn.Module):
         self._reducer.was_wrapper_called = torch.is_grad_enabled()
         if self._has_buffers:
             self._reducer.before_wrapper_is_called()
-        if not torch.compiler.is_compiling():
+        if torch.is_grad_enabled() and self.module.training:
             self._reducer.note_inputs((args, kwargs))
         if self._options.input_device is not None:
             args, kwargs = moved_to(self._options.input_device, args, kwargs)

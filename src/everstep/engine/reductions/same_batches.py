@@ -79,10 +79,7 @@ class SameBatches:
         """Keep a few elements of the tensors that a training pass is called with."""
         if self._check is None or len(self._inputs) >= INPUT_TENSORS_MAX:
             return
-        for tensor in _plain_tensors(arguments):
-            # An odd stride does not stay within a few columns of a matrix.
-            stride = tensor.numel() // INPUT_ELEMENTS | 1
-            self._inputs.append(tensor.detach().flatten()[::stride].clone())
+        self._inputs.extend(map(_some_elements, _plain_tensors(arguments)))
 
     def note_gradients(self, parameters: Iterable[torch.Tensor]) -> None:
         """Keep a few elements of this group's own gradients, before they are averaged."""
@@ -121,7 +118,8 @@ class SameBatches:
         check.steps += 1
         if check.sent.digest:
             check.equal_steps += 1
-            present = (member for member in check.alike if member in rows)
+            # Groups without a shard to read may repeat the same batch, but with a weight of 0.
+            present = (member for member in check.alike if member in rows and rows[member].weight)
             check.alike = [it for it in present if check.sent.matches(rows[it].digest)]
         if len(check.alike) < 2 or check.steps > CHECK_STEPS_MAX:
             self._check = None
@@ -146,6 +144,18 @@ def _plain_tensors(value: object, depth: int = 4) -> Iterator[torch.Tensor]:
     elif depth and isinstance(value, Mapping | list | tuple):
         for item in value.values() if isinstance(value, Mapping) else value:
             yield from _plain_tensors(item, depth - 1)
+
+
+def _some_elements(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a copy of about INPUT_ELEMENTS elements from all over the tensor."""
+    view = tensor.detach()
+    # `flatten` would copy all of a view such as an expanded mask, for which a GPU may have no room.
+    while not view.is_contiguous() and view.numel() > INPUT_ELEMENTS:
+        longest = view.shape.index(max(view.shape))
+        view = view.movedim(longest, 0)[::2]
+    # An odd stride does not stay within a few columns of a matrix.
+    stride = view.numel() // INPUT_ELEMENTS | 1
+    return view.flatten()[::stride].clone()
 
 
 def _hash(tensors: Iterable[torch.Tensor]) -> int:

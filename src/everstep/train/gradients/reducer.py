@@ -268,9 +268,10 @@ class Reducer:
         self._engine.reduce(Broadcast(values.snapshot(), is_source, values.write))
         self._engine.complete_reductions()
 
+    @untraced
     def note_inputs(self, arguments: object) -> None:
         """Show the arguments of a training pass to the check for equal batches."""
-        if torch.is_grad_enabled() and self._module.training and _is_scripts_own_pass():
+        if _is_scripts_own_pass():
             self._engine.same_batches.note_inputs(arguments)
 
     @untraced
