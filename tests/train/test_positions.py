@@ -92,6 +92,19 @@ def test_a_state_without_positions_opens_with_one_warning(source, caplog):
     assert len(said(caplog, "no position in the data")) == 1
 
 
+def from_one_epoch(manager):
+    sampler = es.DistributedSampler(manager, SAMPLES, batch_size=1)
+    return sampler.batches(DataLoader(SAMPLES, batch_sampler=sampler))
+
+
+@pytest.mark.parametrize("source", [from_one_epoch, from_shards])
+def test_a_new_source_that_gets_the_position_of_a_finished_one_says_so(source, caplog):
+    _, state = run(source)
+    assert not said(caplog, "yields no batch, because")
+    assert run(source, state)[0] == []
+    assert len(said(caplog, "yields no batch, because")) == 1
+
+
 def test_a_sampler_with_a_new_seed_begins_anew_with_a_warning(caplog):
     _, state = run(from_sampler, until=15)
     assert len(run(lambda manager: from_sampler(manager, seed=15), state)[0]) == 24

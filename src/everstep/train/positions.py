@@ -21,6 +21,11 @@ _MISSING = (
     "there reads its data from the beginning. Save and load all of manager.state_dict(), and keep "
     "the names of the samplers and loaders (`everstep help checkpoints`)"
 )
+_USED_UP = (
+    "this loop over %r yields no batch, because the checkpoint's sampler or loader of that name had "
+    "finished it. If the script makes a new one for each epoch or run, give each its own name, "
+    "as in name=f'epoch{epoch}' (`everstep help checkpoints`)"
+)
 
 
 def save_positions(saved: SavedPositions) -> str:
@@ -34,6 +39,7 @@ def load_positions(saved: SavedPositions, text: str) -> None:
     for name, position in saved.sources.items():
         if name in states:
             position.resume(states.pop(name))
+            saved.resumed.add(name)
     saved.unclaimed = _to_text(states)
 
 
@@ -43,8 +49,11 @@ def add_position(saved: SavedPositions, name: str, position: Position) -> None:
     load_positions(saved, saved.unclaimed)
 
 
-def warn_if_position_is_missing(saved: SavedPositions, name: str) -> None:
-    """Warn once if the script has resumed, and begins to draw without any position."""
+def check_position(saved: SavedPositions, name: str, *, is_used_up: bool) -> None:
+    """Warn once if a resumed script begins a loop without a position, or beyond the loop's end."""
+    if name in saved.resumed and is_used_up:
+        log.warning(_USED_UP, name)
+    saved.resumed.discard(name)
     if saved.step > 0 and not saved.is_any_loaded and not saved.has_warned:
         saved.has_warned = True
         log.warning(_MISSING, saved.step, name)

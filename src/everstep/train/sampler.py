@@ -37,7 +37,7 @@ from everstep.train.data.sample_order import SampleOrder
 from everstep.train.data.sampler_progress import SamplerProgress
 from everstep.train.data.skipped import SkippedSamples
 from everstep.train.manager import Manager, engine_of
-from everstep.train.positions import warn_if_position_is_missing
+from everstep.train.positions import check_position
 
 # `next()` returns this when a loader has no more batches.
 _END = object()
@@ -290,7 +290,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if getattr(loader, "batch_sampler", None) is not self:
             raise ConfigError("the sampler takes a DataLoader made with batch_sampler=this sampler")
         check_not_replaced(self._engine, self, self._name)
-        warn_if_position_is_missing(self._engine.live_state.positions, self._name)
+        positions = self._engine.live_state.positions
+        check_position(positions, self._name, is_used_up=self._progress.epoch > self._loop_epoch)
         if not self._is_endless:
             # Even a `range` of epochs follows the job, since a completed epoch has no batches.
             self._engine.loop.own_count.follows_job()

@@ -30,7 +30,7 @@ from everstep.train.data.shard_dealer import Reading, ShardDealer
 from everstep.train.data.shard_queue import ShardQueue
 from everstep.train.data.skipped import SkippedBatch
 from everstep.train.manager import Manager, engine_of
-from everstep.train.positions import warn_if_position_is_missing
+from everstep.train.positions import check_position
 
 Shard = TypeVar("Shard")
 
@@ -193,7 +193,8 @@ class ShardedLoader(Generic[Shard]):
 
     def _batches(self) -> Generator[Any, None, None]:
         check_not_replaced(self._engine, self, self._name)
-        warn_if_position_is_missing(self._engine.live_state.positions, self._name)
+        positions = self._engine.live_state.positions
+        check_position(positions, self._name, is_used_up=self._queue.has_ended)
         self._engine.loop.own_count.follows_job()
         # The script may have drawn a batch in an earlier loop, and left that loop by `break`. If it
         # has not begun to train on the batch, rewind, so that this loop draws the batch again.

@@ -21,6 +21,8 @@ class SavedPositions:
     sources: dict[str, Position] = dataclasses.field(default_factory=dict)
     # The packed positions of the sources that the script has yet to make. Joiners fetch them too.
     unclaimed: str = ""
+    # The names of the sources that have got such a position, and have not been read since.
+    resumed: set[str] = dataclasses.field(default_factory=set)
     # The step of the script's checkpoint, or 0 if it has loaded none.
     step: int = 0
     # Whether any source has got a position: from here, from the script, or from another group.
