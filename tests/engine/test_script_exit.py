@@ -4,7 +4,7 @@ import pytest
 import torch
 
 import everstep as es
-from tests.engine.test_the_end import DIES_AT, die_soon, train_on
+from tests.engine.test_the_end import DIES_AT, die_soon, saved, train_on
 from tests.kit.agents import ROOT, script, start_agent, stderr_of
 from tests.kit.groups import Crash
 from tests.kit.loop import wrap
@@ -67,6 +67,30 @@ def test_only_a_clean_exit_ends_a_returned_group(last_lines, is_clean, spawn, tm
     options = ("--lighthouse", lighthouse.url, "--rdzv-id=node", "--no-standby", "--max-restarts=0")
     older = start_agent(spawn, tmp_path, *options, path, lighthouse.url)
     assert does_returned_group_train_on(older, lighthouse) != is_clean
+
+
+ASKS_FOR_REQUEUE = """
+import sys
+import torch
+import everstep as es
+from tests.kit.loop import make_step, wrap
+
+manager = es.Manager()
+manager.start().leave_with_script()
+model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
+es.Checkpointer(manager, sys.argv[1])
+for _ in range(3):
+    make_step(model, optimizer, torch.ones(2, 4))
+sys.exit(99)
+"""
+
+
+def test_an_exit_code_of_the_scripts_own_loses_no_step(spawn, tmp_path):
+    command = (script(tmp_path, ASKS_FOR_REQUEUE), str(tmp_path / "saved"))
+    options = ("--standalone", "--replica-groups=1", "--no-standby", "--max-restarts=0")
+    agent = start_agent(spawn, tmp_path, *options, *command)
+    assert agent.wait(PATIENCE_S) != 0
+    assert 3 in saved(tmp_path / "saved"), agent.output()
 
 
 @pytest.mark.soak

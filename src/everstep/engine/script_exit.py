@@ -9,7 +9,7 @@ import os
 import threading
 
 from everstep.engine.engine import Engine
-from everstep.errors import GroupDrained
+from everstep.errors import EverstepError, GroupDrained
 from everstep.monitor import saves
 from everstep.monitor.error_file import is_failure
 from everstep.monitor.script_end import SCRIPT_END
@@ -37,15 +37,20 @@ def _leave(engine: Engine, pid: int, *, is_on_main_thread: bool) -> None:
     if os.getpid() != pid or not engine.participant.is_running:
         return
     error = SCRIPT_END.error
+    is_own_exit = isinstance(error, SystemExit) and not isinstance(error, EverstepError)
+    if error is not None and is_failure(error) and is_own_exit and engine.ranges.world is None:
+        # A script may exit with 99 to be requeued. It has not finished, but relies on the last
+        # checkpoint, which an error would prevent.
+        engine.end(None)
+        return
     if error is not None and (is_failure(error) or isinstance(error, GroupDrained)):
         engine.end(error)
         return
     session = engine.participant.session
     # The script's end says nothing of a training on another thread, which may have failed.
     is_known = SCRIPT_END.is_known and is_on_main_thread
-    may_leave_returned_behind = session.stepper.has_returned_members and not was_asked_to_end(
-        engine
-    )
+    may_be_early = was_asked_to_end(engine)
+    may_leave_returned_behind = session.stepper.has_returned_members and not may_be_early
     if not is_known and may_leave_returned_behind and engine.participant.is_main():
         session.runtime.log.warning(_END_UNKNOWN)
-    engine.end(None, has_finished=is_known and not was_asked_to_end(engine))
+    engine.end(None, has_finished=is_known and not may_be_early)
