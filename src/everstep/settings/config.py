@@ -179,7 +179,7 @@ class LighthouseSettings:
     - `jobs`: only these jobs are served. If there are none, any job is, up to `jobs_max` at once.
     - `events_kept_max`: how many events of each job are kept for readers that come late.
     - `own_user_reads`: this user's processes on this machine may read over HTTP without the token.
-    - `crash_loop_limit` has no effect. Programs of release 0.1.0 may give it.
+    - `crash_loop_limit` has no effect. It is accepted for compatibility.
     - `notify`, `notify_goodput`: as `--notify` and `--notify-goodput` of `everstep lighthouse`.
     """
 

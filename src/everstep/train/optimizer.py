@@ -60,7 +60,7 @@ class Optimizer(torch.optim.Optimizer):
       that the script steps itself. Joiners fetch a scheduler's state in either case.
     - `skip_nonfinite`: abort the step on every member if an averaged gradient is infinite or NaN.
       Another group then tries the batch, which is skipped if it fails there too.
-    - `before_step` is called in `step()`, before the vote. It is kept for scripts of release 0.1.0.
+    - `before_step` is called in `step()`, before the vote. It is kept for compatibility.
 
     A `zero_grad()` at the top of the loop begins a step. If the script calls it right after
     `step()` instead, the next forward pass begins the step. If a GradScaler skips `step()`, the

@@ -19,8 +19,8 @@ class RngState:
     Each replica group draws different numbers: a group that fetches another's state derives a
     new seed from that state and its own name.
 
-    Without a manager it behaves as in release 0.1.0: the script registers it, and a group that
-    joins draws the same numbers as the group whose state it fetches.
+    Without a manager, the script must register it. In that case a group that joins draws the same
+    numbers as the group whose state it fetches.
     """
 
     def __init__(self, manager: Manager | None = None) -> None:
