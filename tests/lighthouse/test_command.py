@@ -162,9 +162,12 @@ def test_events_and_drain_show_and_ask_what_a_job_does(spawn: Spawner) -> None:
             showing = spawn(
                 ["-m", "everstep.cli", "status", *where], env=CLEAN | {"COLUMNS": "160"}
             )
-            assert "1 of 2 groups" in showing.expect_line("TRAINING")
+            assert "1 of 2 groups" in showing.expect_line("STARTING")
+            assert showing.expect_line("the groups copy the initial state")
             assert "recovering" in showing.expect_line("b ")
-            assert "512 of 2000 MB, 430 MB/s, from a#1, retries 1" in showing.expect_line("next:")
+            assert "512 of 2000 MB, 430 MB/s, from group a, retries 1" in showing.expect_line(
+                "next:"
+            )
             assert showing.wait() == 0
             why = spawn(["-m", "everstep.cli", "why", "b", *where], env=CLEAN)
             assert why.expect_line("group b on host: recovering for")

@@ -45,7 +45,8 @@ STEPS_BEFORE_KILL = 120
 STEPS_TOGETHER = 40
 PRINT_EVERY_STEPS = 20
 NEXT_STEPS_HINT = """
-Now convert your own script (`everstep help convert`), and run it:
+Next, kill a group yourself: `everstep help tutorial`.
+Then convert your own script (`everstep help convert`), and run it:
   everstep run --replica-groups auto --nproc-per-node 2 train.py"""
 # When this process began to run the script. In the killed group, that is the end of its restart.
 STARTED_AT = time.monotonic()

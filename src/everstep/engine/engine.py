@@ -258,7 +258,8 @@ class Engine:
                 runtime.__exit__(None, error, None)
             # A script that has failed writes no last checkpoint: its weights may be half updated.
             if is_on_purpose or isinstance(error, CannotTrain):
-                self._warn_if_without_step(runtime)
+                if not isinstance(error, GroupDrained) and not must_leave:
+                    self._warn_if_without_step(runtime)
                 checkpoint.write_after_leaving(committed.read if is_amid_step else None)
         finally:
             committed.forget()
@@ -576,7 +577,7 @@ class Engine:
         runtime.status.note_checkpoints(
             checkpoints.saved_at, checkpoints.failed_save, checkpoints.expects_save_since
         )
-        runtime.log_if_back(decision.step, decision.contributions)
+        runtime.log_if_joined(decision.step, decision.contributions)
         self.ranges.step_committed()
 
     def _warn_of_same_batches(self, alike: Sequence[MemberId], groups: int) -> None:

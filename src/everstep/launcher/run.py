@@ -166,7 +166,9 @@ def _run_node_as_group(
             log.info("this node was not needed: %s", ended)
             return CODE_OK
         log.info(
-            "this node is replica group %d; the job has %d", assignment.number, assignment.groups
+            "this node is replica group %d; the job began with %d",
+            assignment.number,
+            assignment.groups,
         )
         if access.hosted is not None:
             # As in `run`, give the workers a URL with this node's outside address.

@@ -6,6 +6,7 @@ side is core/rendezvous/group_assignments.py.
 """
 
 import logging
+import time
 
 from everstep.core.rendezvous.node_messages import NodeSpec, Seat, SeatWish
 from everstep.link.node import NodeClient
@@ -39,13 +40,15 @@ class AssignmentClient(NodeClient):
     def wait_for_assignment(self) -> Seat:
         """Block until this node has a group assignment. Raises as `next_round` does."""
         has_warned = False
+        quiet_until = self._end_of_usual_wait()
         with self._changed:
             while (assignment := self.assignment) is None:
                 self._raise_if_ended_or_refused()
                 self._raise_if_closed()
                 # This returns False if nothing has changed for a while. That is warned of once.
                 has_news = self._wait_for_change()
-                if not has_news and not has_warned and self.is_open:
+                is_overdue = not has_news and time.monotonic() >= quiet_until
+                if is_overdue and not has_warned and self.is_open:
                     has_warned = True
                     log.warning(
                         "%s. If it takes longer, nodes are missing (this job needs %d; start it on "

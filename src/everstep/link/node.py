@@ -145,6 +145,7 @@ class NodeClient:
             self._raise_if_closed()
             self._send(self._machine.join(restarts))
             has_warned = False
+            quiet_until = self._end_of_usual_wait()
             while True:
                 self._raise_if_ended_or_refused()
                 if self._machine.stage is NodeStage.MEMBER:
@@ -160,9 +161,10 @@ class NodeClient:
                     self._host_store(round_to_host, open_store)
                     continue
                 has_changed = self._wait_for_change()
+                is_overdue = not has_changed and time.monotonic() >= quiet_until
                 # Without a link, LinkClient warns that the lighthouse is missing, which is more
                 # useful.
-                if not has_changed and not has_warned and self.is_open:
+                if is_overdue and not has_warned and self.is_open:
                     warn_who_is_missing(self._machine.spec)
                     has_warned = True
 
@@ -178,6 +180,15 @@ class NodeClient:
         finally:
             self._changed.acquire()
         self._send(self._machine.hosted(round_, address))
+
+    def _end_of_usual_wait(self) -> float:
+        """Return until when a wait that begins now deserves no warning.
+
+        A job with a range of nodes waits through the last call even if it has enough of them.
+        """
+        spec = self._machine.spec
+        last_call_s = spec.last_call_s if spec.min_nodes < spec.max_nodes else 0.0
+        return time.monotonic() + last_call_s + WARN_AFTER_S
 
     def _wait_for_change(self) -> bool:
         """Wait for a change, for WARN_AFTER_S at most. Return whether there was one.

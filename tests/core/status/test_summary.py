@@ -173,3 +173,31 @@ def test_a_group_that_restarts_is_replaced_only_once_its_node_is_gone() -> None:
     for nodes, wanted in ((1, 3), (0, 2)):
         status = job(member("a"), member("c"), rendezvous={"b": {"nodes": nodes}})
         assert summary("night", status, chronicle, 100.0, rows_max=0)["wanted"] == wanted
+
+
+def test_a_starting_group_has_failed_for_as_long_as_its_node_is_gone() -> None:
+    chronicle = Chronicle()
+    chronicle.hear(JobEvent(kind=EventKind.RENDEZVOUS_COMPLETED, at=50.0, group="1"))
+    chronicle.hear(JobEvent(kind=EventKind.RENDEZVOUS_DISSOLVED, at=55.0, group="1"))
+
+    def row_with(nodes: int) -> Any:
+        status = job(member("0"), rendezvous={"1": {"nodes": nodes, "closed": None}})
+        shown: Any = summary("night", status, chronicle, 100.0)
+        return shown["groups"][1]
+
+    lost = row_with(nodes=0)
+    assert (lost["state"], lost["since"]) == ("failed", 55.0)
+    assert lost["why"] == "its node cannot be reached"
+    assert "repeat the command that started it" in lost["next"]
+    assert row_with(nodes=1)["state"] == "starting"
+
+
+def test_a_job_is_starting_while_its_groups_copy_the_initial_state() -> None:
+    sizes = {"done_bytes": 0, "total_bytes": 0, "bytes_per_s": 0}
+    copying = member("1", "waiting") | {
+        "recovery": {"outcome": "fetching", "donors": ["0#2"], **sizes}
+    }
+    shown = seen(job(member("0"), copying, pace=PACE | {"step": 0}))
+    assert shown["headline"] == "STARTING"
+    assert shown["groups"][1]["next"] == "asking group 0 for the state"
+    assert seen(job(member("0"), copying))["headline"] == "DEGRADED: 1 of 2 groups"

@@ -95,6 +95,8 @@ class GroupRecord(msgspec.Struct):
     is_left_behind: bool = False
     # This lighthouse has seen the group come to the job, and the group has not trained yet.
     is_newcomer: bool = False
+    # When the last round of the group's rendezvous ended, as it does when a node is lost.
+    dissolved_at: float = 0.0
     restarts: int = 0
     restarts_max: int = 0
     # The group's timeline: when it entered which state.
@@ -211,6 +213,8 @@ class Chronicle:
                 self._returning.pop(event.replica_id, None)
             case EventKind.RENDEZVOUS_COMPLETED:
                 self._rendezvous_completed(event)
+            case EventKind.RENDEZVOUS_DISSOLVED if event.group in self.groups:
+                self.groups[event.group].dissolved_at = at
             case EventKind.RENDEZVOUS_CLOSED:
                 self._rendezvous_closed(event)
             case EventKind.JOB_ENDED:

@@ -93,6 +93,9 @@ def sentence(event: JobEvent) -> str:
         text = "the groups connect to each other again{why}"
     elif event.exit_code:
         text = "{workers} are no longer restarted{why}"
+    elif event.kind is EventKind.RENDEZVOUS_CLOSED and not event.member_count:
+        # No workers ran in it. A job with automatic groups begins by closing such a rendezvous.
+        text = ""
     elif event.kind is EventKind.QUORUM_CHANGED and not event.member_count:
         text = "no group trains any more"
     return text.format_map(_words_of(event))
@@ -100,8 +103,8 @@ def sentence(event: JobEvent) -> str:
 
 def _words_of(event: JobEvent) -> dict[str, str]:
     why = event.evidence if event.cause is None else PLAIN_CAUSES.get(event.cause, event.evidence)
-    joined = f", now with {_groups(event.joined)}" if event.joined else ""
-    left = f", without {_groups(event.left)}" if event.left else ""
+    joined = f", now with {name_groups(event.joined)}" if event.joined else ""
+    left = f", without {name_groups(event.left)}" if event.left else ""
     plural = "" if event.member_count == 1 else "s"
     return {
         "who": f"group {event.replica_id}" if event.replica_id else "a worker",
@@ -112,7 +115,7 @@ def _words_of(event: JobEvent) -> dict[str, str]:
         "at_step": "" if event.step is None else f" at step {event.step}",
         "why": f": {why}" if why else "",
         "action": f"; {event.action}" if event.action else "",
-        "donors": f" from {_groups(event.donors)}" if event.donors else "",
+        "donors": f" from {name_groups(event.donors)}" if event.donors else "",
         "culprit": f"; the others wait for {event.culprit}" if event.culprit else "",
         "seconds": f"{event.seconds:.2f}",
         "node": event.node,
@@ -120,7 +123,7 @@ def _words_of(event: JobEvent) -> dict[str, str]:
     }
 
 
-def _groups(members: Sequence[str]) -> str:
+def name_groups(members: Sequence[str]) -> str:
     """Name the groups of these members, which an event lists as GROUP#INCARNATION."""
     shown = members[:GROUPS_NAMED_MAX]
     names = ", ".join(member.rpartition("#")[0] or member for member in shown)

@@ -30,6 +30,7 @@ from everstep.core.status.advice import (
     restart_command,
 )
 from everstep.core.status.chronicle import WELL_STATES, GroupRecord, GroupState
+from everstep.core.status.event_sentences import name_groups
 
 TIMELINE_MAX = 30
 # These are the counters of a recovery, each with the words that people see.
@@ -265,13 +266,12 @@ def _what_next(record: GroupRecord, member: Row | None, job: Job) -> str:
 def progress(recovery: Mapping[str, Any]) -> str:
     """Describe a member's recovery in one phrase, whether or not it has ended.
 
-    An example is `512 of 1074 MB, 431 MB/s, from 0#1, 1#2`. It ends with the members that send the
-    state, each as its group's name and incarnation.
+    An example is `512 of 1074 MB, 431 MB/s, from groups 0, 1`.
     """
     done_mb = recovery["done_bytes"] / 1e6
     total_mb = recovery["total_bytes"] / 1e6
     mb_per_s = recovery["bytes_per_s"] / 1e6
-    donors = ", ".join(recovery["donors"]) or "nobody"
+    donors = name_groups(recovery["donors"]) if recovery["donors"] else "nobody"
     if not total_mb:
         return f"asking {donors} for the state"
     digits = 0 if total_mb >= 100 else 2

@@ -8,8 +8,10 @@ the job right now. The header of summary.py explains its entries.
 from collections.abc import Mapping
 from typing import Any
 
+import msgspec
+
 from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
-from everstep.core.status.chronicle import Chronicle, GroupState
+from everstep.core.status.chronicle import Chronicle, GroupRecord, GroupState
 
 DEAD_STATES = (GroupState.FAILED, GroupState.RESTARTING)
 
@@ -52,6 +54,27 @@ def known_states(
         if name not in missed and not job["ended"]:
             states[name] = _state_of(row)
     return {name: state for name, state in states.items() if state is not None}
+
+
+def failed_if_without_nodes(record: GroupRecord, job: Job) -> GroupRecord:
+    """Return the record to show. A group that loses all its nodes while it starts has failed.
+
+    Such a group is no member, so no event reports a failure. The chronicle's own record stays as it
+    is, because a node that has only lost its link continues to start the group.
+    """
+    is_starting = record.state in (GroupState.STARTING, GroupState.RESTARTING)
+    rendezvous = job["rendezvous"].get(record.name)
+    if not record.name or not is_starting or rendezvous is None or rendezvous["nodes"]:
+        return record
+    lost_at = max(record.since, record.dissolved_at)
+    return msgspec.structs.replace(
+        record,
+        state=GroupState.FAILED,
+        since=lost_at,
+        failure="its node cannot be reached",
+        failed_at=lost_at,
+        agent_action="",
+    )
 
 
 def _state_by_agents(report: Row, by_events: GroupState) -> GroupState | None:

@@ -27,7 +27,7 @@ from everstep.core.status import standstill
 from everstep.core.status.chronicle import WELL_STATES, Chronicle, GroupRecord, GroupState
 from everstep.core.status.condition import condition
 from everstep.core.status.group_rows import after_the_end, group_row
-from everstep.core.status.group_states import known_states
+from everstep.core.status.group_states import failed_if_without_nodes, known_states
 from everstep.core.status.job_troubles import about_steps
 from everstep.core.status.overall_state import OverallState
 from everstep.core.types import natural_key
@@ -58,7 +58,8 @@ def summary(
     chronicle.forget_replaced(job["expected_groups"], needed={*present, *missed, *with_nodes})
     # The groups in trouble come first, so that the cut at `rows_max` keeps them.
     records = sorted(
-        _groups_of(chronicle), key=lambda r: (r.state in WELL_STATES, natural_key(r.name))
+        (failed_if_without_nodes(record, job) for record in _groups_of(chronicle)),
+        key=lambda r: (r.state in WELL_STATES, natural_key(r.name)),
     )
     shown = sorted(records[:rows_max], key=lambda r: natural_key(r.name))
     rows = [
@@ -192,6 +193,9 @@ def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[Ove
     if training:
         if stall := stall_of_members(job):
             return OverallState.STALLED, stall
+        is_copying = any(record.state is GroupState.RECOVERING for record in records)
+        if is_copying and job["pace"]["step"] == 0:
+            return OverallState.STARTING, "the groups copy the initial state"
         missing = job["expected_groups"] - len(records)
         if missing > 0:
             why = f"groups that have not come: {missing} of {job['expected_groups']}"

@@ -204,7 +204,7 @@ class MemberRuntime:
         self._severed: QuorumId | None = None
 
         # This group's name and incarnation at the last step that it has contributed to. With it,
-        # `log_if_back` logs only once for each incarnation.
+        # `log_if_joined` logs only once for each incarnation.
         self._contributed_as: MemberId | None = None
         # Log lines name this step after an eviction.
         self._suspected_at_step = 0
@@ -579,19 +579,29 @@ class MemberRuntime:
         with self.changed:
             self.replica.patience_s = seconds
 
-    def log_if_back(self, step: int, contributors: Collection[MemberId]) -> None:
-        """Log that this group is back, at its first committed contribution after rejoining."""
+    def log_if_joined(self, step: int, contributors: Collection[MemberId]) -> None:
+        """Log that this group has joined a running job, at its first committed contribution."""
         member = self.replica.member
         if member == self._contributed_as or member not in contributors:
             return
         self._contributed_as = member
         # The script has survived any exception that `on_message` has recorded at an eviction.
         forget_error()
-        if self.group_rank == 0 and self.replica.has_returned:
+        if self.group_rank != 0:
+            return
+        has_missed_steps = step > self.replica.config.start_step + 1
+        if self.replica.has_returned:
             # The user has seen the failure, and should see the return too.
             announce(
                 self.log,
                 "this group is back, and contributes again from step %d on (%d groups)",
+                step,
+                len(contributors),
+            )
+        elif has_missed_steps and len(contributors) > 1:
+            announce(
+                self.log,
+                "this group has joined, and contributes from step %d on (%d groups)",
                 step,
                 len(contributors),
             )

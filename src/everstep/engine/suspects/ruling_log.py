@@ -26,7 +26,9 @@ class RulingLog:
         """`step` is the number of the step that is being attempted."""
         lines = []
         for fault in ruling.faults[:FAULTS_LOGGED_MAX]:
-            who = f"step {step}: group {fault.member.replica_id}"
+            # A death is examined in a later step than the one in which it has happened.
+            when = "" if fault.is_fatal else f"step {step}: "
+            who = f"{when}group {fault.member.replica_id}"
             held = f" with {self._describe(fault.samples)}" if fault.samples else ""
             ending = "is left behind" if fault.is_left_behind else "has died"
             lines.append(f"{who} {ending if fault.is_fatal else 'has failed'}{held}: {fault.why}")

@@ -51,7 +51,7 @@ class FailureNews:
             mistake=failure.mistake,
             groups=self._settings.replica_groups_total,
             cause=failure.why,
-            host=socket.gethostname(),
+            host=self._settings.options.node_name or socket.gethostname(),
             is_restarted=failure.is_restarted,
             restarts=tally.restarts,
             restarts_max=tally.restarts_max,

@@ -417,7 +417,8 @@ class GroupWorkers:
         raised = ""
         if root_cause is not None:
             rank = f"rank {root_cause.rank}: " if self._ranks.world_size > 1 else ""
-            detail = f"{rank}{root_cause.cause}, {socket.gethostname()}"
+            host = self._node.settings.options.node_name or socket.gethostname()
+            detail = f"{rank}{root_cause.cause}, {host}"
             # Pass the exception on, unless a lost peer or the network seems to have caused it.
             if root_cause.is_of_the_script:
                 raised = root_cause.cause
