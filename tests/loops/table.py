@@ -31,7 +31,7 @@ ROWS = (
     ),
     Row(
         "`torch.compile` of the model or of `optimizer.step`",
-        'Nothing. The tests use `backend="eager"`; Inductor is not tested. While a returning group '
+        'Nothing. Most tests use `backend="eager"`, one uses Inductor. While a returning group '
         "compiles, the others continue. On GPUs, [compile layer by layer](gpu.md#what-to-expect).",
         "a_compiled_model_and_a_compiled_step a_compiled_model_with_statistics",
     ),

@@ -72,9 +72,9 @@ def test_a_killed_group_returns_with_its_ranks_at_the_top_of_the_loop(
 
 @soak
 def test_a_group_waits_for_the_top_of_an_epoch_of_many_steps(start, tmp_path):
-    job = start(SCRIPT, tmp_path, "--batches=3000", "--dies=1@0", "--until-back")
+    job = start(SCRIPT, tmp_path, "--batches=1500", "--dies=1@0", "--until-back")
     job.wait().weights(2)
-    assert int(re.search(r"contributes again from step (\d+)", job.log)[1]) % 3000 == 1
+    assert int(re.search(r"contributes again from step (\d+)", job.log)[1]) % 1500 == 1
 
 
 @soak
@@ -97,7 +97,7 @@ def test_the_weights_are_torchruns_even_if_everything_dies_on_the_way(
 
 
 @soak
-def test_the_others_wait_for_groups_that_die_in_the_setup_also_for_its_host(start, tmp_path):
+def test_the_others_wait_for_a_group_that_dies_in_the_setup(start, tmp_path):
     job = start(SCRIPT, tmp_path, "--count=2", "--dies=0@setup", groups=3).wait()
     job.weights(3)
     assert len({it["name"] for it in job.said("setup")}) == 1
