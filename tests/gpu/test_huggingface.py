@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from tests.gpu import EMULATED
-from tests.integrations.huggingface_runs import final_weights, run_groups, run_plain, told, trained
+from tests.integrations.huggingface.runs import final_weights, run_groups, run_plain, told, trained
 from tests.support.processes import Spawner
 
 pytestmark = EMULATED

@@ -27,7 +27,7 @@ from everstep.train.gradients.reducer import (
 )  # older pickles name it here
 from everstep.train.gradients.reducer import Reducer
 from everstep.train.manager import Manager, engine_of
-from everstep.train.members_group import MembersGroup, refuse_shards_across_groups
+from everstep.train.members_group import does_default_group_span_job, refuse_shards_across_groups
 
 _IGNORE_LIST_HAS_NO_EFFECT = (
     "%s: torch's DDP is told to ignore this parameter, but it is averaged over the replica groups "
@@ -293,7 +293,7 @@ def _check_module(module: torch.nn.Module, backend: str) -> None:
             f"{on_meta[0]} is on the meta device and has no values yet: call to_empty(device=...) "
             "and initialise the module before you wrap it"
         )
-    spans_job = isinstance(torch.distributed.group.WORLD, MembersGroup)
+    spans_job = does_default_group_span_job()
     if not spans_job and any(isinstance(it, torch.nn.SyncBatchNorm) for it in module.modules()):
         log.warning(
             "SyncBatchNorm takes its statistics over the ranks of each replica group, not over all "

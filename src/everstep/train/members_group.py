@@ -292,7 +292,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
     def _objection_to(self, name: str) -> str:
         """Return why this operation is unsafe if an optimizer makes it on the default group."""
         engine = self._engine
-        is_default = isinstance(torch.distributed.group.WORLD, type(self))
+        is_default = type(torch.distributed.group.WORLD) is type(self)
         if is_default and engine.is_updating and engine.participant.settings().lighthouse:
             return _WITHIN_UPDATE.format(name=name) + SHARD_WITHIN_A_GROUP
         return ""
@@ -308,9 +308,13 @@ class MembersGroup(torch.distributed.ProcessGroup):
         return members, self.rank()
 
 
+def does_default_group_span_job() -> bool:
+    return issubclass(type(torch.distributed.group.WORLD), MembersGroup)
+
+
 def refuse_shards_across_groups(parameters: Iterable[Tensor]) -> None:
     """Raise ConfigError if FSDP has sharded parameters while such a group is torch's default."""
-    if isinstance(torch.distributed.group.WORLD, MembersGroup) and any(map(_is_shard, parameters)):
+    if does_default_group_span_job() and any(map(_is_shard, parameters)):
         raise ConfigError(_SHARDED + SHARD_WITHIN_A_GROUP)
 
 

@@ -14,7 +14,7 @@ from torch.utils.data import IterableDataset
 import everstep as es
 from everstep.errors import ConfigError
 from everstep.integrations.huggingface import prepare
-from tests.integrations.huggingface_runs import final_weights, run_groups, run_plain, told, trained
+from tests.integrations.huggingface.runs import final_weights, run_groups, run_plain, told, trained
 from tests.integrations.test_huggingface import make_trainer, tokens
 from tests.support.processes import Spawner
 
@@ -80,8 +80,8 @@ class EndlessWithLength(IterableDataset):
         return 40
 
 
-def sharded() -> Any:
-    rows = [{name: it.tolist() for name, it in row.items()} for row in tokens(50)]
+def sharded(count: int = 50) -> Any:
+    rows = [{name: it.tolist() for name, it in row.items()} for row in tokens(count)]
     return importlib.import_module("datasets").Dataset.from_list(rows).to_iterable_dataset(5)
 
 
@@ -109,9 +109,8 @@ def streaming(folder: Path, stream: Any, *, is_plain: bool = False, **settings: 
     ids=["torch's", "with a length", "sharded", "shuffled", "workers"],
 )
 def test_alone_it_trains_and_resumes_to_the_plain_trainers_weights(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, make: Callable[[], Any], settings: Any
+    tmp_path: Path, make: Callable[[], Any], settings: Any
 ) -> None:
-    monkeypatch.setattr(es.ShardedLoader, "STATE_EVERY", 2)
     settings = settings | {"gradient_accumulation_steps": 3, "save_steps": 1}
     plain = streaming(tmp_path / "plain", make(), is_plain=True, **settings)
     plain.train()
@@ -123,16 +122,18 @@ def test_alone_it_trains_and_resumes_to_the_plain_trainers_weights(
         assert steps[0] == steps[1]
 
 
-def test_a_stream_with_a_state_is_not_read_again_from_its_beginning(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(es.ShardedLoader, "STATE_EVERY", 2)
+def test_a_stream_with_a_state_is_not_read_again_from_its_beginning(tmp_path: Path) -> None:
     read = []
-    stream = sharded().map(lambda row: read.append(row) or row)
-    streaming(tmp_path, stream, max_steps=9).train()
+    stream = sharded(1000).map(lambda row: read.append(row) or row)
+    steps = 2 * es.ShardedLoader.STATE_EVERY + 5
+    settings = {"save_steps": steps, "max_steps": steps + 2, "eval_strategy": "no"}
+    whole = streaming(tmp_path, stream, **settings)
+    whole.train()
     read.clear()
-    streaming(tmp_path, stream, max_steps=10).train(True)
-    assert 0 < len(read) < 9 * 4
+    resumed = streaming(tmp_path, stream, **settings)
+    resumed.train(str(tmp_path / f"checkpoint-{steps}"))
+    assert 0 < len(read) < steps * 4
+    torch.testing.assert_close(resumed.model.state_dict(), whole.model.state_dict())
 
 
 def test_a_position_that_would_mean_other_samples_is_refused_with_the_remedy(

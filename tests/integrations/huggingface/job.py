@@ -1,4 +1,4 @@
-"""A small Llama under Hugging Face's Trainer: `huggingface_job.py FOLDER SETTINGS`.
+"""A small Llama under Hugging Face's Trainer: `job.py FOLDER SETTINGS`.
 
 Under torchrun it is the plain Trainer. Each rank writes its events to GROUP-RANK.jsonl.
 """

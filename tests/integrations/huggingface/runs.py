@@ -1,4 +1,4 @@
-"""Runs huggingface_job.py, with Everstep or without, and reads what it has left behind."""
+"""Runs job.py, with Everstep or without, and reads what it has left behind."""
 
 import importlib
 import json
@@ -9,7 +9,7 @@ from typing import Any
 from tests.kit.agents import start_agent, stderr_of
 from tests.support.processes import Spawner
 
-JOB = str(Path(__file__).with_name("huggingface_job.py"))
+JOB = str(Path(__file__).with_name("job.py"))
 DEADLINE_S = 480.0
 QUIET = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
 
