@@ -137,6 +137,7 @@ random.seed(start)
 optimizer.zero_grad()
 has_missed_somebody = False
 for number in numbers(start, args.count):
+    optimizer.param_groups[0]["lr"] = 0.0005 * WORLD_SIZE / (1 + number / 100)
     draws = {"own": torch.rand(()).item(), "shared": random.random()}
     generator = torch.Generator().manual_seed(number * WORLD_SIZE + RANK)
     for _ in range(args.batches if args.loop == "epochs" else 1):

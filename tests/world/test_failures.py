@@ -66,6 +66,9 @@ def test_a_killed_group_returns_with_its_ranks_at_the_top_of_the_loop(
 
     for told in ("of the data is skipped", "dist.all_reduce()", "dist.all_gather()"):
         assert job.log.count(told) == 1, job.log
+    # The learning rate that the script has loaded from its checkpoint is no edit of the user's.
+    assert "settings of the script are not used" not in job.log
+    assert "the job begins at" not in job.log
     assert ("nobody does rank 0's work" in job.log) == (0 not in survivors)
     assert not list(tmp_path.glob("everstep-final-*"))
 
@@ -91,6 +94,7 @@ def test_the_weights_are_torchruns_even_if_everything_dies_on_the_way(
     assert job.weights(size) == pytest.approx(plain.weights(size), abs=1e-6)
     assert job.said("end")[0]["results"] == plain.said("end")[0]["results"]
     assert [it["number"] for it in job.said("iteration", rank=0)] == [0, 1, 2, 3, 4]
+    assert re.findall(r"the job begins at (\w+) (\d+)", job.log) == [(loop[:-1], "3")]
     for rank in range(size):
         (ours,), (torchs,) = (it.said("iteration", rank=rank, number=1) for it in (job, plain))
         assert ours["own"] == torchs["own"]

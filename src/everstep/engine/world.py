@@ -32,6 +32,7 @@ SLICED_FROM_BYTES = 64 << 10
 # After the loop, the other ranks only wait for rank 0 to finish. torchrun does not limit that.
 TIMEOUT_AFTER_LOOP_S = 7 * 86400.0
 
+_SCRIPTS_START = "the job begins at %s %d, with the state that the script has"
 _NO_STATE = (
     "the loop begins, and Everstep has not been given the model. Before it, write `model = "
     "es.DistributedDataParallel(manager, model)` and `optimizer = es.Optimizer(manager, optimizer)`"
@@ -143,6 +144,7 @@ class World:
     def setup_ends(self, unit: Unit, start: int) -> None:
         if not self.engine.registry.modules:
             raise ConfigError(_NO_STATE)
+        self._unit = unit
         # A script that begins at 0 may only lack the checkpoint, which is on rank 0's own disk.
         self._setup.needs_rank_zero = start == 0 and not self.engine.live_state.has_checkpointer
         # This reduction also makes the groups wait for each other, so that they begin together.
@@ -152,6 +154,11 @@ class World:
             announce(self._session.runtime.log, "this group joins at the top of the next epoch")
 
     def group_has_entered(self) -> None:
+        engine = self.engine
+        start = engine.ranges.place.number
+        is_scripts_start = not self._setup.is_job_running and not engine.live_state.has_checkpointer
+        if start > 0 and is_scripts_start and engine.participant.is_first_rank_present():
+            announce(self._session.runtime.log, _SCRIPTS_START, self._unit.value, start)
         lineage = self._session.runtime.view().lineage
         if lineage is not None:
             self._setup.note_entered(lineage.history, self._donors_digest or self._setup.digest)

@@ -276,6 +276,9 @@ class Optimizer(torch.optim.Optimizer):
         # that the script has loaded a checkpoint itself. Settings such as `lr` then come from that
         # checkpoint, and must not be recorded as the script's.
         has_script_loaded_checkpoint = self._engine.participant.batches_committed != 0
+        # A script with checkpoints of its own tells that by the start of its range loop.
+        if self._engine.ranges.place.number > 0 and not self._engine.live_state.has_checkpointer:
+            has_script_loaded_checkpoint = True
         if not has_script_loaded_checkpoint:
             self._edited_settings.record_script(settings_of(self._optimizer, schedulers))
 

@@ -358,7 +358,7 @@ class Replica(ReplicaState):
         self.lighthouse = message.lighthouse
         self.member = message.member
         if self._waiting_for is None:
-            self._waiting_for = "the other groups to come to the end of a step"
+            self._waiting_for = "the other groups have yet to reach a place where this one can join"
         self.min_replicas = max(self.config.min_replicas, message.min_replicas)
         self._link.note_welcome(message, now)
         return []
