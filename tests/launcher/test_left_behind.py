@@ -47,7 +47,7 @@ def test_a_group_that_uploads_for_too_long_is_told_its_line_and_catches_up(
     agent = start_agent(spawn, tmp_path, *words, *arguments, as_typed=True)
     wait_for(agent, "The others continue without this group")
     assert re.search(
-        r"step 31\] train.py:7: no progress .*\(limit .*manager.section", stderr_of(agent)
+        r"step 31\] train.py:7: no progress .*\(timeout .*manager.section", stderr_of(agent)
     )
     uploaded.touch()
     wait_for(agent, "this group is back")

@@ -14,7 +14,7 @@ from tests.kit.loop import make_step, wrap
 @pytest.fixture
 def start():
     """Return a function that starts a group of that name in one job."""
-    settings = es.LighthouseSettings(port=0, join_timeout_s=1.0)
+    settings = es.LighthouseSettings(port=0)
     with es.Lighthouse.in_thread(settings) as lighthouse, contextlib.ExitStack() as stack:
 
         def start_group(name, **options):

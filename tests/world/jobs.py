@@ -14,9 +14,9 @@ class Job:
     def __init__(self, agents):
         self.agents = agents
 
-    def wait(self, code=0):
+    def wait(self, deadline_s=DEADLINE_S):
         for agent in self.agents:
-            assert agent.wait(DEADLINE_S) == code, agent.output()
+            assert agent.wait(deadline_s) == 0, agent.output()
         return self
 
     @property

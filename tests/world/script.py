@@ -119,14 +119,14 @@ say("setup", name=name[0], size=dist.get_world_size(), results=collectives())
 
 torch.manual_seed(RANK)
 net = Net(args.width).to(device)
-if args.compile:
-    net.last.compile()
 optimizer = torch.optim.SGD(net.parameters(), lr=0.0005 * WORLD_SIZE, momentum=0.9)
 if args.plain:
     model, numbers = nn.parallel.DistributedDataParallel(net), range
 else:
     model, numbers = es.DistributedDataParallel(manager, net), getattr(manager, args.loop)
     optimizer = es.Optimizer(manager, optimizer)
+if args.compile:
+    model = torch.compile(model)
 start, checkpoint = 0, args.folder / "checkpoint.pt"
 if checkpoint.exists():
     start, weights, momentum = torch.load(checkpoint)
@@ -158,6 +158,8 @@ for number in numbers(start, args.count):
     if mean_over_ranks(torch.tensor(float(is_back), device=device)):
         break
 
+if args.compile:
+    say("compiled", by_inductor=bool(torch._dynamo.utils.counters["inductor"]))
 weights = [value for it in net.parameters() for value in it.flatten()[:4].tolist()]
 say("end", weights=weights, results=collectives())
 dist.destroy_process_group(on_cpu)

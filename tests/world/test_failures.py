@@ -157,11 +157,10 @@ def test_the_user_is_notified_when_rank_0_stays_away_and_nothing_saves(start, tm
 
 
 @pytest.mark.extra
-def test_a_model_that_inductor_compiles_goes_through_a_kill_and_a_return(
-    start, tmp_path, monkeypatch
-):
-    monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path / "inductor"))
-    job = start(SCRIPT, tmp_path, "--compile", "--dies=1@5", "--until-back").wait()
-    job.weights(2)
+def test_a_model_that_inductor_compiles_goes_through_a_kill_and_a_return(start, tmp_path):
+    job = start(SCRIPT, tmp_path, "--compile", "--dies=1@5", "--until-back")
+    job.wait(deadline_s=4 * DEADLINE_S).weights(2)
     assert len(job.said("setup")) == 3
-    assert list((tmp_path / "inductor").rglob("*.so"))
+    assert len(job.said("compiled", by_inductor=True)) == 2
+    # torch warns of that if it traces Everstep's own code, whose state changes in each step.
+    assert "recompile_limit" not in job.log

@@ -14,6 +14,7 @@ import torch
 from everstep.collectives.torch_private.backward import backward_pass_id
 from everstep.collectives.torch_private.new_schedulers import NEW_SCHEDULERS
 from everstep.collectives.torch_private.optimizer_steps import before_optimizer_steps
+from everstep.collectives.torch_private.tracing import untraced
 from everstep.core.member.learners import Setback
 from everstep.engine.advice import SkipReason
 from everstep.engine.divergence.optimizer_settings import has_zero_rate
@@ -510,6 +511,7 @@ class ScriptLoop:
         """Note that a forward pass in training mode begins, for the timing of the step."""
         self._participant.session.runtime.timekeeper.note_forward()
 
+    @untraced
     def note_evaluation(self) -> None:
         """Note that a forward pass in eval mode begins. That may happen outside of a job, too."""
         if self._participant.is_running:

@@ -173,6 +173,7 @@ class Reducer:
 
     # ---- before the forward pass
 
+    @untraced
     def before_forward(self) -> None:
         """Begin the step. A joiner must fetch the state now, before anything is computed."""
         if self._engine.participant.has_ended:
@@ -214,13 +215,10 @@ class Reducer:
 
         torch.func may have replaced the parameters with stand-ins (stand_ins.py). Beginning a step
         may send, load or save the weights, so the stand-ins are set aside for that time, and so
-        they are for a rescue. But they stay in place if the step has begun already, or if
-        torch.compile is tracing this call.
+        they are for a rescue. But they stay in place if the step has begun already.
         """
         engine = self._engine
-        if torch.compiler.is_compiling() or not (
-            engine.participant.is_between_steps or engine.rescuing.waits
-        ):
+        if not (engine.participant.is_between_steps or engine.rescuing.waits):
             engine.loop.begin_step_for_forward()
             return
         with self._stand_ins.set_aside():

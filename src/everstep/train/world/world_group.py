@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from everstep.collectives.torch_private.group_registry import describe_group
+from everstep.collectives.torch_private.tracing import untraced
 from everstep.engine.script_exit import was_asked_to_end
 from everstep.engine.step.script_reductions import AllReduce
 from everstep.engine.world import World
@@ -112,6 +113,7 @@ class WorldGroup(MembersGroup):
     def _abort_for_missing(self, member: object, task: str) -> None:
         """Let the step go on. A rank may be away for an hour, and no step would commit."""
 
+    @untraced
     def _reduce(self, tensor: Tensor, op: str, name: str) -> AllReduce | Work:
         if objection := self._objection_to(name):
             raise ConfigError(objection)
