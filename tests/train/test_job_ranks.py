@@ -12,9 +12,14 @@ from tests.kit.loop import make_step, wrap
 
 
 @pytest.fixture
-def start():
+def join_timeout_s():
+    return 1.0
+
+
+@pytest.fixture
+def start(join_timeout_s):
     """Return a function that starts a group of that name in one job."""
-    settings = es.LighthouseSettings(port=0)
+    settings = es.LighthouseSettings(port=0, join_timeout_s=join_timeout_s)
     with es.Lighthouse.in_thread(settings) as lighthouse, contextlib.ExitStack() as stack:
 
         def start_group(name, **options):
@@ -46,6 +51,8 @@ def test_the_ranks_of_all_groups_are_counted_as_under_torchrun_whatever_the_envi
     assert found == [(0, 4, True), (1, 4, False), (2, 4, False), (3, 4, False)]
 
 
+# All expected groups come, however slowly, so this timeout is never reached.
+@pytest.mark.parametrize("join_timeout_s", [120.0])
 def test_groups_named_after_hosts_have_one_main_rank_and_a_new_host_replaces_one(start):
     groups = [start(name, replica_groups=3) for name in ("gpu10", "gpu9", "gpu11")]
     assert list(map(numbers, groups)) == [(1, 3, False), (0, 3, True), (2, 3, False)]
