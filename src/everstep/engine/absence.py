@@ -43,6 +43,9 @@ class Absence:
         session = engine.participant.session
         present = session.recovery.group_numbers
         if present is not self._present:
+            # When the job is stopped, one group may leave a step before the others.
+            if session.runtime.view().is_departing:
+                return
             self._note_gone(sorted(self._present - present), len(present), unit)
             self._present = present
         is_unsaved = (
@@ -79,7 +82,11 @@ class Absence:
         if self._ranks.group_number == 0:
             # This group may have returned only after the last iteration.
             return participant.commits == 0
-        return 0 not in self._present or 0 not in participant.session.recovery.group_numbers
+        session = participant.session
+        has_left_since = 0 not in session.recovery.group_numbers
+        return 0 not in self._present or (
+            has_left_since and not session.runtime.view().is_departing
+        )
 
     def save_final_state(self) -> None:
         engine = self._engine

@@ -26,6 +26,7 @@ from everstep.collectives.torch_private.group_registry import (
     register_group,
 )
 from everstep.collectives.torch_private.modules import is_flattened
+from everstep.core.types import BoundedDict
 from everstep.errors import ConfigError
 from everstep.recovery.sharded import is_sharded
 
@@ -58,6 +59,9 @@ _WITHIN_UPDATE = (
 log = logging.getLogger("everstep")
 
 _group_numbers = itertools.count()
+# When torch 2.6 calls a group from C++, it does not keep the Python side of the Work alive, and its
+# wait would never end. So the latest handles are kept here, until they are waited for.
+_unawaited: "dict[int, Work]" = BoundedDict(16)
 
 
 class MembersGroup(torch.distributed.ProcessGroup):
@@ -359,8 +363,10 @@ class Work(torch.distributed.Work):
         self._handles = handles
         self._outputs = outputs
         self._copy_results: Callable[[], object] | None = copy_results
+        _unawaited[id(self)] = self
 
     def wait(self, timeout: datetime.timedelta | None = None) -> bool:  # noqa: ARG002
+        _unawaited.pop(id(self), None)
         for handle in self._handles:
             handle.wait()
         copy_results, self._copy_results = self._copy_results, None
