@@ -53,6 +53,7 @@ def test_the_demo_kills_a_group_that_its_agent_brings_back(spawn: Spawner, tmp_p
         assert re.search(rf"group {survivor} commits step 1[23]\d \d+ ms after the kill\n", told)
     assert re.search(r"group 2 is back \d+ ms after the kill, at step \d+\n", told)
     assert "has lost" not in told
+    assert "counts by itself" not in told
     assert not [*tmp_path.glob("everstep-demo-*")]
 
 

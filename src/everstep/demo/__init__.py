@@ -44,6 +44,8 @@ STEPS_BEFORE_KILL = 120
 # The number of steps that the demo runs after the killed group is back.
 STEPS_TOGETHER = 40
 PRINT_EVERY_STEPS = 20
+# The demo, or its user, ends the training long before this step.
+STEPS_MAX = 1_000_000_000
 NEXT_STEPS_HINT = """
 Next, kill a group yourself: `everstep help tutorial`.
 Then convert your own script (`everstep help convert`), and run it:
@@ -129,12 +131,15 @@ class Training:
         adamw = torch.optim.AdamW(self.model.parameters(), lr=LEARNING_RATE)
         self.optimizer = es.Optimizer(manager, adamw)
         dataset = Windows()
+        self._manager = manager
         self._sampler = es.DistributedSampler(manager, dataset, batch_size=BATCH_SIZE)
         self._loader = DataLoader(dataset, batch_sampler=self._sampler)
 
     def steps(self) -> Iterator[tuple[es.StepResult, float]]:
         """Train, and yield the result and the loss of each step."""
-        for tokens, targets in self._sampler.batches(self._loader, endless=True):
+        batches = self._sampler.batches(self._loader, endless=True)
+        for _ in self._manager.steps(STEPS_MAX):
+            tokens, targets = next(batches)
             self.optimizer.zero_grad()
             logits = self.model(tokens)
             loss = nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten())
