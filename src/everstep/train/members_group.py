@@ -51,9 +51,8 @@ _SHARDED = (
 )
 _WITHIN_UPDATE = (
     "the optimizer makes a collective across the replica groups within step(): {name}. Such an "
-    "optimizer "
-    "usually divides its state among the ranks, and a part would be lost with each group. Use "
-    "its form for a single device. "
+    "optimizer usually divides its state among the ranks, and a part would be lost with each "
+    "group. Use its form for a single device. "
 )
 
 log = logging.getLogger("everstep")
