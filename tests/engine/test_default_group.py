@@ -21,7 +21,10 @@ def library_gathers(value, **group):
 
 def listen():
     heard = io.StringIO()
-    logging.getLogger("everstep").addHandler(logging.StreamHandler(heard))
+    handler = logging.StreamHandler(heard)
+    # On a slow machine a group also logs that it waits for the other.
+    handler.addFilter(lambda record: "default group" in record.getMessage())
+    logging.getLogger("everstep").addHandler(handler)
     return heard
 
 
