@@ -3,6 +3,7 @@
 import copy
 import logging
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -15,9 +16,10 @@ import everstep as es
 from everstep.link.operate import job_status
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
-from tests.kit.groups import Processes
+from tests.kit.groups import DEADLINE_S, PATIENT, Processes
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
 from tests.kit.returns import DIES_AFTER, said, with_a_return
+from tests.support.relay import Relay
 from tests.support.waiting import wait_until
 
 # A net of this width is too large to come at the entry. One of the default width is not.
@@ -158,7 +160,7 @@ def test_a_group_that_runs_along_brings_nothing_to_the_scripts_own_reductions():
         model, optimizer = wrap(manager, net)
         while manager.current_step() < run.end:
             optimizer.zero_grad()
-            model(run.batch(4, 8)).sum().backward()
+            model(run.batch(4, 8)).square().mean().backward()
             numbers = {op: torch.tensor(1.0 + run.group) for op in ("avg", "sum", "max")}
             for op, number in numbers.items():
                 manager.allreduce(number, op).wait()
@@ -329,7 +331,7 @@ def test_a_group_that_is_let_in_before_an_extra_backward_pass_tries_another_step
                 )
             result = run.note(make_step(model, optimizer, run.batch(4, 8)))
             if result and result.step % 3 == 0:
-                model(run.batch(4, 8)).sum().backward()
+                model(run.batch(4, 8)).square().mean().backward()
         return weights(net)
 
     is_time = threading.Event()
@@ -360,6 +362,37 @@ def test_the_first_rollout_has_trained_weights_and_a_group_enters_between_two_ro
     assert first_rollouts[:2] == [0.0, 0.0]
     assert first_rollouts[2] > 0
     assert lives[0].steps[-1] == lives[1].steps[-1]
+
+
+def test_the_first_rollout_waits_for_a_lighthouse_that_is_slow_to_name_a_donor(caplog):
+    caplog.set_level(logging.INFO, "everstep")
+    first_rollouts = []
+    is_silent = threading.Event()
+
+    def keep_silent():
+        with relay.silent():
+            is_silent.set()
+            wait_until(lambda: first_rollouts or said(caplog, "has not answered yet"), DEADLINE_S)
+
+    def script(run):
+        net = mlp()
+        nn.init.zeros_(net[3].bias)
+        model, optimizer = wrap(run.manager, net)
+        if run.has_returned:
+            with ThreadPoolExecutor() as pool, torch.no_grad():
+                pool.submit(keep_silent)
+                assert is_silent.wait(DEADLINE_S)
+                first_rollouts.append(float(net[3](torch.zeros(8))))
+        while run.manager.current_step() < run.end:
+            optimizer.zero_grad()
+            (model(run.batch(4, 8)) - 5).square().mean().backward()
+            run.note(optimizer.step())
+        return weights(net)
+
+    settings = es.LighthouseSettings(port=0, **PATIENT)
+    with es.Lighthouse.in_thread(settings) as lighthouse, Relay(lighthouse.address) as relay:
+        assert_ran_along(with_a_return(script, lighthouse=relay.address))
+    assert first_rollouts[0] > 0
 
 
 class Masked(nn.Linear):

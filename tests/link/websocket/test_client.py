@@ -66,6 +66,18 @@ def test_nobody_at_the_address_is_said_with_address_and_remedy() -> None:
     assert "everstep lighthouse" in str(error)
 
 
+def test_a_link_counts_as_open_only_once_its_handler_knows() -> None:
+    """Otherwise a member's machine would drop the first request, as if the link were down."""
+
+    class Looking(Party):
+        def on_open(self) -> None:
+            self.events.add("open", value=self.client.wait_open(0.0))
+
+    with serving() as server, Looking(server.url) as party:
+        assert party.events.expect("open").value is False
+        assert party.client.wait_open(DEADLINE_S)
+
+
 def test_something_else_at_the_address_is_called_no_lighthouse() -> None:
     with serving() as server, Party(server.url + "/elsewhere", connect_timeout_s=0.1) as party:
         assert "no lighthouse (HTTP 404)" in str(party.events.expect("failed").value)

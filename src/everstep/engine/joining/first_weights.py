@@ -38,13 +38,22 @@ from everstep.recovery.pieces import Pieces
 # `before_joining` does not fetch a state of up to this size. The members send all of it when the
 # group enters the quorum.
 SMALL_STATE_BYTES = 256 << 10
-# The timeout for the lighthouse to name a donor. Without an answer, the group just joins.
+# The timeout for the lighthouse to name a donor. Without an answer, a group that is about to join
+# does so.
 ANSWER_TIMEOUT_S = 2.0
+# Where the script would otherwise go on with its own weights, the request is repeated this often.
+# That outlasts a failover or a restart of the lighthouse.
+REQUESTS_MAX = 30
 # During the fetch, the lighthouse is asked at this interval whether the donor still trains.
 DONOR_CHECK_INTERVAL_S = 0.25
 # While all donors are busy, the lighthouse is asked at this interval, for as long as that lasts.
 BUSY_INTERVAL_S = 2.0
 TRIES_MAX = 3
+
+_NO_ANSWER = (
+    "the lighthouse has not said within %.0f s whether other groups hold trained weights. Until "
+    "its first step, this group computes with the weights that its script has made or loaded"
+)
 
 
 class FirstWeights:
@@ -74,7 +83,7 @@ class FirstWeights:
 
     def watch_forward_passes(self) -> None:
         """If the job is running, have the first forward pass fetch the weights."""
-        if self._ask_for_donor().exists:
+        if self._wait_for_answer().exists:
             # Scripts also call submodules directly, and only a global hook sees those calls.
             self._hook = register_module_forward_pre_hook(self._before_forward)
 
@@ -100,7 +109,7 @@ class FirstWeights:
 
     def is_job_running(self) -> bool:
         """Return whether other groups hold the job's state. All ranks call this together, once."""
-        donor = self._ask_for_donor()
+        donor = self._wait_for_answer()
         return self._is_true_on_any_rank(donor.exists or donor.has_holders, "job running")
 
     def _is_true_on_any_rank(self, condition: bool, name: str) -> bool:
@@ -197,7 +206,7 @@ class FirstWeights:
 
     def _wait_for_donor(self) -> Donor:
         """Ask the lighthouse until a donor is free, or there is none."""
-        donor = self._ask_for_donor()
+        donor = self._wait_for_answer()
         if donor.are_all_busy:
             self._runtime.log.info("waiting for the weights: all donors serve other groups")
         while donor.are_all_busy:
@@ -205,15 +214,29 @@ class FirstWeights:
             donor = self._ask_for_donor(current=donor)
         return donor
 
+    def _wait_for_answer(self) -> Donor:
+        """Ask the lighthouse until it answers, since silence does not mean that no job runs."""
+        for request in range(REQUESTS_MAX):
+            if (donor := self._request(reads_from="")) is not None:
+                return donor
+            if request == 0:
+                self._runtime.log.info("the lighthouse has not answered yet; asking again")
+        self._runtime.log.warning(_NO_ANSWER, REQUESTS_MAX * ANSWER_TIMEOUT_S)
+        return Donor()
+
     def _ask_for_donor(self, current: Donor | None = None) -> Donor:
         """Ask the lighthouse for a donor. Without a timely answer, the `current` one stands.
 
         A Donor without addresses means that there is nobody to fetch from.
         """
+        current = current or Donor()
+        return self._request(reads_from=current.name) or current
+
+    def _request(self, reads_from: str) -> Donor | None:
+        """Ask once, and return None if no answer comes in time."""
         runtime = self._runtime
         answers_before = runtime.view().donors_named
-        current = current or Donor()
-        runtime.feed(LookForDonor(reads_from=current.name))
+        runtime.feed(LookForDonor(reads_from=reads_from))
         has_answer = runtime.wait_until(
             lambda view: view.donors_named > answers_before, ANSWER_TIMEOUT_S
         )
@@ -221,9 +244,7 @@ class FirstWeights:
         view = runtime.view()
         if view.has_left:
             raise GroupDrained
-        if has_answer:
-            return view.donor
-        return current
+        return view.donor if has_answer else None
 
 
 def _bytes_in(value: object) -> int:

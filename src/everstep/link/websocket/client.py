@@ -319,11 +319,12 @@ class LinkClient(Generic[MessageT]):
         if self._is_stopping:
             # `close` was called while this link was connecting, so end the link at once.
             self._begin_stop()
-        self._has_ever_opened = True
         self._last_message_was_refusal = False
         self._outage_log.link_opened()
-        self._opened_or_gave_up.set()
+        # The handler must know before `wait_open` returns, or it would drop what is sent next.
         self._handler.on_open()
+        self._has_ever_opened = True
+        self._opened_or_gave_up.set()
         return outbox
 
     def _on_message(self, message: MessageT) -> None:
