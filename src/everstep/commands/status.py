@@ -153,7 +153,7 @@ def why_of_ended_job(summary: Summary, name: str | None = None) -> str:
     else:
         text = explanation.of_group(today, _group_named(today, name), lighthouse_options="")
     ended_at = day_and_time(summary["at"])
-    return f"No job of yours runs here. This is how one ended, {ended_at}:\n\n{text}"
+    return f"Job {summary['job']} no longer runs here. This is how it ended, {ended_at}:\n\n{text}"
 
 
 def jobs_table(summaries: Sequence[Summary], width: int) -> str:

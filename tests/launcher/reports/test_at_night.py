@@ -206,6 +206,8 @@ def test_ctrl_c_says_what_was_saved_and_the_job_stays_listed_by_its_script(spawn
     other.kill(signal.SIGTERM)
     other.wait()
     wait_until(lambda: "All is well" in everstep(spawn, tmp_path, "why"), PATIENCE_S)
+    (ended,) = re.findall(r"--job (\w+)  # (?!\S+train\.py)", choices)
+    assert f"Job {ended} no longer runs" in everstep(spawn, tmp_path, "why", "--job", ended)
     agent.kill(signal.SIGINT)
     assert agent.wait(PATIENCE_S) == 92
     assert re.search(r"saved step \d+; the same command resumes from there\n$", stderr_of(agent))
