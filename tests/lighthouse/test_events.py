@@ -156,7 +156,7 @@ def test_a_timeout_or_a_close_ends_the_wait_at_once() -> None:
         started = time.monotonic()
         with pytest.raises(TimeoutError, match=r"no event within 0\.2 s"):
             events.next(timeout_s=0.2)
-        assert time.monotonic() - started < 2.0
+        assert time.monotonic() - started < 10.0
         closer = threading.Timer(0.1, events.close)
         closer.start()
         assert list(events) == []

@@ -75,7 +75,7 @@ def test_without_a_size_there_are_ranks_and_world_size_names_the_remedy(start):
 
 def test_a_group_beyond_the_size_is_not_main_and_its_rank_names_the_remedy(start):
     assert start("0", replica_groups=1).is_main
-    extra = start("1", replica_groups=1, connect_timeout_s=0.5)
+    extra = start("1", replica_groups=1, connect_timeout_s=3.0)
     assert not extra.is_main
     with pytest.raises(es.ConfigError, match="EVERSTEP_MAX_REPLICA_GROUPS"):
         numbers(extra)

@@ -90,7 +90,7 @@ def assert_entered_at_once(lives, steps_per_iteration=1):
 )
 def test_a_group_enters_at_the_next_iteration(iterations, is_due, join, caplog):
     assert_entered_at_once(with_a_return(reduces_after_step, iterations, is_due, join=join))
-    assert not said(caplog, "aside")
+    assert not said(caplog, "drops out")
 
 
 def test_so_does_a_group_of_two_ranks():

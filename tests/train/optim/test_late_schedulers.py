@@ -25,7 +25,7 @@ def linear(optimizer):
 
 
 def one_cycle(optimizer):
-    return lr_scheduler.OneCycleLR(optimizer, 1.0, total_steps=1000)
+    return lr_scheduler.OneCycleLR(optimizer, 1.0, total_steps=1_000_000)
 
 
 def sequence(optimizer):
