@@ -171,7 +171,7 @@ compat: ## the tests on each of COMPAT_PYTHONS that is installed (pythonX.Y, or 
 	if [ -n "$$failed" ]; then echo "error: the tests failed on Python$$failed" >&2; exit 1; fi; \
 	echo "== the tests pass on Python$$ran"
 
-BENCHES := steady_state node_cost step_calls checkpoints comparison sharded recovery live_recovery failures failover lighthouse scale rendezvous restart monitor step_watch inprocess
+BENCHES := converted steady_state node_cost step_calls checkpoints comparison sharded recovery live_recovery failures failover lighthouse scale rendezvous restart monitor step_watch inprocess
 bench: $(STAMP) ## measure the tables of docs/benchmarks.md again; `make bench-rival` beside torchft
 	@for bench in $(BENCHES); do echo "== bench/$$bench.py"; $(PY) bench/$$bench.py; done
 	@echo "== python -m tests.simulator --groups 100000"; $(PY) -m tests.simulator --groups 100000

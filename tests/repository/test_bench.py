@@ -61,6 +61,16 @@ def test_steady_state_pairs_plain_ddp_and_everstep(run: Run, ranks: str) -> None
 
 
 @pytest.mark.soak
+def test_a_converted_script_is_timed_beside_torchrun_and_through_a_kill(run: Run) -> None:
+    found = run("bench/converted.py", "--size=6", "--ranks=1", "--blocks=2", "--kills=1")
+    (row,) = found["rows"]
+    assert row["plain"]["percent_over_ddp"] == [0.0, 0.0, 0.0]
+    assert row["converted"]["steps_a_second"] > 0
+    assert 0 < row["memory"] < 2
+    assert found["kills"]["lost"] == 0
+
+
+@pytest.mark.soak
 def test_node_cost_counts_the_memory_and_the_bytes_of_each_case(run: Run) -> None:
     rows = run("bench/node_cost.py", "--ranks", "2", "--layers", "8")["rows"]
     ours = {row["case"]: row for row in rows if row["contender"] == "everstep"}

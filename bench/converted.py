@@ -1,0 +1,201 @@
+"""A converted script under the README's commands, beside the plain script under torchrun.
+
+    python bench/converted.py [--size 27] [--ranks 1 2] [--blocks 20] [--kills 10] [--json]
+
+Both jobs are alive at once, and take turns in short blocks of steps, as in steady_state.py. With
+one rank in each of the two groups, this is the README's command for one node. With more it is the
+command for several nodes, run twice on this machine. DDP has `gradient_as_bucket_view=True`.
+
+Then one of three groups with a small model is killed at random moments. The time runs until the
+slower survivor has completed a step without it. The exit code is 1 if a step was lost.
+"""
+
+import argparse
+import contextlib
+import datetime
+import json
+import os
+import random
+import secrets
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).parent))
+
+import torch.distributed as dist
+from steady_state import BLOCK_S, GROUPS, SIZES, WARM_UP_STEPS, Block, figures, free_port
+from workers.campaign import cell, spread
+
+SCRIPT = Path(__file__).resolve().parent / "workers" / "converted_worker.py"
+EVERSTEP = ("everstep", "run", "--replica-groups", "auto")
+TORCHRUN = ("torch.distributed.run", "--standalone")
+PATIENCE_S = 300.0
+GROUPS_WITH_KILLS = 3
+STEPS_AROUND_A_KILL = 60
+
+Commands = Sequence[Sequence[str]]
+
+
+class Job:
+    """Orders the epochs of workers/converted_worker.py, and reads their reports."""
+
+    def __init__(self) -> None:
+        timeout = datetime.timedelta(seconds=PATIENCE_S)
+        self.store = dist.TCPStore(
+            "127.0.0.1", 0, is_master=True, wait_for_workers=False, timeout=timeout
+        )
+        self._epoch = -1
+
+    def begin_epoch(self, steps: int) -> None:
+        """With 0 steps the script ends."""
+        self._epoch += 1
+        self.store.set(f"steps {self._epoch}", str(steps))
+
+    def report(self, rank: int) -> dict[str, Any]:
+        return json.loads(self.store.get(f"report {self._epoch} {rank}"))
+
+    def train(self, steps: int) -> dict[str, Any]:
+        self.begin_epoch(steps)
+        return self.report(0)
+
+
+@contextlib.contextmanager
+def running(launchers: Commands, *arguments: str) -> Iterator[Job]:
+    job = Job()
+    script = (str(SCRIPT), str(job.store.port), *arguments)
+    variables = {"OMP_NUM_THREADS": "1", "EVERSTEP_TOKEN": secrets.token_hex(16)}
+    with contextlib.ExitStack() as stack:
+        processes = []
+        for launcher in launchers:
+            process = subprocess.Popen(
+                [sys.executable, "-m", *launcher, *script],
+                cwd=stack.enter_context(tempfile.TemporaryDirectory()),
+                env=os.environ | variables,
+                stdout=sys.stderr,
+            )
+            processes.append(stack.enter_context(process))
+            stack.callback(process.terminate)
+        yield job
+        job.begin_epoch(0)
+        if any(process.wait(PATIENCE_S) for process in processes):
+            sys.exit("error: a job of the benchmark has failed; its reason is above")
+
+
+@contextlib.contextmanager
+def both_jobs(size: str, ranks: int, *options: str) -> Iterator[dict[str, Job]]:
+    launchers: Commands = [(*EVERSTEP, f"--nproc-per-node={GROUPS}")]
+    if ranks > 1:
+        rendezvous = ("--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{free_port()}")
+        nodes = (f"--nnodes={GROUPS}", f"--nproc-per-node={ranks}")
+        launchers = [(*EVERSTEP, *nodes, *rendezvous)] * GROUPS
+    torchrun = (*TORCHRUN, f"--nproc-per-node={GROUPS * ranks}")
+    with (
+        running([torchrun], size, "plain", *options) as plain,
+        running(launchers, size, "converted", *options) as converted,
+    ):
+        plain.train(WARM_UP_STEPS)
+        train_until_whole(converted, GROUPS, WARM_UP_STEPS)
+        yield {"plain": plain, "converted": converted}
+
+
+def train_until_whole(job: Job, groups: int, steps: int) -> dict[str, Any]:
+    """Return the report of the first epoch in which all groups have taken part."""
+    deadline = time.monotonic() + PATIENCE_S
+    while min((report := job.train(steps))["groups"]) < groups:
+        if time.monotonic() > deadline:
+            sys.exit("error: a group has not joined; its log is above")
+    return report
+
+
+def measure_steps(size: str, ranks: int, count: int) -> dict[str, Any]:
+    blocks: dict[str, list[Block]] = {"plain": [], "converted": []}
+    with both_jobs(size, ranks) as jobs:
+        steps = max(2, round(BLOCK_S / jobs["plain"].train(1)["seconds"]))
+        for number in range(count):
+            for form in sorted(jobs, reverse=number % 2 == 1):
+                report = jobs[form].train(steps)
+                blocks[form].append(Block(report["seconds"], report["processor_s"]))
+    return {form: figures(own, blocks["plain"]) for form, own in blocks.items()}
+
+
+def measure_memory(size: str, ranks: int) -> float:
+    """Return by how many sizes of the model rank 0's peak exceeds that under DDP."""
+    with both_jobs(size, ranks, "--memory") as jobs:
+        plain, converted = jobs["plain"].report(0), jobs["converted"].report(0)
+    return round((converted["peak_bytes"] - plain["peak_bytes"]) / plain["model_bytes"], 2)
+
+
+def measure_kills(kills: int) -> dict[str, Any]:
+    groups = GROUPS_WITH_KILLS
+    *survivors, victim = range(groups)
+    rng = random.Random(0)
+    times_ms, steps_ms, lost = [], [], 0
+    with running([(*EVERSTEP, f"--nproc-per-node={groups}")], "0.1", "converted") as job:
+        for _ in range(kills):
+            train_until_whole(job, groups, WARM_UP_STEPS)
+            step_s = job.train(STEPS_AROUND_A_KILL)["seconds"]
+            steps_ms.append(1e3 * step_s)
+            pid = int(job.store.get(f"pid {victim}"))
+            job.begin_epoch(STEPS_AROUND_A_KILL)
+            time.sleep(rng.uniform(3, 6) * step_s)
+            killed_at = time.monotonic()
+            os.kill(pid, signal.SIGKILL)
+            reports = [job.report(rank) for rank in survivors]
+            ended_at = max(it["ends"][it["groups"].index(groups - 1)] for it in reports)
+            times_ms.append(1e3 * (ended_at - killed_at))
+            lost += max(it["groups"].count(0) for it in reports)
+        train_until_whole(job, groups, WARM_UP_STEPS)
+    return {"without_it_ms": spread(times_ms), "usual_step_ms": spread(steps_ms), "lost": lost}
+
+
+def show(rows: list[dict[str, Any]], kills: dict[str, Any]) -> None:
+    for row in rows:
+        low, median, high = row["converted"]["percent_over_ddp"]
+        print(
+            f"groups of {row['ranks']}: time over DDP {median:+.1f} % ({low:+.1f} to {high:+.1f}); "
+            f"processor ms {row['converted']['processor_ms']:.0f}, DDP's "
+            f"{row['plain']['processor_ms']:.0f}; a rank's memory {row['memory']:+.2f} models"
+        )
+    print(
+        f"from a kill to a step without that group: {cell(kills['without_it_ms'])} ms; "
+        f"a usual step: {cell(kills['usual_step_ms'])} ms; steps lost: {kills['lost']}"
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--size", choices=SIZES, default="27", help="millions of parameters")
+    parser.add_argument("--ranks", type=int, nargs="+", default=[1, 2], help="of each group")
+    parser.add_argument("--blocks", type=int, default=20)
+    parser.add_argument("--kills", type=int, default=10)
+    parser.add_argument("--json", action="store_true")
+    options = parser.parse_args()
+    if options.blocks < 2 or min(options.kills, *options.ranks) < 1:
+        parser.error("--blocks must be at least 2, and --kills and --ranks at least 1")
+
+    rows = [
+        {
+            "ranks": ranks,
+            **measure_steps(options.size, ranks, options.blocks),
+            "memory": measure_memory(options.size, ranks),
+        }
+        for ranks in options.ranks
+    ]
+    kills = measure_kills(options.kills)
+    if options.json:
+        print(json.dumps({"benchmark": "converted", "rows": rows, "kills": kills}))
+    else:
+        show(rows, kills)
+    sys.exit(kills["lost"] > 0)
+
+
+if __name__ == "__main__":
+    main()

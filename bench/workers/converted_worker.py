@@ -1,0 +1,72 @@
+"""The script of bench/converted.py: plain DDP, or converted as the README shows.
+
+Each epoch waits for the benchmark's word in a store, and reports there when its steps have ended.
+"""
+
+import argparse
+import datetime
+import json
+import os
+import sys
+import time
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+import torch
+import torch._dynamo  # An optimizer would import it, and that would count as memory.
+import torch.distributed as dist
+from steady_state import LEARNING_RATE, PATIENCE_S, make_model, torch_batches
+
+import everstep as es
+from workers.counters import PeakMemory
+
+EPOCHS_MAX = 1_000_000
+
+parser = argparse.ArgumentParser()
+parser.add_argument("store_port", type=int)
+parser.add_argument("size")
+parser.add_argument("form", choices=["plain", "converted"])
+parser.add_argument("--memory", action="store_true", help="count it; that slows allocations")
+args = parser.parse_args()
+store = dist.TCPStore("127.0.0.1", args.store_port, timeout=datetime.timedelta(seconds=PATIENCE_S))
+memory = PeakMemory() if args.memory else None
+
+if args.form == "converted":
+    manager = es.init_process_group("gloo")
+    model = es.DistributedDataParallel(manager, make_model(args.size, "cpu"))
+    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=LEARNING_RATE))
+    epochs = manager.epochs(0, EPOCHS_MAX)
+else:
+    dist.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(
+        make_model(args.size, "cpu"), gradient_as_bucket_view=True
+    )
+    optimizer = torch.optim.SGD(model.parameters(), lr=LEARNING_RATE)
+    epochs = range(EPOCHS_MAX)
+
+rank = dist.get_rank()
+store.set(f"pid {rank}", str(os.getpid()))
+batches = torch_batches()
+for epoch in epochs:
+    steps = int(store.get(f"steps {epoch}"))
+    if steps == 0:
+        break
+    began_at, used_s = time.monotonic(), time.process_time()
+    ends, results = [], []
+    for _ in range(steps):
+        optimizer.zero_grad()
+        model(next(batches)).square().mean().backward()
+        results.append(optimizer.step())
+        ends.append(time.monotonic())
+    report = {
+        "seconds": (ends[-1] - began_at) / steps,
+        "processor_s": (time.process_time() - used_s) / steps,
+        "ends": ends,
+        # A step that was lost counts 0 groups.
+        "groups": [result.participants if result else 0 for result in results],
+        "peak_bytes": memory.read() if memory else None,
+        "model_bytes": sum(parameter.nbytes for parameter in model.parameters()),
+    }
+    store.set(f"report {epoch} {rank}", json.dumps(report))
+dist.destroy_process_group()
