@@ -8,12 +8,13 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 
 import everstep as es
+from everstep.core.member.replica import Replica
 from tests.engine.loop.test_odd_loops import weights_of
-from tests.kit.groups import Processes, run_groups
+from tests.kit.groups import DEADLINE_S, Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
 from tests.kit.returns import DIES_AFTER, said, with_a_return
-from tests.loops.returns import wait_for_joiner
 from tests.support.traffic import received_by_connection
+from tests.support.waiting import wait_until
 
 
 def over_steps(manager):
@@ -58,8 +59,16 @@ def reduce_step(manager, step):
 
 
 def note_and_await_return(run, result):
-    if run.note(result).participants == 1 and result.step == DIES_AFTER + 2:
-        wait_for_joiner(run.manager)
+    if run.note(result).participants != 1 or result.step != DIES_AFTER + 2:
+        return
+    # The lighthouse knows of the joiner a moment earlier than the group's leader, which could make
+    # a step in that time. The other ranks wait for their leader in the next step.
+    replica = run.manager._engine.participant.session.runtime.replica
+    if isinstance(replica, Replica):
+        wait_until(
+            lambda: replica.do_joiners_await_iteration_end or len(replica.quorum.members) > 1,
+            DEADLINE_S,
+        )
 
 
 def reduces_after_step(run, iterations, is_due):
