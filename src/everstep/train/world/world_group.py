@@ -30,6 +30,11 @@ _RULES = {
 }
 _STAND_IN = "dist.broadcast() from rank %d, which is away, sends the value of rank %d instead"
 _NO_SCATTER = "dist.scatter() from rank %d, which is away, changes nothing, and aborts the step"
+_DROPPED_PARTS = (
+    "while ranks are away, dist.scatter() drops their parts. torch.distributed.checkpoint divides "
+    "its work that way, so a checkpoint that it saves now cannot be loaded. If the script uses it, "
+    "save on rank 0 alone, and pass no_dist=True to save() and load()"
+)
 
 
 class SourceAway(Exception):
@@ -46,6 +51,8 @@ class WorldGroup(MembersGroup):
         self._world = world
         # While this is set, the caller handles an absent source itself (functions.py).
         self.needs_source = False
+        # Whether any ranks were away in the latest operation.
+        self._were_ranks_away = False
 
     def size(self) -> int:
         return self._ranks.world_size
@@ -86,6 +93,8 @@ class WorldGroup(MembersGroup):
         stack = torch.stack([part.detach().reshape(output.shape) for part in parts])
         if self.try_broadcast(stack, source):
             output.detach().copy_(stack[self.rank()])
+            if self._were_ranks_away:
+                self._world.explain_once(_DROPPED_PARTS)
         else:
             self.miss_scatter(source)
         return Work([], outputs)
@@ -119,7 +128,8 @@ class WorldGroup(MembersGroup):
             raise ConfigError(objection)
         ranks = self._ranks
         reduced, groups = self._world.reduce(tensor, op, name)
-        if groups < ranks.num_groups and name in _RULES:
+        self._were_ranks_away = groups < ranks.num_groups
+        if self._were_ranks_away and name in _RULES:
             self._world.explain_once(f"while ranks are away, dist.{name}() {_RULES[name]}")
             if op == "sum" and name in ("all_reduce", "reduce_scatter"):
                 reduced = _scaled(reduced, ranks.num_groups, groups)
