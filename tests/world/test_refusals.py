@@ -109,6 +109,11 @@ def test_a_second_start_only_checks_its_numbers(manager):
         dist.init_process_group("gloo", rank=0, world_size=8)
 
 
+def test_a_monitored_barrier_is_accepted_on_every_group_of_all_ranks(manager):
+    dist.monitored_barrier()
+    dist.monitored_barrier(new_group(backend="gloo"), wait_all_ranks=True)
+
+
 def test_torchs_functions_are_its_own_again_after_the_end(manager):
     with pytest.raises(es.ConfigError, match="can only have all ranks"):
         new_group([0, 1])

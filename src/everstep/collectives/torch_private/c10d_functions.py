@@ -9,7 +9,9 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from everstep.collectives.torch_private.patches import Undo
+import torch.distributed as dist
+
+from everstep.collectives.torch_private.patches import Undo, replace
 
 
 def replace_body(function: Callable[..., Any], body: Callable[..., Any]) -> Undo:
@@ -23,3 +25,17 @@ def replace_body(function: Callable[..., Any], body: Callable[..., Any]) -> Undo
         cell.cell_contents = original
 
     return undo
+
+
+def allow_monitored_barrier() -> Undo:
+    """Make `dist.monitored_barrier` a plain barrier. The Manager notices a rank that is missing.
+
+    Since torch 2.14 that function refuses a group whose `_device_types` lack the CPU. Our group
+    must not list it, or `dcp.async_save` would make collectives from another thread. The function
+    has no wrapper, so a script that has imported it by name keeps torch's.
+    """
+    return replace(dist, "monitored_barrier", lambda _: _plain_barrier)
+
+
+def _plain_barrier(group: dist.ProcessGroup | None = None, *_: object, **__: object) -> None:
+    dist.barrier(group)

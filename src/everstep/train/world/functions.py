@@ -1,4 +1,4 @@
-"""The four functions of torch.distributed that cannot be served by a process group's methods.
+"""The functions of torch.distributed that cannot be served by a process group's methods.
 
 They act as below for as long as the world exists. No class of torch's is replaced.
 
@@ -16,7 +16,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from everstep.collectives.torch_private.c10d_functions import replace_body
+from everstep.collectives.torch_private.c10d_functions import allow_monitored_barrier, replace_body
 from everstep.collectives.torch_private.patches import Undo
 from everstep.errors import ConfigError
 from everstep.train.members_group import SHARD_WITHIN_A_GROUP
@@ -54,6 +54,7 @@ def install(group: WorldGroup) -> Undo:
     undo = contextlib.ExitStack()
     for function, body in bodies.items():
         undo.callback(replace_body(function, _called_by_name(function, body, group)))
+    undo.callback(allow_monitored_barrier())
     return undo.close
 
 
