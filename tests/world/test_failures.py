@@ -113,7 +113,8 @@ def test_the_others_wait_for_a_group_that_dies_in_the_setup(start, tmp_path):
 def test_a_job_that_ends_without_rank_0_keeps_its_weights(start, tmp_path, place):
     job = start(SCRIPT, tmp_path, "--count=3", f"--dies=0@{place}").wait()
     (path,) = tmp_path.glob("everstep-final-*")
-    assert str(path) in job.log
+    # The advised command must not overwrite a file that the script may have saved.
+    assert f"dcp_to_torch {path} {path}.pt" in job.log
     dcp_to_torch_save(path, "final.pt")
     saved = torch.load("final.pt")["model"]["first.0.weight"]
     assert saved.flatten()[:4].tolist() == job.said("end")[0]["weights"][:4]

@@ -23,7 +23,7 @@ _UNSAVED = (
 _FINAL_STATE = (
     "rank 0 was away when the training ended, so the script may not have saved its result. The "
     "state_dict() of each model and optimizer is in {path}. To get one file, run: python -m "
-    "torch.distributed.checkpoint.format_utils dcp_to_torch {path} final.pt"
+    "torch.distributed.checkpoint.format_utils dcp_to_torch {path} {path}.pt"
 )
 
 
