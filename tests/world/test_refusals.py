@@ -102,6 +102,12 @@ def test_loops_count_as_range_does_one_after_the_other_but_not_nested(manager):
         [step() for _ in manager.epochs(2) for _ in manager.steps(2)]
 
 
+def test_a_script_that_only_evaluates_is_not_told_that_its_loop_got_no_batch(manager, caplog):
+    trainer(manager)
+    dist.destroy_process_group()
+    assert "got no batch" not in caplog.text
+
+
 def test_a_second_start_only_checks_its_numbers(manager):
     assert es.init_process_group() is manager
     dist.init_process_group("gloo", "env://", rank=0, world_size=1)

@@ -268,6 +268,9 @@ class Engine:
                 self._sigterm.remove()
 
     def _warn_if_without_step(self, runtime: MemberRuntime) -> None:
+        # A script that ends before its range loop has chosen not to train, as with `--evaluate`.
+        if self.loop.gate.awaits_range_loop:
+            return
         if self.registry.wrapped_optimizers and not self.participant.has_ever_begun:
             runtime.log.warning(
                 "the script ends without a step: its loop got no batch. With drop_last=True a "
