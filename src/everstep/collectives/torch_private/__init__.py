@@ -18,6 +18,7 @@ Manager needs is undone at its end, except for dcp_defaults.py.
     tensors.py           copies and moves tensors, and notices writes to them
     tracing.py           keeps our code out of `torch.compile` and of `torch.func` transforms
     dcp_metadata.py      an entry in the index of a torch.distributed.checkpoint
+    dcp_calls.py         intercepts the script's `dcp.save` and `dcp.load`
     dcp_defaults.py      lets `dcp.load` read a state that an earlier release has saved
     new_schedulers.py    notes the learning-rate schedulers that the script makes
     optimizer_steps.py   one hook before the steps of all optimizers, for all Managers

@@ -83,8 +83,13 @@ def _broadcast_objects(
     world: WorldGroup, object_list: list[Any], src: int = 0, group_src: int = 0, **_: object
 ) -> None:
     source = src or group_src or 0
-    while not _try_from(source, world, functools.partial(_torchs_broadcast, object_list)):
+    while not try_broadcast_objects(world, object_list, source):
         source = world.stand_in_for(source)
+
+
+def try_broadcast_objects(world: WorldGroup, object_list: list[Any], source: int) -> bool:
+    """Fill the list with the source's objects. Return False if the source is away."""
+    return _try_from(source, world, functools.partial(_torchs_broadcast, object_list))
 
 
 def _scatter_objects(

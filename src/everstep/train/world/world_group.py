@@ -30,11 +30,6 @@ _RULES = {
 }
 _STAND_IN = "dist.broadcast() from rank %d, which is away, sends the value of rank %d instead"
 _NO_SCATTER = "dist.scatter() from rank %d, which is away, changes nothing, and aborts the step"
-_DROPPED_PARTS = (
-    "while ranks are away, dist.scatter() drops their parts. torch.distributed.checkpoint divides "
-    "its work that way, so a checkpoint that it saves now cannot be loaded. If the script uses it, "
-    "save on rank 0 alone, and pass no_dist=True to save() and load()"
-)
 
 
 class SourceAway(Exception):
@@ -51,8 +46,6 @@ class WorldGroup(MembersGroup):
         self._world = world
         # While this is set, the caller handles an absent source itself (functions.py).
         self.needs_source = False
-        # Whether any ranks were away in the latest operation.
-        self._were_ranks_away = False
 
     def size(self) -> int:
         return self._ranks.world_size
@@ -93,8 +86,6 @@ class WorldGroup(MembersGroup):
         stack = torch.stack([part.detach().reshape(output.shape) for part in parts])
         if self.try_broadcast(stack, source):
             output.detach().copy_(stack[self.rank()])
-            if self._were_ranks_away:
-                self._world.explain_once(_DROPPED_PARTS)
         else:
             self.miss_scatter(source)
         return Work([], outputs)
@@ -103,10 +94,20 @@ class WorldGroup(MembersGroup):
         """Return the lowest rank that is there, which broadcasts in the place of `source`."""
         if self.needs_source:
             raise SourceAway
-        lowest = torch.tensor([self.rank()], device="cpu")
-        self._reduce(lowest, "min", "broadcast")
-        self._world.explain_once(_STAND_IN, source, int(lowest))
-        return int(lowest)
+        lowest = self.lowest_rank()
+        self._world.explain_once(_STAND_IN, source, lowest)
+        return lowest
+
+    def lowest_rank(self) -> int:
+        """Return the lowest rank that is there. All ranks must call this."""
+        (lowest,) = self.minimum([self.rank()])
+        return lowest
+
+    def minimum(self, numbers: Sequence[int]) -> list[int]:
+        """Return the minimum of each number over the ranks that are there, and log no rule."""
+        tensor = torch.tensor(numbers, device="cpu")
+        self._reduce(tensor, "min", "broadcast")
+        return tensor.tolist()
 
     def miss_scatter(self, source: int) -> None:
         if self.needs_source:
@@ -128,8 +129,7 @@ class WorldGroup(MembersGroup):
             raise ConfigError(objection)
         ranks = self._ranks
         reduced, groups = self._world.reduce(tensor, op, name)
-        self._were_ranks_away = groups < ranks.num_groups
-        if self._were_ranks_away and name in _RULES:
+        if groups < ranks.num_groups and name in _RULES:
             self._world.explain_once(f"while ranks are away, dist.{name}() {_RULES[name]}")
             if op == "sum" and name in ("all_reduce", "reduce_scatter"):
                 reduced = _scaled(reduced, ranks.num_groups, groups)
