@@ -142,7 +142,7 @@ CHECKS = (
             name=package,
             claim=f"{trainer} trains in each of two groups",
             limit_s=120,
-            command=("bench/trainers.py", package),
+            command=("bench/workers/trainer_worker.py", package),
             package=package,
             needs_gpu=package == "torchtitan",
         )

@@ -1,4 +1,6 @@
-"""A trainer in two replica groups, on this machine's GPU: `trainers.py transformers|lightning|torchtitan`.
+"""A check of bench/gpu.py: a trainer runs in two replica groups on this machine's GPU.
+
+    python bench/workers/trainer_worker.py transformers|lightning|torchtitan
 
 Each learns to count, or to write Python, for some steps. The last line is the loss.
 """
@@ -11,10 +13,12 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
 import devices
 import torch
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 STEPS = 60
 RUN = [sys.executable, "-m", "everstep.cli", "run", "--replica-groups", "2", "--max-restarts", "0"]
 TITAN = [
