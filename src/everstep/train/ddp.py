@@ -7,7 +7,7 @@ import contextlib
 import copy
 import logging
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import torch
@@ -124,6 +124,11 @@ class DistributedDataParallel(torch.nn.Module):
         if self._options.input_device is not None:
             args, kwargs = moved_to(self._options.input_device, args, kwargs)
         return self.module(*args, **kwargs)
+
+    @cached_property
+    def device(self) -> torch.device:
+        """The device of the module's first parameter. Scripts may set it, as on torch's class."""
+        return next(self.module.parameters()).device
 
     @property
     def require_backward_grad_sync(self) -> bool:

@@ -67,12 +67,6 @@ class Optimizer(torch.optim.Optimizer):
     next `zero_grad()` aborts the skipped step.
     """
 
-    # A GradScaler reads this attribute. If it is False, the GradScaler skips `step()` when a
-    # gradient is not finite, and does so in all groups alike. A fused optimizer has True, because
-    # it skips such an update by itself. The wrapper must hide that True. Otherwise the GradScaler
-    # would call `step()`, and the step would commit without an update.
-    _step_supports_amp_scaling = False
-
     # torch's own __init__ is not called: all state belongs to the wrapped optimizer.
     def __init__(
         self,
@@ -391,6 +385,19 @@ class Optimizer(torch.optim.Optimizer):
         if name == "_optimizer":
             raise AttributeError(name)
         return getattr(self._optimizer, name)
+
+    @property
+    def _step_supports_amp_scaling(self) -> bool:
+        """Return False. A GradScaler that is enabled reads this in each of its steps.
+
+        It then skips `step()` when a gradient is not finite, and does so in all groups alike. A
+        fused optimizer has True, because it skips such an update by itself. The wrapper must hide
+        that. Otherwise the GradScaler would call `step()`, which would commit without an update.
+        """
+        participant = self._engine.participant
+        if participant.is_running and participant.announced_groups > 1:
+            self._engine.advice.scaler_steps()
+        return False
 
     @property
     def optimizer(self) -> torch.optim.Optimizer:

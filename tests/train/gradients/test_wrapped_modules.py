@@ -212,3 +212,10 @@ def test_options_of_torchs_ddp_are_accepted_where_they_change_nothing(manager: e
         manager, net, device_ids=None, find_unused_parameters=True, broadcast_buffers=False
     )
     train(model, es.Optimizer(manager, sgd(net)))
+
+
+def test_the_wrapper_has_a_device_that_a_script_may_set(manager: es.Manager) -> None:
+    model = es.DistributedDataParallel(manager, make_net())
+    assert model.device == torch.device("cpu")
+    model.device = "mine"
+    assert model.device == "mine"

@@ -9,7 +9,6 @@ import hashlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from everstep.collectives.torch_private.dcp_calls import intercept_dcp, saved_keys
