@@ -23,6 +23,8 @@ NODES = ("n1", "n2", "n3", "n4", "n5")
 HOSTS = (LOGIN, *NODES)
 PROGRAMS = ("slurmctld", "slurmd", "munged", "sbatch", "nsenter", "unshare", "ip")
 START_S = 30.0
+# If a start at once fails, Slurm waits for its delay after a requeue, and then for its scheduler.
+SCHEDULED_S = 240.0
 # Most looks start one of Slurm's commands.
 LOOK_S = 0.25
 FREEZER = Path("/sys/fs/cgroup/freezer")  # of cgroups v1, which need no systemd
@@ -256,12 +258,14 @@ class Job:
         try:
             wait_until(predicate, deadline_s, what=what, every_s=LOOK_S)
         except AssertionError as error:
-            raise AssertionError(f"{error}\n{self.log[-6000:]}") from None
+            state = self._slurm.run("scontrol", "show", "job", self.id)
+            raise AssertionError(f"{error}\n{self.log[-6000:]}\n{state}") from None
 
     def start_again(self) -> None:
         """Once it is queued again: at once. Slurm would wait for half a minute."""
         self.expect_state("PENDING")
         self._slurm.run("scontrol", "update", f"JobId={self.id}", "StartTime=now")
+        self.wait(lambda: self.ask("JobState") != "PENDING", SCHEDULED_S, "Slurm to start the job")
 
 
 def submit(slurm: Slurm, *arguments: str) -> Job:

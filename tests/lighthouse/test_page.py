@@ -116,9 +116,9 @@ def test_the_page_alone_says_why_a_group_does_not_train(tmp_path: Path, spawn: S
             )
             assert shown == [False, True]  # the timeline's
             (tmp_path / "break g-1").touch()
-            text = await page.read_until(
-                "1 of 2", "Group g-1: failed", "does not start it again", "3 of 3 restarts"
-            )
+            text = await page.read_until("1 of 2", "Group g-1: failed", "does not start it again")
+            # If the group has made ten steps since the kill, that restart no longer counts.
+            assert re.search(r"again \((3 of 3 restarts|3 attempts in a row)", text)
             # read as text, not as HTML
             assert "ValueError: <b>corrupt</b> record 1234, train.py:14" in text
             assert "others went on after" in text
