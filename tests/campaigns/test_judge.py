@@ -400,3 +400,10 @@ def test_the_status_must_have_the_step_the_goodput_and_the_restarts(run, wrong):
     true = {"step": 30, "goodput": 0.78, "wall_s": 30.0, "restarts": {"a": 0, "c": 1}}
     run.write(Shown(run.now, run.now, **true | wrong))
     assert set(run.broken) == ({SAYS_TRUE} if wrong else set())
+
+
+@pytest.mark.parametrize(("restarts", "is_true"), [(1, True), (2, False)])
+def test_a_group_that_is_left_out_for_the_scripts_own_nan_may_restart(run, restarts, is_true):
+    run.write(LeftOut(run.now, "c", "2#1"))
+    run.write(Shown(run.now, run.now, step=5, goodput=None, wall_s=5.0, restarts={"c": restarts}))
+    assert (SAYS_TRUE not in run.broken) == is_true

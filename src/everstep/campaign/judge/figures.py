@@ -134,7 +134,7 @@ def _of_status(shown: Shown, history: History, records: Records) -> Iterator[_Fi
     if not records.troubles:
         for node, restarts in shown.restarts.items():
             name = f"the status's count of restarts on {node}"
-            yield _Figure(name, restarts, *_restarts(node, records.failures))
+            yield _Figure(name, restarts, *_restarts(node, records))
 
 
 def _goodput(
@@ -159,10 +159,10 @@ def _goodput(
     return least_s / wall_s, (most_s + first_s) / (wall_s + first_s)
 
 
-def _restarts(node: str, failures: list[Failure]) -> tuple[int, int]:
+def _restarts(node: str, records: Records) -> tuple[int, int]:
     """Return the least and the most restarts that the groups of this node can have had."""
     least = most = 0
-    for count, failure in enumerate(failures, start=1):
+    for count, failure in enumerate(records.failures, start=1):
         if failure.kind in RENEWING_KINDS:
             most = count
             if failure.node == node or failure.is_total:
@@ -171,4 +171,7 @@ def _restarts(node: str, failures: list[Failure]) -> tuple[int, int]:
             most += 1
             if failure.kind in RESTARTING_KINDS:
                 least += 1
-    return least, most
+    # A group is also left out, and restarts, for a NaN that the campaign has not injected.
+    left_out = {it.member for it in records.left_out if it.node == node}
+    bad_gpus = {it.member for it in records.spoilt if it.is_bad_gpu}
+    return least, most + len(left_out - bad_gpus)
