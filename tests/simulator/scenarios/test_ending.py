@@ -22,7 +22,8 @@ from everstep.core.types import Quorum
 from tests.simulator.budgets import CLIMATES, Faults, Trigger
 from tests.simulator.checkers import Violation
 from tests.simulator.process import Process
-from tests.simulator.world import WITHOUT_NOTICES_S, World
+from tests.simulator.trainer import COLLECTIVE_TIMEOUT_S
+from tests.simulator.world import World
 
 STEPS = 40
 SEEDS = range(6)
@@ -140,8 +141,8 @@ class EndingWorld(World):
     def _check_progress(self):
         patience_s = END_WITHIN_S * self.climate.patience
         if not self.proactive_recovery:
-            # Such members wait for a collective's timeout after each failure.
-            patience_s += WITHOUT_NOTICES_S
+            # Such members wait for a collective's timeout whenever one of them fails or ends.
+            patience_s += len(self._started) * COLLECTIVE_TIMEOUT_S
         self._run_until(lambda: not self.living(), self.now + patience_s)
         for process in self._started:
             was_first = process.last_members[:1] == (process,)
