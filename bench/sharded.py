@@ -30,6 +30,7 @@ GROUPS = RANKS = 2
 WIDTH, LAYERS, BATCH = 512, 8, 64
 DEADLINE_S = 120.0
 AROUND_S = 1.0  # of the kill
+STEPS_BEFORE_MIN = 4  # for the median, however slow they are
 
 _context = multiprocessing.get_context("spawn")
 
@@ -169,6 +170,8 @@ def measure_kills(kills: int, folder: str, lighthouse: str) -> list[float]:
             survivor.ends_of_steps(lambda _, groups: groups == GROUPS)
             began_at = time.monotonic()
             before = survivor.ends_of_steps(lambda at, _, since=began_at: at > since + 2 * AROUND_S)
+            while len(before) < STEPS_BEFORE_MIN:
+                before += survivor.ends_of_steps(lambda *_: True)
             killed_at = time.monotonic()
             victim.kill()
             after = survivor.ends_of_steps(lambda at, _, since=killed_at: at > since + AROUND_S)
