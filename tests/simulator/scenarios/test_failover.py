@@ -6,6 +6,7 @@ from everstep.core.failover.cluster_inputs import ClusterConfig, ForceLead
 from everstep.core.failover.messages import ClusterMessage, JobPhase, Peer, TakeLead, View
 from everstep.core.failover.raft_cluster import RaftCluster
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
+from everstep.core.messages import JournalRecord
 from tests.simulator.checkers import Violation
 from tests.simulator.failovers import FailoverWorld
 from tests.simulator.raft_clusters import ClusterWorld
@@ -230,7 +231,10 @@ def test_drawn_failures_of_nodes_and_networks_lose_nothing(seeds):
         world = FailoverWorld(seed, groups=3 + seed % 3, skew=2.0 if seed % 4 else 1.0)
         outcome = world.run()
         assert outcome.is_ok, outcome
-        assert not has_had_two_states(world) or "force-lead" in world.operator.did, outcome
+        # A group that was evicted while it was cut off may outlive every member (rule G8).
+        has_lost_history = any(log.event == "history lost" for log in world.lighthouse.logs)
+        may_have_two_states = has_lost_history or "force-lead" in world.operator.did
+        assert may_have_two_states or not has_had_two_states(world), outcome
 
 
 @pytest.mark.parametrize(
@@ -273,6 +277,28 @@ def test_a_sabotaged_cluster_is_caught(sabotage, seed, finding):
 def settled(nodes, **others):
     world = ClusterWorld(0, nodes=nodes, **({"endpoints": 1, "skew": 1.0} | others))
     return world, world.settle()
+
+
+def test_a_job_still_trains_after_a_lead_forced_by_a_voter_that_never_got_an_entry():
+    assert ClusterWorld(2723).run() == "forced"
+
+
+def test_a_voter_that_forces_the_lead_drops_its_record_if_it_has_heard_of_a_newer_one():
+    world, leader = settled(5)
+    witness, behind, *others = (node for node in world.fleet.living() if node is not leader)
+    world.writes = False
+    world.fleet.cut_off(behind.name)
+    leader.write(JournalRecord("sim", "lighthouse", 1000, 0, history="h"))
+    world.run_for(0.1)
+    for node in (leader, *others):
+        node.end(has_power=False)
+    world.fleet.cuts.clear()
+    world.run_for(5.0)
+    assert behind.cluster.raft.entry.record != witness.cluster.raft.entry.record
+    behind.feed(ForceLead())
+    entry = behind.cluster.raft.entry
+    assert behind.leads
+    assert (entry.record, entry.is_record_lost) == (None, True)
 
 
 @pytest.mark.parametrize(("nodes", "voters"), [(2, 1), (3, 3), (4, 3), (5, 5), (9, 5)])

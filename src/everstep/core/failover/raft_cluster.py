@@ -497,9 +497,10 @@ class RaftCluster:
 
         The exception is a voter that acts on the operator's order (`is_ordered`): it keeps its
         record. Any other agent has at most an old record, since Raft sends entries only to voters.
+        So has a voter that knows of the newest entry only from a View.
         """
         entry = self.raft.entry
-        keeps_record = is_ordered and self.me in self.voters
+        keeps_record = is_ordered and self.me in self.voters and entry.position >= self._position
         if not keeps_record:
             entry = Entry(is_record_lost=self.phase is JobPhase.TRAINS)
         # The other nodes may never have heard of this agent, so it must call them. Its copy of
