@@ -69,7 +69,8 @@ class RecordingSampler(es.DistributedSampler):
                 "positions": positions,
                 "ids": [self._order.index(position) for position in positions],
             }
-            self._report(draw | {"columns": list(contribution.columns)})
+            sent = self._engine.same_batches.with_fingerprint(contribution)
+            self._report(draw | {"columns": list(sent.columns)})
         return contribution
 
 
