@@ -31,7 +31,7 @@ def test_the_first_round_of_a_pair_is_free_and_the_second_in_a_row_is_not() -> N
     paths = BrokenPaths(PAUSE_S)
     assert not judged(paths, (A, C))
     why = f"{C} and {A} do not reach each other; {C} makes way, for 10 s"
-    assert judged(paths, (C, A), now=5.0) == {C: why}
+    assert judged(paths, (C, A), (A, C), now=5.0) == {C: why}
 
 
 def test_rounds_of_different_pairs_do_not_add_up() -> None:
@@ -62,6 +62,13 @@ def test_one_that_is_cut_off_from_all_does_not_cost_the_others_their_place() -> 
     paths = BrokenPaths(PAUSE_S)
     judged(paths, (A, B), (A, C), (A, D))
     assert list(judged(paths, (A, B), (A, C), (A, D), now=5.0)) == [A]
+
+
+def test_one_that_is_cut_off_from_all_makes_way_though_it_never_got_to_complain():
+    """The first complaint opens a round, which interrupts the probes of all other members."""
+    paths = BrokenPaths(PAUSE_S)
+    judged(paths, (D, A))
+    assert list(judged(paths, (D, A), now=5.0)) == [A]
 
 
 def test_one_without_state_or_that_is_leaving_makes_way_first() -> None:

@@ -99,8 +99,7 @@ class BrokenPaths:
         # Leave out one member at a time, until each of these complaints has lost one of its ends.
         left_out: dict[MemberId, str] = {}
         while confirmed:
-            candidates = [member for ends in confirmed for member in ends]
-            member = self._most_dispensable(candidates, dispensability, now)
+            member = self._most_dispensable(confirmed, dispensability, now)
             first, second = next(ends for ends in confirmed if member in ends)
             other = second if first == member else first
             left_out[member] = self._leave_out(member, other, now)
@@ -133,23 +132,32 @@ class BrokenPaths:
         )
 
     def _most_dispensable(
-        self, candidates: list[MemberId], dispensability: Callable[[MemberId], int], now: float
+        self,
+        complaints: list[tuple[MemberId, MemberId]],
+        dispensability: Callable[[MemberId], int],
+        now: float,
     ) -> MemberId:
-        """Return the candidate to leave out first.
+        """Return which end of these complaints to leave out first.
 
         At equal `dispensability`, that is the member with the most broken paths. If A is cut off
         from B, C and D, then A must go, and not the other three. Further ties go against a member
-        on probation, then against the one that started last.
+        on probation, then against one that has not complained, then against the one that started
+        last.
+
+        The first complaint interrupts the probes of all other members. So if only B has complained,
+        and only about A, then B reaches C and D, while A may reach nobody.
         """
+        reporters = {reporter for reporter, _ in complaints}
         broken_paths_of = collections.Counter(
             name for pair in self._reported_at_step for name in pair
         )
         return max(
-            candidates,
+            (member for ends in complaints for member in ends),
             key=lambda member: (
                 dispensability(member),
                 broken_paths_of[member.replica_id],
                 self._is_on_probation(member, now),
+                member not in reporters,
                 member.incarnation,
             ),
         )
