@@ -297,6 +297,7 @@ def _run_at_scale(groups: int) -> int:
 
 def _print_line(line: str) -> None:
     sys.stdout.write(line + "\n")
+    sys.stdout.flush()
 
 
 if __name__ == "__main__":
