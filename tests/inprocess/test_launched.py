@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.kit.agents import script, start_agent, stderr_of
+from tests.support.ports import reserved_port
 from tests.support.processes import Spawner
 
 TWO_RANKS = ("--standalone", "--nproc-per-node", "2")
@@ -30,7 +31,7 @@ def main(path, call_wrapper: Optional[inprocess.CallWrapper] = None):
     rank, world_size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     store = torch.distributed.TCPStore(
         host_name=os.environ["MASTER_ADDR"],
-        port=int(os.environ["MASTER_PORT"]) + 1,
+        port=int(sys.argv[2]),
         world_size=world_size,
         is_master=rank == 0,
         multi_tenant=True,
@@ -89,7 +90,7 @@ def train(base_store, model, opt, path, call_wrapper: Optional[inprocess.CallWra
 model = torch.nn.Linear(4, 4)
 store = torch.distributed.TCPStore(
     host_name=os.environ["MASTER_ADDR"],
-    port=int(os.environ["MASTER_PORT"]) + 2,
+    port=int(sys.argv[2]),
     world_size=int(os.environ["WORLD_SIZE"]),
     is_master=int(os.environ["RANK"]) == 0,
     multi_tenant=True,
@@ -131,10 +132,11 @@ def test_a_script_for_nvidias_wrapper_runs_with_its_import_changed(
     spawn: Spawner, tmp_path: Path, theirs: str, iteration: int
 ) -> None:
     source = theirs.replace("{package}", "everstep.integrations.inprocess")
-    agent = start_agent(
-        spawn, tmp_path, *TWO_RANKS, script(tmp_path, source), str(tmp_path / "checkpoint")
-    )
-    assert agent.wait(60.0) == 0, agent.output()
+    # Their stores listen beside MASTER_PORT, where another test may have a socket.
+    with reserved_port() as port:
+        arguments = (str(tmp_path / "checkpoint"), str(port))
+        agent = start_agent(spawn, tmp_path, *TWO_RANKS, script(tmp_path, source), *arguments)
+        assert agent.wait(60.0) == 0, agent.output()
     said = agent.stdout_path.read_text().splitlines()
     assert sorted(said) == [f"rank {rank} began at 11, iteration {iteration}" for rank in (0, 1)]
 
