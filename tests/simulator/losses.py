@@ -4,7 +4,7 @@ I8: a process is ended, or told to give its state up, only if another one holds 
 state, or has finished with it, or the operator has said so.
 
 I9: no history is founded while a living process holds trained state, if the lighthouse's record or
-a Hello has named that process.
+a Hello has named that process. A Hello from a quorum that the lighthouse has replaced names nobody.
 
 I10: a joiner is let into a quorum only when the record has that quorum as the current one. And
 no record is written over a newer one.
@@ -31,7 +31,7 @@ from everstep.core.messages import (
     Switch,
 )
 from everstep.core.rendezvous.node_messages import Fence
-from everstep.core.types import Lineage, MemberId, RefusalCode, Report
+from everstep.core.types import Lineage, MemberId, QuorumId, RefusalCode, Report
 from tests.simulator.checkers import Violation
 
 if TYPE_CHECKING:
@@ -53,6 +53,8 @@ class LossWatch:
         # By the lighthouse that gave the ids.
         self._named: dict[tuple[str, MemberId], None] = {}
         self._record = record
+        # The quorums that this life has had on record as the current one, by lighthouse.
+        self._recorded: set[tuple[str, QuorumId]] = set()
         self._refused: set[tuple[int, MemberId]] = set()
         self._said: dict[Party, Report] = {}
         if record is not None:
@@ -65,8 +67,16 @@ class LossWatch:
             return
         self._said[sender] = hello.report
         quorum = sender.replica.quorum
-        if quorum is not None and quorum.id == hello.report.quorum_id:
+        if quorum is None or quorum.id != hello.report.quorum_id:
+            return
+        if not self._has_replaced(hello.lighthouse, quorum.id):
             self._name(hello.lighthouse, quorum.member_ids)
+
+    def _has_replaced(self, lighthouse: str, quorum_id: QuorumId) -> bool:
+        """A late Hello from such a quorum names groups that are evicted, or that are on record."""
+        current = self._record.current if self._record is not None else None
+        has_another = current is not None and current.id != quorum_id
+        return has_another and (lighthouse, quorum_id) in self._recorded
 
     def decided(self, effects: list[Effect]) -> None:
         for effect in effects:
@@ -79,6 +89,8 @@ class LossWatch:
                 case Persist(record):
                     self._check_record(record)
                     self._record = record
+                    if record.current is not None:
+                        self._recorded.add((record.lighthouse, record.current.id))
                 case Send(Switch(quorum_id)):
                     current = self._record.current if self._record is not None else None
                     if current is None or current.id != quorum_id:
