@@ -497,7 +497,7 @@ class RaftCluster:
 
         The exception is a voter that acts on the operator's order (`is_ordered`): it keeps its
         record. Any other agent has at most an old record, since Raft sends entries only to voters.
-        So has a voter that knows of the newest entry only from a View.
+        A voter drops its record too if another agent's View has told it of a newer entry.
         """
         entry = self.raft.entry
         keeps_record = is_ordered and self.me in self.voters and entry.position >= self._position

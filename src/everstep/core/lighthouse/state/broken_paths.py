@@ -145,7 +145,7 @@ class BrokenPaths:
         last.
 
         The first complaint interrupts the probes of all other members. So if only B has complained,
-        and only about A, then B reaches C and D, while A may reach nobody.
+        and only about A, then B has reached the other peers that it probed. A may reach nobody.
         """
         reporters = {reporter for reporter, _ in complaints}
         broken_paths_of = collections.Counter(
