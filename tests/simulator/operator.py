@@ -46,17 +46,23 @@ class Operator:
                 self.did.append("drain")
                 self._world.lighthouse.ask(DrainGroup(missed["group"]))
         if status["rivals"]:
-            self._keep(self._rng.choice(status["rivals"])["groups"][0])
+            chosen = self._rng.choice(status["rivals"])
+            others = [rival for rival in status["rivals"] if rival is not chosen]
+            self._keep(chosen["groups"][0], {name for rival in others for name in rival["groups"]})
 
-    def _keep(self, group: str) -> None:
+    def _keep(self, group: str, rejected: set[str]) -> None:
+        """Keep the state of `group`. The status names the `rejected` groups under other states."""
         lineage = self._world.processes[group].replica.lineage
         if lineage is None:
             return
         self.did.append("keep")
         self.kept = lineage
         checkers = self._world.checkers
-        for process in self._world.living():
+        for name, process in self._world.processes.items():
             held = process.replica.lineage
-            if held is not None and not checkers.is_ancestor(checkers.parent_of(lineage), held):
+            if not process.is_alive or held is None:
+                continue
+            # A rejected state may share all but the last step of the kept one.
+            if name in rejected or not checkers.is_ancestor(checkers.parent_of(lineage), held):
                 self.gave_up[process.name] = None
         self._world.lighthouse.ask(KeepState(group))
