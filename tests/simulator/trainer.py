@@ -320,12 +320,14 @@ class Trainer(Party):
 
     def _issue_vote(self, quorum: Quorum, cast: VoteCast) -> None:
         self._differs = not self._runs_along and self._world.faults.wants_difference()
+        # On GPUs, a vote that may change the members asks for a full comparison (step/voter.py).
+        asks_to_compare = self._world.has_gpus and cast.proposal != quorum.id
         value = (
             self.replica.lineage,
             self.replica.attempt,
             cast.is_ok,
             cast.proposal,
-            self._differs,
+            self._differs or asks_to_compare,
             self._turn,
             cast.stage,
             self._runs_along,

@@ -15,7 +15,8 @@ from everstep.core.member.replica_events import (
     UnitReduced,
     VoteEnded,
 )
-from everstep.core.messages import Tell
+from everstep.core.messages import Refused, Tell
+from everstep.core.types import RefusalCode
 
 NOW = 0.0
 
@@ -111,3 +112,25 @@ def test_weights_that_the_last_comparison_finds_wrong_are_dropped_even_after_lea
     leader.receive(AskToLeave(), NOW)
     both_report(leader, Compared(leader.quorum.id, Difference.HERE, "they differ"))
     assert leader.lineage is None
+
+
+def leader_released_while_it_compares():
+    leader = leader_that_has_voted()
+    leader.receive(end_of_vote(leader, are_equal=False), NOW)
+    release = Refused(RefusalCode.DRAINED, "as requested", leader.member)
+    assert not releases_followers(leader.receive(release, NOW))
+    return leader
+
+
+def test_a_release_by_the_lighthouse_waits_until_the_comparison_has_committed_the_step() -> None:
+    leader = leader_released_while_it_compares()
+    compared = Compared(leader.quorum.id, Difference.NONE, "")
+    follower_reports(leader, compared)
+    assert releases_followers(leader.receive(compared, NOW))
+    assert leader.step == 1
+
+
+def test_that_release_takes_effect_when_the_comparison_fails() -> None:
+    leader = leader_released_while_it_compares()
+    assert releases_followers(leader.receive(CollectiveFailed(leader.quorum.id, None, "cut"), NOW))
+    assert leader.step == 0

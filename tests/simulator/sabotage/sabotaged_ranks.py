@@ -54,6 +54,14 @@ class LetsFollowersGoDuringAVote(Leader):
         return self.departure.has_left or super()._may_followers_leave
 
 
+class LeavesDuringAComparison(Leader):
+    """Its release by the lighthouse ends the comparison that would commit the last step."""
+
+    @property
+    def _is_comparison_on_its_way(self) -> bool:
+        return False
+
+
 class GoesOnFromTheFewest(Leader):
     """H24: the barrier ends with what every script was given, not with what any was."""
 

@@ -1,10 +1,16 @@
-"""On GPUs, one member's abort may end the others' reductions normally, with rubbish (rule T2a)."""
+"""What is different on GPUs.
+
+One member's abort may end the others' reductions normally, with rubbish (rule T2a). And the weights
+are compared in full before the members change.
+"""
 
 import pytest
 
+from everstep.core.member.leader import Leader
 from tests.simulator.budgets import Faults
 from tests.simulator.process import Process
-from tests.simulator.schedules import FAILS_AS_IT_REDUCES, SLOW_RESULTS
+from tests.simulator.sabotage.sabotaged_ranks import LeavesDuringAComparison
+from tests.simulator.schedules import FAILS_AS_IT_REDUCES, IS_DRAINED, SLOW_RESULTS
 from tests.simulator.world import World
 
 
@@ -53,3 +59,26 @@ def test_a_member_that_does_not_wait_for_the_confirmation_is_caught(process, fir
     caught = next(outcome for outcome in outcomes if not outcome.is_ok)
     assert "F4" in caught.verdict
     assert run(caught.seed, Process).is_ok
+
+
+@pytest.mark.parametrize(("leader", "is_sound"), [(Leader, True), (LeavesDuringAComparison, False)])
+def test_a_group_that_is_released_while_it_compares_commits_its_last_step(leader, is_sound):
+    def leaves_with_the_step(seed):
+        world = World(
+            seed,
+            groups=3,
+            steps=6,
+            ranks=3,
+            climate=SLOW_RESULTS,
+            faults=Faults(),
+            triggers=IS_DRAINED,
+            leader_type=leader,
+            has_gpus=True,
+        )
+        outcome = world.run()
+        assert outcome.is_ok, str(outcome)
+        (leaver,) = world.leavers
+        # Only the vote that commits the step tells a leaver whether others stay.
+        return leaver.replica.departure.others_stay
+
+    assert all(map(leaves_with_the_step, range(8))) == is_sound

@@ -76,13 +76,14 @@ from everstep.core.messages import (
     Effect,
     Heartbeat,
     Ready,
+    Refused,
     Send,
     Sever,
     Tell,
     ToMember,
 )
 from everstep.core.recovery import RecoveryReport
-from everstep.core.types import LocalProtocolError, Phase, QuorumId
+from everstep.core.types import LocalProtocolError, Phase, QuorumId, RefusalCode
 
 
 class Leader(Replica):
@@ -114,6 +115,8 @@ class Leader(Replica):
         self._attempts_begun = 0
         # Every rank has fetched its part of the state. This rank has yet to *apply* (load) its own.
         self._has_to_apply = False
+        # The lighthouse has let the group go, but its ranks still compare their weights.
+        self._held_release: Refused | None = None
 
     def receive(self, event: ToMember | ReplicaEvent | FromRank, now: float) -> list[Effect]:
         if isinstance(event, FromRank):
@@ -155,6 +158,11 @@ class Leader(Replica):
     def _is_comparing(self) -> bool:
         """Whether a vote has shown different weights, and its outcome awaits their comparison."""
         return self.deferred_vote is not None
+
+    @property
+    def _is_comparison_on_its_way(self) -> bool:
+        """Whether the ranks compare their weights, and no collective of that has failed."""
+        return self._is_comparing and not self.is_frozen and not self.is_in_doubt
 
     @property
     def _may_followers_leave(self) -> bool:
@@ -242,10 +250,21 @@ class Leader(Replica):
                 return []
             case TrainAlone():
                 self._is_alone = True
+            case Refused() if self._is_release(event) and self._is_comparison_on_its_way:
+                # A faster group has ended the comparison, and has committed the step. This group
+                # must commit it too, since it may be the one that writes the last checkpoint.
+                self._held_release = event
+                return []
         # A RankEvent is an event that any rank may report. The leader's own is collected too.
         if isinstance(event, RankEvent):
             return self._record_report(LEADER_RANK, event, self._step_key, now)
         return super().receive(event, now)
+
+    def _is_release(self, refusal: Refused) -> bool:
+        """Return whether the refusal lets this group leave the job without an error."""
+        if refusal.code is RefusalCode.JOB_ENDED:
+            return self.departure.wants_to_leave
+        return refusal.code is RefusalCode.DRAINED and refusal.member == self.member
 
     def _handle_follower(self, rank: int, message: ToLeader, now: float) -> list[Effect]:
         """Handle a follower's message."""
@@ -377,6 +396,9 @@ class Leader(Replica):
         Messages are held back until the leader can speak for every rank, and the followers are sent
         what has changed.
         """
+        if self._held_release is not None and not self._is_comparison_on_its_way:
+            release, self._held_release = self._held_release, None
+            effects = [*effects, *super().receive(release, now)]
         self._vouching.interval_s = self._link.beat_interval_s
         self._forget_what_is_over()
         out: list[Effect] = []
