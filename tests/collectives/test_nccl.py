@@ -3,6 +3,7 @@
 import contextlib
 import os
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
@@ -460,6 +461,27 @@ def test_a_group_of_one_is_the_identity_without_nccl(party: Callable[..., Party]
     members.configure(1, [0])
     assert members.do(0, reduced) == [1.0, 1.0]
     assert members.stand_ins == []
+
+
+def test_close_returns_only_when_torchs_group_is_freed(party):
+    """A thread that is still in torch's destructor when Python exits aborts the process."""
+    members = party(2)
+    members.configure(1, [0, 1])
+    has_closed, order = threading.Event(), []
+
+    def free():
+        has_closed.wait(0.2)
+        order.append("freed")
+
+    (stand_in,) = (each for each in members.stand_ins if each.rank == 0)
+    stand_in._issued.clear()  # its works refer back to it
+    weakref.finalize(stand_in, free)
+    members.stand_ins.clear()
+    del stand_in
+    members.groups[0].close()
+    order.append("closed")
+    has_closed.set()
+    assert order == ["freed", "closed"]
 
 
 def test_cpu_tensors_travel_over_the_group_for_the_cpu() -> None:

@@ -42,6 +42,8 @@ from everstep.errors import PeerLost, StepInterrupted
 
 HELPER_NAME = "everstep-nccl"
 ABORT_TIMEOUT_S = 10.0
+# Freeing torch's group takes milliseconds, unless its watchdog has met an error.
+_FREE_TIMEOUT_S = 2.0
 # torch reports an operation as completed in two cases. If it has succeeded, the GPU confirms its
 # end microseconds later. If NCCL has met an error, the kernel goes on waiting. So if the GPU has
 # not confirmed the end after this time, there was an error.
@@ -296,7 +298,11 @@ class NcclGroup(QuorumGroup[NcclWork]):
             # watchdog, which sleeps for a minute after an error.
             last_reference = [self._nccl]
             self._nccl = None
-            threading.Thread(target=last_reference.clear, name=HELPER_NAME, daemon=True).start()
+            freeing = threading.Thread(target=last_reference.clear, name=HELPER_NAME, daemon=True)
+            freeing.start()
+            # If the thread came back from torch's destructor while Python exits, the process would
+            # end with SIGABRT.
+            freeing.join(_FREE_TIMEOUT_S)
 
     def fds(self) -> list[int]:
         """List the connection to the store, and the wires.
