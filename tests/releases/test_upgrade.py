@@ -50,8 +50,10 @@ with manager:
         model(torch.ones(2, 4)).sum().backward()
         result = optimizer.step()
         if result and manager.participating_rank() == 0:
-            torch.save({name: part.state_dict() for name, part in parts.items()}, path + ".new")
-            os.replace(path + ".new", path)
+            # In 0.3.0, a leaving writer and its successor may both save the same step.
+            new = f"{path}.{os.getpid()}"
+            torch.save({name: part.state_dict() for name, part in parts.items()}, new)
+            os.replace(new, path)
         if result:
             print(f"step {result.step} groups {result.participants} from {before}")
 """
