@@ -115,7 +115,8 @@ class Leader(Replica):
         self._attempts_begun = 0
         # Every rank has fetched its part of the state. This rank has yet to *apply* (load) its own.
         self._has_to_apply = False
-        # The lighthouse has let the group go, but its ranks still compare their weights.
+        # The lighthouse's message that the group may leave, if it came while the ranks compared
+        # their weights. `_adapt_to_group` handles it once the comparison has ended or failed.
         self._held_release: Refused | None = None
 
     def receive(self, event: ToMember | ReplicaEvent | FromRank, now: float) -> list[Effect]:
@@ -156,12 +157,12 @@ class Leader(Replica):
 
     @property
     def _is_comparing(self) -> bool:
-        """Whether a vote has shown different weights, and its outcome awaits their comparison."""
+        """Whether a vote's outcome awaits a comparison of the weights."""
         return self.deferred_vote is not None
 
     @property
     def _is_comparison_on_its_way(self) -> bool:
-        """Whether the ranks compare their weights, and no collective of that has failed."""
+        """Whether the ranks compare their weights, and no failure has interrupted them."""
         return self._is_comparing and not self.is_frozen and not self.is_in_doubt
 
     @property
