@@ -44,8 +44,9 @@ def test_an_unknown_topic_is_an_error_that_says_how_to_list_them(topic):
         pages.look_up(topic, WIDTH)
 
 
-def test_every_page_and_heading_of_release_0_3_0_is_still_a_topic():
-    for link in Path(__file__).with_name("headings-0.3.0.txt").read_text().split():
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
+def test_every_page_and_heading_of_a_release_is_still_a_topic(release):
+    for link in Path(__file__).with_name(f"headings-{release}.txt").read_text().split():
         page, heading = link.split("#")
         assert pages.look_up(page, WIDTH).startswith("# ")
         assert pages.look_up(link, WIDTH).startswith("From `everstep help")

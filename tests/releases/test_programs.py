@@ -95,6 +95,21 @@ def test_the_command_of_each_readme_trains_two_groups(
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize(
+    "options", ["", "--replica-groups auto", "--replica-groups auto --job-ranks"]
+)
+def test_the_converted_example_of_the_fourth_release_trains_with_each_of_its_commands(
+    options: str, spawn: Spawner, tmp_path: Path
+) -> None:
+    saved = tmp_path / "checkpoint.pt"
+    script = [str(recorded.program("0.4.0", "example-ported")), f"--checkpoint={saved}"]
+    arguments = [*options.split(), "--nproc-per-node=2", *script, "--epochs=2"]
+    job = start_agent(spawn, tmp_path, *arguments, as_typed=True, **ALONE)
+    assert job.wait(DEADLINE_S) == 0, job.output()
+    assert torch.load(saved)["epoch"] == 1
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize("release", recorded.RELEASES)
 def test_a_group_joins_later_in_each_example_of_a_live_recovery(
     release: str, spawn: Spawner

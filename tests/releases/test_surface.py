@@ -22,6 +22,7 @@ DIGESTS = {
     "0.1.0": "e516ce6468c3d6b9",
     "0.2.0": "48815516247269d2",
     "0.3.0": "4387caae757e34d1",
+    "0.4.0": "ef012a685d9243ce",
 }
 OF_TRAINERS = r"everstep\.integrations\.(accelerate|huggingface|torchtitan)"
 
