@@ -159,7 +159,8 @@ class LossWatch:
         replica = process.replica
         if (
             not process.is_alive
-            or replica.step <= 0
+            or replica.lineage is None
+            or replica.lineage.is_before_first_step
             or replica.departure.has_left
             or replica.is_learner
         ):

@@ -152,6 +152,9 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     tells_pauses: bool = False
     # A digest of the script's path and arguments. Release 0.3 sends none.
     command: str | None = None
+    # The process cannot know that its own state is the right one to begin with, since another
+    # group may have loaded what it has not. No history begins without a group that knows.
+    needs_founder: bool = False
 
 
 class ClaimNumber(msgspec.Struct, frozen=True, tag="claim-number"):

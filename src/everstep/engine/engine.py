@@ -55,7 +55,7 @@ from everstep.engine.suspects.inquest import NO_COMPLAINT, Complaint, Inquest
 from everstep.errors import CannotTrain, ConfigError, GroupDrained
 from everstep.inprocess.interrupt import at_early_end
 from everstep.settings.config import JoinMode, manager_settings
-from everstep.settings.worker_environment import has_lighthouse
+from everstep.settings.worker_environment import Grouping, grouping, has_lighthouse
 
 # If the script passes none of these, this process's lighthouse and group come from the launcher.
 PLACE_ARGUMENTS = ("lighthouse", "replica_group_id", "group_size")
@@ -122,6 +122,8 @@ class Engine:
         self.ranges = RangeLoop(self.loop, self.participant, self.live_state)
         # This is set while a wrapped optimizer updates the weights.
         self.is_updating = False
+        # A trainer runs the loop. It loads the same checkpoint on every rank.
+        self.is_of_trainer = False
         self.advice = Advice(
             warn=lambda text, *values: self.participant.session.runtime.log.warning(text, *values),
             is_main=self.participant.is_main,
@@ -160,6 +162,7 @@ class Engine:
         fetches = SlicedFetches(runtime, self.rank_layout.may_hold_copies)
         fetches.open()
         recovery = Recovery(runtime, self.live_state, self._comparison, fetches)
+        recovery.held.may_lack_rank_zeros_state = self._may_lack_rank_zeros_state
         stepper = Stepper(
             runtime,
             recovery,
@@ -190,6 +193,19 @@ class Engine:
         self.loop.session_begins(session)
         for change in self._changes_to_torch:
             self.at_end(change())
+
+    def _may_lack_rank_zeros_state(self) -> bool:
+        """Return whether the script may have left the loading of its first state to rank 0."""
+        if self.ranges.world is not None:
+            return self.ranges.world.relies_on_rank_zero
+        # The native loop has no collectives before its first step, so a script that names a start
+        # has loaded that itself. And only automatic groups are certain to include a group 0.
+        return (
+            not self.is_of_trainer
+            and self.participant.numbers.is_told_of_other_group_zero
+            and self.participant.session.recovery.held.scripts_step == 0
+            and grouping() is Grouping.AUTOMATIC
+        )
 
     @property
     def job_ranks(self) -> JobRanks:

@@ -39,7 +39,11 @@ class Unit(str, enum.Enum):
 class WorldEvents(Protocol):
     """What the world of `es.init_process_group()` is told (world.py)."""
 
-    def setup_ends(self, unit: Unit, start: int) -> None:
+    @property
+    def relies_on_rank_zero(self) -> bool:
+        """Whether no history may begin with this group's own state, unless rank 0 is there."""
+
+    def setup_ends(self, unit: Unit) -> None:
         """The script has made its state, and its group is about to join."""
 
     def group_has_entered(self) -> None: ...
@@ -138,7 +142,7 @@ class RangeLoop:
         # A learner's weights are inexact, and the script's rank 0 might save them.
         self._loop.forbid_running_along()
         if self.world is not None:
-            self.world.setup_ends(unit, start)
+            self.world.setup_ends(unit)
         if not self._participant.has_ever_begun:
             # The group that has resumed furthest begins the history. How many steps the earlier
             # epochs had is not known, so each counts as one.

@@ -141,12 +141,18 @@ class World:
 
     # ---- what the range loop calls (WorldEvents)
 
-    def setup_ends(self, unit: Unit, start: int) -> None:
+    @property
+    def relies_on_rank_zero(self) -> bool:
+        # A group that has come to a running job trains in no other history, but starts again
+        # (`SetupCollectives.note_entered`). It must not wait for rank 0 to find that out.
+        return self.engine.job_ranks.group_number > 0 and not self._setup.is_job_running
+
+    def setup_ends(self, unit: Unit) -> None:
         if not self.engine.registry.modules:
             raise ConfigError(_NO_STATE)
         self._unit = unit
-        # A script that begins at 0 may only lack the checkpoint, which is on rank 0's own disk.
-        self._setup.needs_rank_zero = start == 0 and not self.engine.live_state.has_checkpointer
+        # An equal start does not mean equal weights, since rank 0 may have read them alone.
+        self._setup.needs_rank_zero = self.engine.live_state.checkpoints.newest() is None
         # This reduction also makes the groups wait for each other, so that they begin together.
         extremes, _ = self.reduce(self._streams.digests(), END.op, END.name)
         self._streams.note_extremes(extremes)

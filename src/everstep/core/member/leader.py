@@ -242,10 +242,10 @@ class Leader(Replica):
     def _handle_own_event(self, event: ToMember | ReplicaEvent, now: float) -> list[Effect]:
         """Handle an event of the leader's own process, or a message of the lighthouse."""
         match event:
-            case ReadyToJoin(start_step):
+            case ReadyToJoin():
                 # `start_step` is the step of this rank's newest checkpoint. Only the leader's value
                 # counts, so set it without waiting for the followers.
-                self._set_start_step(start_step)
+                self._set_start(event)
             case Applied():
                 self._has_to_apply = False
                 return []

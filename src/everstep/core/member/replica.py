@@ -219,7 +219,7 @@ class Replica(ReplicaState):
     # ---- joining the job, and leaving it
 
     def _ready_to_join(self, event: ReadyToJoin, now: float) -> list[Effect]:
-        self._set_start_step(event.start_step)
+        self._set_start(event)
         if self._is_ready_to_join:
             return self._allow_running_along(now) if event.runs_along else []
         self._is_ready_to_join = True
@@ -234,11 +234,14 @@ class Replica(ReplicaState):
         self.joining.has_allowed_late = True
         return self._link.send(self.heartbeat(now)) if self._link.is_welcomed else []
 
-    def _set_start_step(self, step: int | None) -> None:
-        """Make `step` the step at which this process would begin a history."""
+    def _set_start(self, event: ReadyToJoin) -> None:
+        """Note the state with which this process would begin a history, if the event names one."""
+        step = event.start_step
         if step is None:
             return
-        self.config = dataclasses.replace(self.config, start_step=step)
+        self.config = dataclasses.replace(
+            self.config, start_step=step, needs_founder=event.needs_founder
+        )
         if self.lineage is not None:
             # The member has begun a history already. That history's start can still move, because
             # this method is called only before the first commit.

@@ -47,6 +47,8 @@ class ReadyToJoin(msgspec.Struct, frozen=True, array_like=True, tag="ready"):
     # The address at which this rank serves its state to joiners while it trains. It is read only
     # from followers, since the leader's address is in ReplicaConfig.
     recovery: str = ""
+    # As in Hello. It is read only together with a `start_step`.
+    needs_founder: bool = False
 
 
 class LookForDonor(msgspec.Struct, frozen=True, array_like=True, tag="looks"):

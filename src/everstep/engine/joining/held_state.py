@@ -12,12 +12,22 @@ begun to overwrite this rank's tensors. A learner's state is torn too, since it 
 equal the job's. A state stays torn until it is known to be the job's, or a checkpoint replaces it.
 """
 
+from collections.abc import Callable
+from typing import NamedTuple
+
 from everstep.core.messages import Activity
 from everstep.core.types import Lineage
 from everstep.engine.joining.catching_up import CatchUp
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import LiveState
 from everstep.errors import RecoveryFailed
+
+
+class OwnStart(NamedTuple):
+    """The state with which this group would begin a history. The fields are as in Hello."""
+
+    step: int
+    needs_founder: bool
 
 
 class HeldState:
@@ -34,11 +44,21 @@ class HeldState:
         self._evictions_at_load: int | None = None
         # The step of the state that the script has made, or loaded by itself.
         self.scripts_step = runtime.view().config.start_step
+        # This says whether that state may lack something that rank 0 alone has loaded.
+        self.may_lack_rank_zeros_state: Callable[[], bool] = lambda: False
         # The step of the checkpoint that was read, until `confirm_start_step` has confirmed it.
         self._checkpoint_step: int | None = None
 
     def script_has_loaded(self, step: int) -> None:
         self.scripts_step = step
+
+    def own_start(self) -> OwnStart:
+        """Return what this group offers. A Checkpointer's checkpoint is the same for all groups."""
+        newest = self._state.checkpoints.newest()
+        if newest is not None:
+            return OwnStart(newest, needs_founder=False)
+        is_copied = self._runtime.view().config.init_sync
+        return OwnStart(self.scripts_step, is_copied and self.may_lack_rank_zeros_state())
 
     def note_whole(self) -> None:
         """Note that this rank holds the job's state now, which has come from another group."""

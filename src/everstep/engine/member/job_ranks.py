@@ -78,6 +78,7 @@ class OwnNumbers:
         self.held_number: int | None = None
         self._num_groups: int | None = None
         self._is_group_zero: bool | None = None
+        self._was_denied_main = False
         self._warnings: set[str] = set()
 
     def job_ranks(self) -> JobRanks:
@@ -101,6 +102,13 @@ class OwnNumbers:
         settings = self._settings()
         if settings.group.rank != 0:
             return False
+        is_zero = self._is_in_group_zero(may_wait=may_wait)
+        # Everstep itself never waits for the answer, so this is the script's question.
+        self._was_denied_main |= may_wait and not is_zero
+        return is_zero
+
+    def _is_in_group_zero(self, *, may_wait: bool) -> bool:
+        settings = self._settings()
         if settings.lighthouse is None:
             return True
         if self._is_group_zero is not None:
@@ -115,6 +123,11 @@ class OwnNumbers:
         if number is None and may_wait:
             self._warn_once(f"manager.is_main is False for now: {self._why_no_number(answer)}")
         return number == 0
+
+    @property
+    def is_told_of_other_group_zero(self) -> bool:
+        """Whether the script has asked for its rank or for `is_main`, and is not in group 0."""
+        return bool(self.held_number) or self._was_denied_main
 
     def warn_of_conflicts(self) -> None:
         """Warn if a number that the script has read does not fit those of other groups."""

@@ -245,9 +245,9 @@ class Stepper:
         """Fetch a running job's weights if needed, while the others train on. Then ask to join."""
         runs_along = self.along.prepare_to_join()
         self.has_ever_begun = True
-        newest = self._recovery.checkpoints.newest()
-        start_step = self._recovery.held.scripts_step if newest is None else newest
-        self._runtime.feed(ReadyToJoin(start_step, runs_along, self._runtime.recovery_address))
+        start = self._recovery.held.own_start()
+        address = self._runtime.recovery_address
+        self._runtime.feed(ReadyToJoin(start.step, runs_along, address, start.needs_founder))
 
     def settle(self) -> None:
         """Settle again if a failure has come since the current attempt was begun.

@@ -4,6 +4,9 @@ No history is founded while some group may still hold the job's state in memory.
 decides when the old history is given up: when all its holders are dead, or when the operator says
 so. This is rule G8 of docs/protocol.md.
 
+All members of a new history copy the state of one, the *founder*. No history begins unless that
+state is known to be the right one (rule G8a).
+
 In this file, members are those in `Quorums.known_members`: the members of the current quorum, and
 also the joiners that are proposed for the next quorum. Once a process of a missed group has
 connected and says that it holds state, the process is a stranger, and the group stays in
@@ -25,6 +28,14 @@ JOB_FINISHED = Refused(
     RefusalCode.JOB_FINISHED,
     "the other groups have finished this job: there is nothing left to do here. "
     "For a new run, start it again",
+)
+_NEEDS_FOUNDER = (
+    "the group with the weights to begin from is missing. That is usually rank 0's, which may have "
+    "loaded what the others have not"
+)
+_FOUNDER_IS_AWAY = (
+    "group {group} is away, and only it has found the state of step {step}. To begin without that "
+    "state, run `everstep new-history`"
 )
 GIVEN_UP = (
     "the operator discarded the state that this group holds: start it again, from its checkpoint"
@@ -54,6 +65,11 @@ class Founding:
         self._why_waiting = ""
         self._is_advice_withheld = False
         self._next_broadcast_at = 0.0
+        # The group whose state the latest history began with, and that state's step. If that history
+        # is lost, the next one does not begin at an earlier step without this group.
+        self._founder: tuple[str, int] | None = None
+        # What was lacking when it was last time to begin.
+        self._why_no_founder = ""
 
     def next_deadline(self) -> float | None:
         return self._deadline if self._state.quorums.current is None else None
@@ -94,6 +110,7 @@ class Founding:
             return self._tell_why_waiting(why, now, is_advice_withheld=is_early)
         if not self._joiners:
             self._deadline = None
+            self._founder = None
             self._reset_group_counts()
             return []
         if self._deadline is None:
@@ -107,11 +124,27 @@ class Founding:
         are_enough = len(self._joiners) >= self._min_replicas
         are_all_here = 0 < self._expected_replicas <= len(self._joiners)
         if are_enough and (are_all_here or now >= self._deadline):
-            return self._found_unless_outdated(now)
-        # If fewer than `min_replicas` groups have come in time, the wait begins again.
+            self._why_no_founder = self._lack_of_founder()
+            if not self._why_no_founder:
+                return self._found_unless_outdated(now)
+        # If the groups that are needed have not come in time, the wait begins again.
         if now >= self._deadline:
             self._deadline = now + state.config.join_timeout_s
-        return self._tell_why_waiting(self._describe_shortage(), now)
+        return self._tell_why_waiting(self._why_no_founder or self._describe_shortage(), now)
+
+    def _lack_of_founder(self) -> str:
+        """Return why no joiner's state is known to be the right one, or "" if one is."""
+        hellos = [peer.hello for m in self._joiners if (peer := self._roster.of(m)) is not None]
+        if all(hello.needs_founder for hello in hellos):
+            return _NEEDS_FOUNDER
+        if self._founder is None:
+            return ""
+        group, step = self._founder
+        # The founder may return with less than it had, as when its checkpoint proved damaged.
+        is_back = any(joiner.replica_id == group for joiner in self._joiners)
+        if is_back or any(hello.start_step >= step for hello in hellos):
+            return ""
+        return _FOUNDER_IS_AWAY.format(group=group, step=step)
 
     def _describe_shortage(self) -> str:
         """Say how many groups are here, and when the training begins."""
@@ -128,6 +161,7 @@ class Founding:
         return f"{here} of {wanted} replica groups are here; {then}"
 
     def _reset_group_counts(self) -> None:
+        self._why_no_founder = ""
         self._expected_replicas = 0
         self._min_replicas = self._state.config.min_replicas
 
@@ -190,7 +224,10 @@ class Founding:
         lost = JobEvent(
             kind=EventKind.HISTORY_LOST, quorum_id=str(state.quorums.current.id), evidence=why
         )
-        return [Publish(lost), *self.forget_history(keep=stateless)]
+        founder = self._founder
+        out = self.forget_history(keep=stateless)
+        self._founder = founder
+        return [Publish(lost), *out]
 
     def _has_every_member_lost_state(self) -> bool:
         """Return whether each member either is alive without state, or counts as dead."""
@@ -256,6 +293,7 @@ class Founding:
                 state.evict(member)
         closing = self._close_links_of_the_dead()
         state.forget_history()
+        self._founder = None
         return [state.persist(), *closing]
 
     def _close_links_of_the_dead(self) -> list[Close]:
@@ -309,10 +347,12 @@ class Founding:
         members = {peer.member: peer.address for peer in peers}
         # The members may have loaded different checkpoints. The history begins at the highest step
         # among them.
-        steps = {peer.member: peer.hello.start_step for peer in peers}
-        start_step = max(steps.values())
+        hellos = {peer.member: peer.hello for peer in peers}
+        start_step = max(hello.start_step for hello in hellos.values())
         first = state.found_history(members, start_step)
-        furthest = next(member for member in first.member_ids if steps[member] == start_step)
+        at_start = [m for m in first.member_ids if hellos[m].start_step == start_step]
+        furthest = min(at_start, key=lambda member: hellos[member].needs_founder)
+        self._founder = (furthest.replica_id, start_step)
         # `init_sync` is an option of the scripts. With it, all members copy the training state of
         # `furthest`. Without it, each member keeps its own.
         init_sync = any(peer.hello.init_sync for peer in peers)
