@@ -33,7 +33,7 @@ from steady_state import BLOCK_S, GROUPS, SIZES, WARM_UP_STEPS, Block, figures, 
 from workers.campaign import cell, spread
 
 SCRIPT = Path(__file__).resolve().parent / "workers" / "converted_worker.py"
-EVERSTEP = ("everstep", "run", "--replica-groups", "auto")
+EVERSTEP = ("everstep", "run", "--job-ranks")
 TORCHRUN = ("torch.distributed.run", "--standalone")
 PATIENCE_S = 300.0
 GROUPS_WITH_KILLS = 3

@@ -98,7 +98,28 @@ def job(spawn, tmp_path, lighthouse):
         node.wait()
 
 
-@pytest.mark.parametrize("groups", [AUTO, pytest.param((), marks=pytest.mark.soak)])
+@pytest.mark.parametrize("nodes", [1, pytest.param(2, marks=pytest.mark.soak)])
+def test_the_option_alone_starts_a_script_once_as_groups_with_torchruns_values(job, nodes):
+    for _ in range(nodes):
+        job.add_node("--job-ranks", f"--nnodes={nodes}", "--nproc-per-node=2")
+    job.check_ranks(range(2 * nodes), 2 * nodes)
+    assert len(job.records("starts")) == 2 * nodes
+    assert set(job.seen("group_size")) == {(nodes,)}
+
+
+@pytest.mark.parametrize("nodes", [1, pytest.param(2, marks=pytest.mark.soak)])
+def test_an_unconverted_script_is_pointed_to_the_conversion_and_does_not_hang(
+    spawn, tmp_path, lighthouse, nodes
+):
+    plain = script(tmp_path, "import torch.distributed as d; d.init_process_group('gloo')")
+    options = ("--job-ranks", f"--nnodes={nodes}", "--nproc-per-node=2", "--no-standby", plain)
+    for node in [start(spawn, tmp_path, lighthouse, *options) for _ in range(nodes)]:
+        assert node.wait(PATIENCE_S) == 90
+        assert "everstep help convert" in stderr_of(node).splitlines()[-1]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("groups", [AUTO, ()])
 def test_one_free_restart_gives_the_workers_of_a_node_torchruns_values(job, groups):
     job.add_node("--nproc-per-node", "2", "--max-restarts", "0", *groups)
     job.check_ranks([0, 1], 2)
@@ -108,10 +129,10 @@ def test_one_free_restart_gives_the_workers_of_a_node_torchruns_values(job, grou
 
 
 @pytest.mark.parametrize(
-    ("options", "expected"), [((), [(0, 1), (0, 1)]), (("--job-ranks",), [(0, 2), (1, 2)])]
+    ("options", "expected"), [(AUTO, [(0, 1), (0, 1)]), (("--job-ranks",), [(0, 2), (1, 2)])]
 )
 def test_a_script_that_does_not_ask_gets_them_only_by_the_option(job, options, expected):
-    node = job.add_node("--nproc-per-node", "2", *AUTO, *options, does="never-asks")
+    node = job.add_node("--nproc-per-node", "2", *options, does="never-asks")
     assert node.wait(PATIENCE_S) == 0, node.output()
     assert job.seen("RANK", "WORLD_SIZE", kind="starts") == expected
 

@@ -265,6 +265,7 @@ INTROSPECTION_ALLOWED: dict[str, dict[str, str]] = {
         "collectives/torch_private/script_stores.py": "finds the store that a call waits for",
         "engine/loop/iteration_starts.py": "tells a loop's condition from other calls",
         "inprocess/main_stack.py": "whether a call moves, and whether it may be interrupted",
+        "launcher/unconverted.py": "torch has no hook for init_process_group",
         "train/optimizer.py": "tells the zero_grad() at the top of the loop from others",
         # These only shape what people read.
         "collectives/torch_private/collective_hook.py": "torch has no hook for collectives",

@@ -41,7 +41,7 @@ if dist.get_rank() == 0:
 dist.broadcast(start, src=0)
 train_and_save(manager, net, manager.steps(int(start), 105))
 """
-NATIVE_FINE_TUNING = """
+NATIVE = """
 with es.Manager() as manager:
     if manager.is_main:
         load(net)
@@ -50,16 +50,18 @@ with es.Manager() as manager:
 
 
 @pytest.mark.parametrize(
-    "source",
+    ("source", "grouping"),
     [
-        pytest.param(CONVERTED, id="converted"),
-        pytest.param(NATIVE_FINE_TUNING, id="native fine-tuning", marks=pytest.mark.soak),
+        pytest.param(CONVERTED, "--job-ranks", id="converted"),
+        pytest.param(NATIVE, "--replica-groups=auto", id="native", marks=pytest.mark.soak),
     ],
 )
-def test_untrained_weights_never_replace_those_that_only_rank_0_has_loaded(start, tmp_path, source):
+def test_untrained_weights_never_replace_those_that_only_rank_0_has_loaded(
+    start, tmp_path, source, grouping
+):
     torch.save({"weight": torch.full((1, 1), 100.0)}, "weights.pt")
     (tmp_path / "die").touch()
     # With this timeout the others would begin long before rank 0 is back.
-    job = start("--join-timeout=0.5", script(tmp_path, FRAME + source)).wait()
+    job = start("--join-timeout=0.5", script(tmp_path, FRAME + source), grouping=grouping).wait()
     assert not (tmp_path / "die").exists()
     assert torch.load("weights.pt")["weight"].item() == 105, job.log

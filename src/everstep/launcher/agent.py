@@ -88,6 +88,12 @@ EVENT_TIMEOUT_S = 1.0
 # This is the name of the only group of a plain world.
 WORLD = ""
 
+_SEPARATE_MODELS = (
+    "the replica groups do NOT train one model: none has made an es.Manager, so each has a model of "
+    "its own. Convert the script as `everstep help convert` shows, and start it with --job-ranks. To "
+    "run it as it is, leave --job-ranks and --replica-groups out"
+)
+
 log = logging.getLogger("everstep.launcher")
 
 _Event = Event | Failure | Incident | Order
@@ -279,9 +285,11 @@ class Agent:
     def _conclude(self, code: int) -> int:
         """Print how the job went. Return the exit code, given the state machine's `code`."""
         may_lack_manager = self._may_have_trained_without_manager()
-        if code == CODE_OK and may_lack_manager and not self._job_ended_during_start:
-            self._warn_if_no_manager()
         code = self._final_report.conclude(code)
+        if code == CODE_OK and may_lack_manager and not self._job_ended_during_start:
+            # The script's output has pushed an earlier message off the screen.
+            self._has_warned_of_manager = False
+            self._warn_if_no_manager()
         if self.signals.is_kill_requested:
             return self.signals.exit_code_after_kill()
         return code
@@ -560,12 +568,7 @@ class Agent:
         may_be_several = bool(settings.replica_groups) and settings.replica_groups_total != 1
         if may_be_several and not self._has_warned_of_manager and not self._has_manager():
             self._has_warned_of_manager = True
-            log.warning(
-                "no replica group has made an es.Manager: if they train, each has a model of its "
-                "own; leave --replica-groups out, or change the script as `everstep help "
-                "training-loop` says. If it calls es.init_process_group() only when WORLD_SIZE is "
-                "above 1, add --job-ranks"
-            )
+            log.error("%s", _SEPARATE_MODELS)
 
     def _may_have_trained_without_manager(self) -> bool:
         has_stepped_without_manager = any(

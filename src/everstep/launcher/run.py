@@ -74,7 +74,7 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
         # Record in the settings what this node has turned out to host, such as the lighthouse.
         settings = dataclasses.replace(settings, endpoints=access.endpoints)
         if settings.has_automatic_groups:
-            why = "--replica-groups auto"
+            why = "--job-ranks" if settings.has_job_ranks else "--replica-groups auto"
             return _run_automatic_groups(settings, budget, lighthouse_url, access, notifier, why)
         # Run a plain world, or the groups that the command line names.
         if settings.replica_groups:
@@ -93,10 +93,10 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
         if not isinstance(code, Regrouped):
             return code
         settings = dataclasses.replace(settings, has_job_ranks=code.wants_job_ranks)
-        options = "--replica-groups auto" + (" --job-ranks" if code.wants_job_ranks else "")
+        option = "--job-ranks" if code.wants_job_ranks else "--replica-groups auto"
         why = (
             "this script trains copies of one model, so its workers start again "
-            f"(write {options} to start only once)"
+            f"(write {option} to start only once)"
         )
         return _run_automatic_groups(settings, budget, lighthouse_url, access, notifier, why)
 

@@ -43,6 +43,7 @@ from everstep.monitor.lost_peer import line_for_lost_peer
 from everstep.monitor.page import show_stacks_on_request
 from everstep.monitor.script_end import SCRIPT_END
 from everstep.monitor.step_hook import count_steps
+from everstep.settings.worker_environment import do_ranks_span_groups
 
 READY = b"S"
 GO = b"G"
@@ -239,6 +240,7 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     _write_whole_lines_if_shared()
     # If the agent has asked for it, count the optimizer's steps once torch is imported.
     count_steps()
+    _watch_if_ranks_span_groups()
     _report_import_of_torch(channel)
 
     # The script gets a fresh `__main__`. The present one belongs to the `python -c` code that has
@@ -296,6 +298,14 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     if code is not None:
         _forget_file(namespace)
     del old_main
+
+
+def _watch_if_ranks_span_groups() -> None:
+    if do_ranks_span_groups():
+        # This import would slow down the start of every other worker.
+        from everstep.launcher.unconverted import watch_for_torchs_group
+
+        watch_for_torchs_group()
 
 
 def _write_whole_lines_if_shared() -> None:

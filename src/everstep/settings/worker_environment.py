@@ -88,6 +88,11 @@ def _number(environ: Mapping[str, str], name: str) -> int:
     return int(text) if text.isdecimal() else 0
 
 
+def do_ranks_span_groups() -> bool:
+    """Return whether this worker's WORLD_SIZE covers more than its own replica group."""
+    return 0 < _number(os.environ, GROUP_SIZE) < _number(os.environ, "WORLD_SIZE")
+
+
 def are_job_ranks_offered() -> bool:
     return bool(os.environ.get(OFFERS_JOB_RANKS))
 
@@ -119,7 +124,7 @@ def show_job_ranks(rank: int, world_size: int, group_rank: int, group_size: int)
         logging.getLogger("everstep").warning(
             "RANK and WORLD_SIZE were %d and %d when this process began, and are %d and %d from "
             "now on. Call es.init_process_group() before anything reads them, or let `everstep "
-            "run` number the groups, as with --replica-groups auto",
+            "run` number the groups, as with --job-ranks",
             *before,
             rank,
             world_size,

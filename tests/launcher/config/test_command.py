@@ -38,7 +38,7 @@ def test_the_help_explains_just_the_options_of_its_examples_and_is_quick(spawn: 
     commands = re.findall(r"^  everstep run (.*)", examples.replace("\\\n", ""), re.MULTILINE)
     assert len(commands) == 2
     for command in commands:
-        assert parse(command.split(), "everstep run")["replica_groups"] == "auto"
+        assert parse(command.split(), "everstep run")["job_ranks"]
     explained = set(re.findall(r"^  (--[\w-]+)", rest, flags=re.MULTILINE))
     assert explained == set(re.findall(r"--[\w-]+", " ".join(commands)))
     assert "--replica-groups N" not in text

@@ -212,7 +212,7 @@ print("graphs", len(graphs))
 def test_groups_are_warned_when_they_train_without_a_manager_and_not_when_they_only_load(
     spawn, tmp_path
 ):
-    warning = "no replica group has made an es.Manager"
+    warning = "ERROR the replica groups do NOT train one model"
     groups = ("--no-standby", "--replica-groups", "2")
     agent = start_agent(spawn, tmp_path, *groups, script(tmp_path, "print('loads')"), as_typed=True)
     assert agent.wait() == 0

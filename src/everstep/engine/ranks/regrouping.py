@@ -51,7 +51,7 @@ def start_again_with_job_ranks(timeout_s: float = OTHER_RANKS_TIMEOUT_S) -> None
     if not agent_notes.ask_for_job_ranks():
         raise ConfigError(
             "this worker cannot write to its agent's directory, to ask for its rank in the whole job: "
-            "add --job-ranks and --replica-groups to `everstep run`"
+            "add --job-ranks to `everstep run`"
         )
     start_again_as_groups()
     announce_note()

@@ -22,16 +22,17 @@ HELP_WIDTH_MIN = 60
 HELP_WIDTH_MAX = 110
 EXAMPLES = """\
 On one node. If a worker fails, the other seven keep training while it restarts:
-  everstep run --replica-groups auto --nproc-per-node 8 train.py
+  everstep run --job-ranks --nproc-per-node 8 train.py
 On each of four nodes. If a node fails, the other three keep training:
-  everstep run --replica-groups auto --nproc-per-node 8 --nnodes 4 \\
+  everstep run --job-ranks --nproc-per-node 8 --nnodes 4 \\
       --rdzv-backend c10d --rdzv-endpoint node0:29400 --token-file token \\
       train.py"""
 # The short help explains the options of the examples, and only in the form that they have there.
 FIRST_OPTIONS = {
-    "--replica-groups auto": "Make each node a replica group, or each worker if there is one node. "
-    "A group holds one copy of the model, and fails and restarts as a unit. Leave this out for a "
-    "script that does not use Everstep.",
+    "--job-ranks": "For a script with es.init_process_group(). It gets torchrun's ranks, and each "
+    "node is a replica group, or each worker if there is one node. A group holds one copy of the "
+    "model, and fails and restarts as a unit. For a script with es.Manager() or a trainer, write "
+    "--replica-groups auto instead. Leave both out for a script that does not use Everstep.",
     "--nproc-per-node N": "The number of workers on each node, or gpu for one per GPU. Default: 1.",
     "--nnodes N|MIN:MAX": "The number of nodes. Default: 1.",
     "--rdzv-backend c10d": "Number the nodes automatically, so that all can run the same command.",

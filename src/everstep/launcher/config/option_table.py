@@ -77,7 +77,7 @@ class EverstepOptions:
     job_ranks: bool = option(
         FLAG,
         "For a script with es.init_process_group(): RANK and WORLD_SIZE cover all replica groups. "
-        "Without this option, that call restarts the workers once to set them.",
+        "This makes auto the default of --replica-groups.",
         default="0",
     )
     share_devices: bool = switch("Every replica group sees all devices of this node.")
