@@ -1,11 +1,13 @@
 """A fault that stays with its group is the machine's, and that group is left out."""
 
+import itertools
 import math
 
 import pytest
 import torch
 from torch import nn
 
+import everstep as es
 from tests.engine.suspects.spoilt import SOURCES, steps_of, train
 from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import make_step, wrap
@@ -26,11 +28,34 @@ def test_a_group_that_computes_nan_is_left_out_and_no_sample_is_lost(kind, group
     on = Processes(ranks=ranks, may_fail=True)
     results = run_groups(groups, computes_nan, kind, f"0/{ranks - 1}", on=on)
     assert any(
-        "SuspectMachine: this group is left out: it has failed 3 times" in it
+        "SuspectMachine: this group is left out: it alone has failed, in 10 attempts" in it
         for it in results[:ranks]
     )
     for training in results[ranks:]:
-        assert (training.untrained, training.skipped, training.aborts) == ([], [], 4)
+        assert (training.untrained, training.skipped, training.aborts) == ([], [], 10)
+
+
+def train_with_nan(manager, group, fails_at):
+    """The n-th batch that a group draws gives NaN if `fails_at(group, n)`."""
+    draws = itertools.count()
+
+    def spoil(_):
+        return math.nan if fails_at(group, next(draws)) else 1.0
+
+    steps = steps_of(manager, "sampler", samples=480)
+    return train(manager, *steps, spoil, samples=480, skip_nonfinite=True)
+
+
+def test_groups_that_all_compute_nan_now_and_then_stay():
+    for training in run_groups(2, train_with_nan, lambda group, draw: draw % 10 == 5 * group):
+        assert training.aborts > 10
+        assert training.untrained == []
+
+
+@pytest.mark.soak
+def test_a_group_that_alone_computes_nan_now_and_then_is_left_out():
+    with pytest.raises(es.SuspectMachine, match=r"failed 28 times .* others together 0 times"):
+        run_groups(2, train_with_nan, lambda group, draw: group == 1 and draw % 2 == 0)
 
 
 def has_its_own_loader(manager, group):

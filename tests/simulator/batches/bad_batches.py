@@ -52,6 +52,7 @@ class BatchWorld:
         self.order = []
         self.returns = {}
         self.attempts = 0
+        self.step = 0
         self.committed = set()
         self.skipped = set()
         self.deaths = 0
@@ -127,12 +128,13 @@ class BatchWorld:
         self.committed |= positions
         self.stream.commit(numbers, BATCH)
         self.order = list(map(str, self.members))
+        self.step += 1
         self.casebook.step_committed()
 
     def _inquire(self, accounts):
         suspects = self.casebook.suspects
         heard = [it for account in accounts for it in of_group([account], suspects)]
-        ruling = self.casebook.hear(heard, self.members)
+        ruling = self.casebook.hear(heard, self.members, self.step)
         for fault in ruling.faults:
             is_bad = positions_in(fault.samples) & (self.not_finite | self.fatal)
             if not is_bad and fault.member.replica_id != self.bad_machine:

@@ -28,12 +28,12 @@ class BlamesWhoeverIsLeft(Casebook):
 
 
 class LetsTheLastHolderTry(Casebook):
-    def _cases_to_set_aside(self, members):
+    def _cases_to_set_aside(self, groups):
         return []
 
 
 class KeepsBadMachines(Casebook):
-    def _bad_machines(self, members):
+    def _bad_machines(self, members, step):
         return {}
 
 

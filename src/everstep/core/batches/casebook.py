@@ -5,7 +5,7 @@ so it is the same everywhere. The lighthouse has no part in this.
 
     a group fails with a batch      a case opens, and the batch goes to another group (B2)
     that group fails with it too    the batch is skipped (B3)
-    that group passes               the first group gets a *strike*, and three leave it out (B5)
+    that group passes               the first group gets a strike, and too many leave it out (B5)
 """
 
 import collections
@@ -28,14 +28,14 @@ from everstep.core.batches.evidence import (
     samples_of,
     without_hearsay,
 )
+from everstep.core.batches.strikes import STRIKE_STEPS, STRIKES_KEPT_MAX, Strike, beyond_chance
 from everstep.core.types import MemberId
 
 # The default of the Manager's `max_skips`.
 SKIPS_MAX = 100
-STRIKES_MAX = 3
-# The batches of a script's own loader cannot be tried elsewhere, nor those that a GradScaler skips.
-# A group is then left out once it has been the only one to fail in this many attempts in a row.
-SOLE_FAILURES_MAX = 10
+# A group is left out once it has kept the job from its next step this often. Chance does that in
+# one of 10**9 steps, even if it spoils every tenth batch.
+FAILURES_IN_A_ROW_MAX = 10
 # With steps of a minute, a job that cannot get further ends within an hour. A GradScaler has
 # divided its scale by 10**15 by then.
 ABORTS_IN_A_ROW_MAX = 50
@@ -48,11 +48,6 @@ class Case(msgspec.Struct):
     member: MemberId
     why: str
     is_fatal: bool
-    is_measured: bool
-
-
-class Strike(msgspec.Struct, frozen=True):
-    member: MemberId
     is_measured: bool
 
 
@@ -83,6 +78,7 @@ class Ruling:
 
 class Casebook(msgspec.Struct):
     cases: list[Case] = []
+    # The oldest is first. Those of groups that have left stay, to show how common strikes are.
     strikes: list[Strike] = []
     # How many inquiries have skipped something. A step in which all groups fail counts once.
     skips: int = 0
@@ -98,20 +94,20 @@ class Casebook(msgspec.Struct):
     def step_committed(self) -> None:
         self.aborts_in_a_row = 0
         self.sole_failures = 0
-        if self.strikes:
-            # A script may report errors now and then, for reasons of its own. They count against a
-            # machine only while they keep the job from getting further.
-            self.strikes = [strike for strike in self.strikes if strike.is_measured]
 
     def for_new_history(self) -> "Casebook":
         """Return what still holds for a job that resumes, perhaps on other machines."""
         return Casebook(cases=self.cases, skips=self.skips)
 
-    def hear(self, testimonies: Sequence[Testimony], members: Sequence[MemberId]) -> Ruling:
-        """Return the ruling of an inquiry among the full members."""
+    def hear(
+        self, testimonies: Sequence[Testimony], members: Sequence[MemberId], step: int
+    ) -> Ruling:
+        """Return the ruling of an inquiry among the full members, after `step` committed steps."""
         testimonies = self._admitted(testimonies, members)
         ruling = Ruling(faults_in(testimonies))
-        self._close_passed_cases(testimonies, ruling.faults)
+        for case in self._close_passed_cases(testimonies, ruling.faults):
+            self.strikes.append(Strike(case.member, case.is_measured, step, len(members)))
+        self._forget_strikes(step)
         # An abort and a death with the same samples may have two causes, so they are kept apart.
         self.cases = [
             *self._try_cases(ruling, members, is_fatal=True),
@@ -121,8 +117,8 @@ class Casebook(msgspec.Struct):
             self._skip_untried(ruling, members)
         self._count_abort(ruling, testimonies)
         self._count_skips(ruling, min((each.max_skips for each in testimonies), default=0))
-        ruling.left_out = self._bad_machines(members)
-        waiting = self._cases_to_set_aside(members)
+        ruling.left_out = self._bad_machines(members, step)
+        waiting = self._cases_to_set_aside(len(members) - len(ruling.left_out))
         ruling.set_aside = {sample for case in waiting for sample in samples_of(case.batch)}
         ruling.trials = [case for case in self.cases if case not in waiting]
         return ruling
@@ -135,7 +131,10 @@ class Casebook(msgspec.Struct):
 
     # ---- batches
 
-    def _close_passed_cases(self, testimonies: Sequence[Testimony], faults: list[Fault]) -> None:
+    def _close_passed_cases(
+        self, testimonies: Sequence[Testimony], faults: list[Fault]
+    ) -> list[Case]:
+        """Close the cases whose batches have passed. Return those that count against a machine."""
         at_fault = {fault.member for fault in faults if not fault.is_fatal}
         failed = {sample for fault in faults for sample in fault.samples}
         settled = {sample for each in testimonies for sample in samples_of(each.settled)}
@@ -146,6 +145,7 @@ class Casebook(msgspec.Struct):
             for sample in each.samples - failed
         }
         still_open = []
+        of_machines = []
         for case in self.cases:
             samples = samples_of(case.batch)
             if unproven := {it for it in samples if it not in passed_on and it not in settled}:
@@ -154,8 +154,9 @@ class Casebook(msgspec.Struct):
             elif not case.is_fatal and self._has_passed_elsewhere(
                 case, set(map(passed_on.get, samples))
             ):
-                self.strikes.append(Strike(case.member, case.is_measured))
+                of_machines.append(case)
         self.cases = still_open
+        return of_machines
 
     def _has_passed_elsewhere(self, case: Case, groups: set[str | None]) -> bool:
         """`groups` have passed with the case's samples. None stands for samples that nobody tried."""
@@ -193,16 +194,15 @@ class Casebook(msgspec.Struct):
         # The same machine proves less, so it counts only where there is no other.
         return list(members) == [fault.member] and not fault.is_fatal
 
-    def _cases_to_set_aside(self, members: Sequence[MemberId]) -> list[Case]:
+    def _cases_to_set_aside(self, groups: int) -> list[Case]:
         """Return the fatal cases whose trial could end all holders of the state (B4)."""
         fatal = [case for case in self.cases if case.is_fatal]
-        staying = len(members) - len(self._bad_machines(members))
-        return fatal[max(0, staying - 1) :]
+        return fatal[max(0, groups - 1) :]
 
     def _skip_untried(self, ruling: Ruling, members: Sequence[MemberId]) -> None:
         if len(members) > 1:
             return
-        for case in self._cases_to_set_aside(members):
+        for case in self._cases_to_set_aside(len(members)):
             self.cases.remove(case)
             why = (
                 f"failed on group {case.member.replica_id} ({case.why}), and only the last group "
@@ -212,21 +212,33 @@ class Casebook(msgspec.Struct):
 
     # ---- machines
 
-    def _bad_machines(self, members: Sequence[MemberId]) -> dict[MemberId, str]:
+    def _forget_strikes(self, step: int) -> None:
+        # A script may report errors now and then, for reasons of its own. They count against a
+        # machine only while they keep the job from getting further.
+        self.strikes = [
+            strike
+            for strike in self.strikes[-STRIKES_KEPT_MAX:]
+            if step - strike.step < (STRIKE_STEPS if strike.is_measured else 1)
+        ]
+
+    def _bad_machines(self, members: Sequence[MemberId], step: int) -> dict[MemberId, str]:
         """Return the members to leave out (B5). That is never all of them."""
-        present = set(members)
-        self.strikes = [strike for strike in self.strikes if strike.member in present]
-        counts = collections.Counter(strike.member for strike in self.strikes)
-        bad = {
-            member: f"it has failed {count} times with batches that have passed on other groups"
-            for member, count in counts.items()
-            if count >= STRIKES_MAX
-        }
-        if self.sole_failures >= SOLE_FAILURES_MAX and self.sole_failer in present:
-            bad[self.sole_failer] = (
+        reasons = beyond_chance(self.strikes, len(members))
+        # In a small job, a machine that always fails would end the job before its share shows it.
+        of_this_step = collections.Counter(it.member for it in self.strikes if it.step == step)
+        for member, count in of_this_step.items():
+            if count >= FAILURES_IN_A_ROW_MAX:
+                reasons[member] = (
+                    f"it has failed {count} times in one step, with batches that have passed on "
+                    "other groups"
+                )
+        # A script's own loader and a GradScaler yield no strikes, since no batch is tried again.
+        if self.sole_failer is not None and self.sole_failures >= FAILURES_IN_A_ROW_MAX:
+            reasons[self.sole_failer] = (
                 f"it alone has failed, in {self.sole_failures} attempts in a row"
             )
-        return bad if len(bad) < len(present) else {}
+        bad = {member: reasons[member] for member in members if member in reasons}
+        return bad if len(bad) < len(members) else {}
 
     # ---- limits (B6)
 

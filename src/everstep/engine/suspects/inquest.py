@@ -174,7 +174,7 @@ class Inquest:
         hearing = hear_all(own, suspects, runtime, stepper)
         if hearing is None:
             return
-        ruling = casebook.hear(hearing.testimonies, hearing.members)
+        ruling = casebook.hear(hearing.testimonies, hearing.members, begun.attempt_id.step)
         self._log.note(ruling, step, runtime)
         runtime.status.note_troubles(skips=casebook.skips)
         if ruling.stop or ruling.left_out:
