@@ -32,6 +32,7 @@ from everstep.train import formats
 from everstep.train.batch_sources import add_source, check_not_replaced, find_overlap, in_steps
 from everstep.train.data.leaving_out import RECENT_STEPS, leave_out_samples
 from everstep.train.data.rank_blocks import RankBlocks
+from everstep.train.data.reading_again import fails_alone
 from everstep.train.data.sample_dealer import SampleDealer
 from everstep.train.data.sample_order import SampleOrder
 from everstep.train.data.sampler_progress import SamplerProgress
@@ -56,6 +57,10 @@ _BEYOND_LENGTH_WARNING = (
     "%s: this epoch now has more batches than the %d that len(loader) said, because a group was "
     "away or a step was repeated. Code that compares a batch's index with that length may fail "
     "from here on. To find an epoch's last batch, read sampler.is_at_end (`everstep help data`)"
+)
+_NOT_THE_BATCH_WARNING = (
+    "a batch could not be read, and its samples are not suspect: other samples cannot be read "
+    "either, or a second read has worked. Check the storage and the dataset's code"
 )
 _OTHER_SEED_WARNING = (
     "this sampler has seed=%d, but the position in the Manager's state is for seed=%d, so it "
@@ -307,7 +312,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                         batch = next(batches, _END)
                 except Exception as error:
                     # The dataset may raise anything.
-                    if self._concerns_this_rank(error):
+                    if self._concerns_this_rank(error, loader):
                         raise
                     # It is not known how far the loader has got, so it begins again.
                     self._blocks.forget_loader()
@@ -333,7 +338,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             line = script_line() or "the training loop"
             log.warning(_BEYOND_LENGTH_WARNING, line, self._told_length)
 
-    def _concerns_this_rank(self, error: Exception) -> bool:
+    def _concerns_this_rank(self, error: Exception, loader: Any) -> bool:
         """Return whether the loader's exception is for a batch that this rank still needs.
 
         Workers fetch ahead, so the batch may have been skipped since, or gone to another group. It
@@ -343,8 +348,16 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             return True
         if not self._accept_batch():
             return False
-        self._blocks.note_unreadable()
+        self._blocks.note_unreadable(lambda block: self._is_at_fault(block, loader))
         return True
+
+    def _is_at_fault(self, block: list[int], loader: Any) -> bool:
+        """Return whether the block is why its read has failed, and not an outage."""
+        with self._engine.loop.loading():
+            is_at_fault = fails_alone(loader, [self._order.index(position) for position in block])
+        if not is_at_fault:
+            log.warning(_NOT_THE_BATCH_WARNING)
+        return is_at_fault
 
     def _accept_batch(self) -> bool:
         """Return whether the script gets the batch that the loader has just delivered."""

@@ -1,12 +1,17 @@
 """A batch that ends its group is tried once more, but never by the last holder of the state."""
 
+import errno
 import math
 import multiprocessing
+import os
+import threading
+import traceback
 
 import pytest
+from torch.utils.data import DataLoader, get_worker_info
 
 import everstep as es
-from tests.engine.suspects.spoilt import BAD, BAD_BATCH, SOURCES, steps_of, train
+from tests.engine.suspects.spoilt import BAD, BAD_BATCH, SAMPLES, SOURCES, Numbers, steps_of, train
 from tests.kit.groups import Crash, Processes, run_groups
 
 
@@ -47,6 +52,63 @@ def test_the_last_holder_of_the_state_trains_on_without_the_batch(kind):
     assert training.untrained == BAD_BATCH
     # The rest of a shard comes only after that batch, so it is given up when nothing else is left.
     assert training.skipped == (BAD_BATCH if "shards" in kind else [])
+
+
+def meets_an_outage(manager, group, failing_reads):
+    """The outage reaches group 0 at step 3, and group 1 with the batch that this has left."""
+    failures = []
+
+    def read(index):
+        has_begun = failures or (group < 2 and index == 36)
+        if has_begun and len(failures) < failing_reads:
+            failures.append(index)
+            raise OSError(errno.ESTALE, "Stale file handle")
+
+    return train(manager, *steps_of(manager, "sampler", read))
+
+
+@pytest.mark.parametrize(
+    "failing_reads", [math.inf, *(pytest.param(it, marks=pytest.mark.soak) for it in (1, 2))]
+)
+def test_an_outage_that_ends_two_groups_with_one_batch_costs_no_sample(failing_reads):
+    results = run_groups(3, meets_an_outage, failing_reads, on=Processes(may_fail=True))
+    (training,) = survivors_of(results)
+    assert (training.untrained, training.skipped) == ([], [])
+
+
+@pytest.mark.parametrize(
+    ("how", "is_named"),
+    [
+        ("outage", False),
+        ("bad file", True),
+        *(pytest.param(it, True, marks=pytest.mark.soak) for it in ("crash", "hang")),
+    ],
+)
+def test_a_group_that_is_alone_names_its_batch_only_if_its_workers_can_read_others(
+    how, is_named, caplog
+):
+    def read(index):
+        assert get_worker_info() is not None
+        if index == 0 and how == "crash":
+            os._exit(1)
+        if index == 0 and how == "hang":
+            threading.Event().wait()
+        if index == 0 or how == "outage":
+            raise OSError("it cannot be read")
+
+    data = Numbers(range(SAMPLES), read)
+    children = set(multiprocessing.active_children())
+    with pytest.raises((OSError, RuntimeError)) as raised, es.Manager() as manager:  # noqa: PT012
+        sampler = es.DistributedSampler(manager, data, batch_size=4, shuffle=False)
+        loader = DataLoader(
+            data, batch_sampler=sampler, num_workers=1, timeout=10 * (how == "hang")
+        )
+        train(manager, sampler, ([it] for it in sampler.batches(loader)))
+    # This ends the worker of the script's own loader.
+    traceback.clear_frames(raised.tb)
+    assert ("this rank ends with samples 0, 1, 2, 3" in caplog.text) == is_named
+    assert ("its samples are not suspect" in caplog.text) != is_named
+    assert set(multiprocessing.active_children()) <= children
 
 
 def is_killed_twice(manager, group, folder):

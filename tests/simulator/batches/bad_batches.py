@@ -49,6 +49,8 @@ class BatchWorld:
         self.not_finite = set(rng.sample(range(SAMPLES), rng.randint(0, 5)))
         self.fatal = {rng.randrange(SAMPLES)} if is_sound else set()
         self.kill_chance = rng.choice([0.0, 0.1]) if is_sound else 0.0
+        # A group that has ended is away for at least and at most so many attempts.
+        self.absence = (2, 60)
         self.order = []
         self.returns = {}
         self.attempts = 0
@@ -74,11 +76,15 @@ class BatchWorld:
         if not self.members:
             raise Violation("B4 the last holder of the state has died")
         back = MemberId(member.replica_id, member.incarnation + 1)
-        self.returns.setdefault(self.attempts + self.rng.randint(2, 60), []).append(back)
+        self.returns.setdefault(self.attempts + self.rng.randint(*self.absence), []).append(back)
 
     def _kill_at_random(self):
         if len(self.members) > 2 and self.rng.random() < self.kill_chance:
             self._end(self.rng.choice(self.members))
+
+    def _dies_with(self, member, held):
+        """Return the positions that the member's death names, or None if it lives."""
+        return held if held & self.fatal else None
 
     def _attempt(self):
         """Make one attempt, and return each survivor's account of it."""
@@ -92,9 +98,9 @@ class BatchWorld:
         begun_among = checksum_of(self.members)
         deaths = []
         for member in list(self.members):
-            if held[member] & self.fatal:
+            if (blamed := self._dies_with(member, held[member])) is not None:
                 self.deaths += 1
-                deaths.append(Death(member, "it raised", batch_of(named(held[member]))))
+                deaths.append(Death(member, "it raised", batch_of(named(blamed))))
                 self._end(member)
         self._kill_at_random()
         failing = [
@@ -136,8 +142,8 @@ class BatchWorld:
         heard = [it for account in accounts for it in of_group([account], suspects)]
         ruling = self.casebook.hear(heard, self.members, self.step)
         for fault in ruling.faults:
-            is_bad = positions_in(fault.samples) & (self.not_finite | self.fatal)
-            if not is_bad and fault.member.replica_id != self.bad_machine:
+            is_bad = positions_in(fault.samples) & self.not_finite
+            if not is_bad and not fault.is_fatal and fault.member.replica_id != self.bad_machine:
                 raise Violation(f"B1 {fault.member} is blamed for the NaN of another group")
         if ruling.stop:
             raise Violation(f"B6 the job ends: {ruling.stop}")

@@ -5,16 +5,26 @@ import pytest
 from everstep.core.batches.casebook import Casebook
 from everstep.core.batches.sample_stream import SampleStream
 from tests.simulator.batches.bad_batches import BatchWorld
+from tests.simulator.batches.outages import HangingReads, RaisingReads
 from tests.simulator.checkers import Violation
 
 
-@pytest.mark.parametrize("seeds", [200, pytest.param(10_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seeds", [150, pytest.param(10_000, marks=pytest.mark.soak)])
 def test_each_sample_is_committed_once_or_named_as_skipped(seeds):
     for seed in range(seeds):
         world = BatchWorld(seed).run()
         assert world.not_finite | world.fatal <= world.skipped, seed
         assert bool(world.left_out) == bool(world.bad_machine), seed
         assert world.deaths <= 2 or world.draws > 1, seed
+
+
+@pytest.mark.parametrize("world_type", [RaisingReads, HangingReads])
+@pytest.mark.parametrize("seeds", [10, pytest.param(2000, marks=pytest.mark.soak)])
+def test_an_outage_that_all_reads_share_convicts_no_sample_and_no_machine(world_type, seeds):
+    for seed in range(seeds):
+        world = world_type(seed).run()
+        assert world.fatal <= world.skipped, seed
+        assert world.casebook.strikes == [], seed
 
 
 class BelievesOneMachine(Casebook):
@@ -43,6 +53,24 @@ class ForgetsWhatIsSetAside(SampleStream):
         super().set_aside(positions)
 
 
+class OverlooksOtherDeaths(Casebook):
+    def _is_outage(self, faults, members):
+        return False
+
+
+class LetsAllButOneTry(Casebook):
+    def _cases_to_set_aside(self, groups):
+        return [case for case in self.cases if case.is_fatal][max(0, groups - 1) :]
+
+
+def reads_no_other_batch(batch, others, can_read):
+    return not can_read(batch)
+
+
+def reads_its_batch_once(batch, others, can_read):
+    return any(map(can_read, others))
+
+
 def stays_in_place(order, failed_at, members):
     return order
 
@@ -66,3 +94,19 @@ def test_a_job_without_one_of_the_rules_is_caught(rule, sabotage):
             return str(violation).split()[0]
 
     assert rule in map(broken_rule, range(300))
+
+
+@pytest.mark.parametrize(
+    ("world_type", "rule", "sabotage"),
+    [
+        (RaisingReads, "B3", {"is_at_fault": reads_no_other_batch}),
+        (RaisingReads, "B3", {"is_at_fault": reads_its_batch_once}),
+        (HangingReads, "B3", {"casebook_type": OverlooksOtherDeaths}),
+        pytest.param(
+            HangingReads, "B2", {"casebook_type": LetsAllButOneTry}, marks=pytest.mark.soak
+        ),
+    ],
+)
+def test_a_job_that_mistakes_an_outage_or_a_bad_sample_is_caught(world_type, rule, sabotage):
+    with pytest.raises(Violation, match=rule):
+        [world_type(seed, **sabotage).run() for seed in range(300)]

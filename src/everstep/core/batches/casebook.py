@@ -169,13 +169,14 @@ class Casebook(msgspec.Struct):
         cases = dict(enumerate(case for case in self.cases if case.is_fatal == is_fatal))
         number_of = {it: number for number, case in cases.items() for it in samples_of(case.batch)}
         skipped: set[Sample] = set()
+        proves_nothing = is_fatal and self._is_outage(ruling.faults, members)
         for new_number, fault in enumerate(ruling.faults, start=len(cases)):
             if fault.is_fatal != is_fatal or not fault.samples or skipped & fault.samples:
                 continue
             numbers = {number_of[it] for it in fault.samples if it in number_of} & cases.keys()
             earlier = [cases.pop(number) for number in sorted(numbers)]
             proven = [case for case in earlier if self._is_second_failure(case, fault, members)]
-            if proven:
+            if proven and not proves_nothing:
                 samples = fault.samples & {it for case in proven for it in samples_of(case.batch)}
                 ruling.skips.append(Skip(samples, _why_skipped(proven[0], fault), is_fatal))
                 skipped |= samples
@@ -194,10 +195,17 @@ class Casebook(msgspec.Struct):
         # The same machine proves less, so it counts only where there is no other.
         return list(members) == [fault.member] and not fault.is_fatal
 
+    def _is_outage(self, faults: Sequence[Fault], members: Sequence[MemberId]) -> bool:
+        """Return whether most groups have died at once, which no trial can have caused (B3)."""
+        return sum(fault.is_fatal for fault in faults) > len(members)
+
     def _cases_to_set_aside(self, groups: int) -> list[Case]:
-        """Return the fatal cases whose trial could end all holders of the state (B4)."""
+        """Return the fatal cases whose trial could end more than half of the groups (B4).
+
+        The other half keeps the state, and shows that reading works.
+        """
         fatal = [case for case in self.cases if case.is_fatal]
-        return fatal[max(0, groups - 1) :]
+        return fatal[groups // 2 :]
 
     def _skip_untried(self, ruling: Ruling, members: Sequence[MemberId]) -> None:
         if len(members) > 1:

@@ -141,11 +141,11 @@ class Inquest:
             or line_for_lost_peer(error)
         ):
             return
-        held = self._dealers.held(only_reduced=False)
-        busy_with = [held[index] for index in blamed if index < len(held)] or held
-        samples = self._dealers.unreadable() or {
-            it for batch in busy_with for it in samples_of(batch)
-        }
+        samples = self._dealers.unreadable()
+        if samples is None:
+            held = self._dealers.held(only_reduced=False)
+            busy_with = [held[index] for index in blamed if index < len(held)] or held
+            samples = {it for batch in busy_with for it in samples_of(batch)}
         why = sendable_text(f"{type(error).__name__}: {error}")
         if samples:
             runtime.log.warning("this rank ends with %s: %s", self._dealers.describe(samples), why)

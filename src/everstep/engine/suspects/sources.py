@@ -25,8 +25,11 @@ class Dealer(Protocol):
     def held(self, *, only_reduced: bool) -> list[list[int]]:
         """Return the uncommitted batches that this rank's script has got."""
 
-    def unreadable(self) -> list[int]:
-        """Return the batch whose reading has just raised an exception, if it is this source's."""
+    def unreadable(self) -> list[int] | None:
+        """Return the samples to blame if a read of this source has just raised, or else None.
+
+        The list is empty if the exception says nothing against the batch, as in an outage.
+        """
 
     def dealt_to_others(self, present: Collection[str]) -> dict[str, list[int]]:
         """Return what the step at hand has dealt to each member that is not among `present`."""
@@ -68,8 +71,14 @@ class Dealers:
         ]
         return tuple(sum(draw, ()) for draw in itertools.zip_longest(*by_source, fillvalue=()))
 
-    def unreadable(self) -> set[Sample]:
-        return {it for name, each in self.by_name.items() for it in _named(name, each.unreadable())}
+    def unreadable(self) -> set[Sample] | None:
+        """Return the samples to blame if a read has just raised, or else None."""
+        failed_reads = [
+            _named(name, numbers)
+            for name, dealer in self.by_name.items()
+            if (numbers := dealer.unreadable()) is not None
+        ]
+        return set(itertools.chain(*failed_reads)) if failed_reads else None
 
     def dealt_to_others(self, present: Iterable[MemberId]) -> dict[str, set[Sample]]:
         names = set(map(str, present))

@@ -13,7 +13,7 @@ Only sampler.py calls this. An argument `epoch` is the epoch that the script's l
 import collections
 import itertools
 import struct
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 import xxhash
 
@@ -57,8 +57,9 @@ class RankBlocks:
         self._prefetched: collections.deque[list[int]] = collections.deque()
         # How many of the loader's next batches are stale. Their blocks have left `_prefetched`.
         self._stale_batches = 0
-        # The block whose reading has raised an exception, until the script begins another loop.
-        self.unreadable: list[int] = []
+        # After a read has raised an exception, and until the script begins another loop, these are
+        # the positions to blame. There are none if the failure says nothing against its block.
+        self.unreadable: list[int] | None = None
         # The blocks whose batches the script has been given, and which are not committed yet.
         self.used: list[list[int]] = []
         # How many blocks at the start of `used` have had their gradients reduced. `step_decided`
@@ -183,7 +184,7 @@ class RankBlocks:
             self._engine.advice.shares_batches(self._engine.participant.ranks_per_group)
         self._prefetched.clear()
         self._stale_batches = 0
-        self.unreadable = []
+        self.unreadable = None
 
     def begin_loop(self) -> None:
         self.forget_loader()
@@ -229,9 +230,10 @@ class RankBlocks:
         """Whether the loader has been given a block whose batch it has not delivered."""
         return bool(self._stale_batches or self._prefetched)
 
-    def note_unreadable(self) -> None:
+    def note_unreadable(self, is_at_fault: Callable[[list[int]], bool]) -> None:
         """Take back the block that `accept` has just accepted, since its reading has failed."""
-        self.unreadable = self.used.pop()
+        block = self.used.pop()
+        self.unreadable = block if is_at_fault(block) else []
 
     # ---- from the script to the commit
 

@@ -24,7 +24,7 @@ class SampleDealer:
     def held(self, *, only_reduced: bool) -> list[list[int]]:
         return self._blocks.reduced if only_reduced else self._blocks.used
 
-    def unreadable(self) -> list[int]:
+    def unreadable(self) -> list[int] | None:
         return self._blocks.unreadable
 
     def dealt_to_others(self, present: Collection[str]) -> dict[str, list[int]]:

@@ -65,10 +65,10 @@ class ShardDealer:
         counts = reading.reduced if only_reduced else reading.drawn
         return [[it] for shard, count in counts.items() for it in self._next_numbers(shard, count)]
 
-    def unreadable(self) -> list[int]:
+    def unreadable(self) -> list[int] | None:
         reading = self._reading()
         shard = reading.unreadable
-        return [] if shard is None else self._next_numbers(shard, reading.drawn[shard] + 1)[-1:]
+        return None if shard is None else self._next_numbers(shard, reading.drawn[shard] + 1)[-1:]
 
     def dealt_to_others(self, present: Collection[str]) -> dict[str, list[int]]:
         reading = self._reading()
