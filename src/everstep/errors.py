@@ -153,7 +153,7 @@ class RecoveryFailed(EverstepError):
 
 
 class ReplicasDiffer(EverstepError, SystemExit):
-    """The replica groups' weights differ, and no majority agrees. All groups end.
+    """The groups' weights differ. A group that has just returned ends alone, or else all groups do.
 
     If it is not caught, the process ends with an exit code that tells its agent not to start it
     again.

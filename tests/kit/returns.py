@@ -64,9 +64,19 @@ class Run:
             self._plan["was_short"] = True
         elif result and self._plan["was_short"]:
             self.end_at(result.step + STEPS_TOGETHER)
+        self.die_if_due(result)
+        return result
+
+    def die_if_due(self, result):
         if self._dies and result.step >= DIES_AFTER:
             self.die()
-        return result
+
+    def mark(self, name):
+        """Leave a mark that all groups see."""
+        (self._folder / name).touch()
+
+    def has_mark(self, name):
+        return (self._folder / name).exists()
 
     def die(self):
         self._death.touch()

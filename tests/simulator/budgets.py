@@ -120,6 +120,7 @@ class Faults:
     veto: int = 0
     # a vote shows other weights on one member than on the others; what it trains stays as it is
     differ: int = 0
+    is_incurable: bool = False  # such a member is a newcomer that ends, instead of recovering
     error: int = 0  # a collective fails though nobody died, and may name somebody who is well
     drain: int = 0
     leave: int = 0  # a process says Goodbye and exits; nobody starts it again

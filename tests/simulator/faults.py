@@ -53,7 +53,14 @@ class Injector:
         )
         self._vetoes, self._differences = self._faults.veto, self._faults.differ
         for kind in (f.name for f in dataclasses.fields(self._faults)):
-            if kind in ("veto", "differ", "at_points", "lighthouse_sending", "journals"):
+            if kind in (
+                "veto",
+                "differ",
+                "is_incurable",
+                "at_points",
+                "lighthouse_sending",
+                "journals",
+            ):
                 continue
             for _ in range(getattr(self._faults, kind)):
                 when = world.now + self._rng.uniform(0, window)
@@ -77,6 +84,10 @@ class Injector:
             self.done.append("veto")
             return True
         return False
+
+    @property
+    def is_difference_incurable(self) -> bool:
+        return self._faults.is_incurable
 
     def wants_difference(self) -> bool:
         if self._differences > 0 and self._rng.random() < 0.1:

@@ -361,9 +361,9 @@ class Trainer(Party):
 
         def compared(values: Sequence[object]) -> None:
             is_odd = differs and 2 * sum(map(bool, values)) < sum(v is not None for v in values)
-            self._report(
-                Compared(quorum.id, Difference.HERE if is_odd else Difference.NONE, "as drawn")
-            )
+            is_incurable = self._world.faults.is_difference_incurable
+            fate = Difference.INCURABLE if is_incurable else Difference.HERE
+            self._report(Compared(quorum.id, fate if is_odd else Difference.NONE, "as drawn"))
 
         self._world.faults.reached("Compare", self)
         self._issue(quorum, "compare", None if self._runs_along else differs, compared)

@@ -351,7 +351,7 @@ class RefusalCode(str, enum.Enum):
     # The lighthouse has no room for another job, or the job is just starting again. The process
     # tries again.
     BUSY = "busy"
-    # The groups' weights differ, and there is no majority. All groups end.
+    # The groups' weights differ. A newcomer ends alone, or all groups end if there is no majority.
     REPLICAS_DIFFER = "replicas-differ"
     # The group died before the job's end, and came back after it. The others have done its work.
     JOB_FINISHED = "job-finished"

@@ -1,27 +1,44 @@
 """Decides whose weights are right when the members' weights differ (rule T4c of docs/protocol.md).
 
-A member is a *witness* once its weights have been found equal to the others'. Until then it only
-repeats what its donor had, and the donor may be the one that is wrong.
+A *newcomer* has lately copied its weights from members that were there before it. All other members
+are *veterans*. A newcomer's script may lack state that the others' have, and several newcomers then
+go wrong in the same way. So no number of them outvotes the veterans.
+
+If the veterans differ from each other, the *witnesses* vote. Those are the veterans, and the
+newcomers whose weights have been found equal to the others'. Until then a newcomer only repeats
+what its donor had, and the donor may be the one that is wrong.
 """
 
 from collections import Counter
 from collections.abc import Collection, Hashable, Sequence
 
+# Stale state may take this many steps to show. A GradScaler first changes its scale after 2,000.
+NEWCOMER_STEPS = 2500
 
-def outvoted(digests: Sequence[Hashable], witnesses: Collection[int]) -> tuple[int, ...] | None:
-    """Return the ranks that differ from the majority, or None if there is no majority.
 
-    `digests` stands for each member's weights, by rank. `witnesses` holds ranks.
+def veterans_among(joined_at: Sequence[int], step: int) -> set[int]:
+    """Return the ranks of the veterans. `joined_at` has the step at which each rank got its state."""
+    latest = max(min(joined_at), step - NEWCOMER_STEPS)
+    return {rank for rank, at in enumerate(joined_at) if at <= latest}
+
+
+def outvoted(
+    digests: Sequence[Hashable], veterans: Collection[int], compared: Collection[int]
+) -> tuple[int, ...] | None:
+    """Return the ranks whose weights are wrong, or None if nobody can tell.
+
+    `digests` stands for each member's weights, by rank. `compared` holds the ranks whose weights
+    have been found equal since they got them.
     """
-    holders = Counter(digests)
-    votes = Counter(digests[rank] for rank in witnesses)
-    if len(votes) == 1:
-        # No witness contradicts another, so the copies of their weights cannot outvote any.
-        votes = Counter({digest: holders[digest] for digest in votes})
-    # Weights that no witness has may stem from one that has died. They get that one's vote.
-    for digest in holders:
-        votes.setdefault(digest, 1)
-    ((common, count),) = votes.most_common(1)
-    if 2 * count <= votes.total():
-        return None
-    return tuple(rank for rank, digest in enumerate(digests) if digest != common)
+    candidates = {digests[rank] for rank in veterans}
+    if len(candidates) == 1:
+        (right,) = candidates
+    else:
+        votes = Counter(digests[rank] for rank in {*veterans, *compared})
+        # Weights that no witness has may stem from one that has died. They get that one's vote.
+        for digest in digests:
+            votes.setdefault(digest, 1)
+        ((right, count),) = votes.most_common(1)
+        if 2 * count <= votes.total() or right not in candidates:
+            return None
+    return tuple(rank for rank, digest in enumerate(digests) if digest != right)

@@ -100,8 +100,9 @@ class Manager(FormerMethods):
       in groups that `everstep run` has chosen. Elsewhere it is "wait".
     - `compare_within`: the groups compare a part of their weights in each step, and cover all of
       them within this many steps. 0 turns the comparison off.
-    - `on_difference`: what happens if the weights differ, and no majority of groups agrees. "stop"
-      raises ReplicasDiffer in all groups. "level" logs it, and all take the first group's weights.
+    - `on_difference`: what happens if the weights differ, and no copy from a majority repairs that.
+      "stop" raises ReplicasDiffer in the groups that have just returned, or else in all. "level"
+      logs it, and all take the weights of a group that has trained for longest.
     - `max_skips` (EVERSTEP_MAX_SKIPS): how often the job may skip a batch that has failed twice, by
       default 100 times. Beyond that it saves, and all groups raise CannotTrain. 0 skips nothing.
     - `drain_on_sigterm`: SIGTERM calls `drain()`, and another one ends the process, unless it is

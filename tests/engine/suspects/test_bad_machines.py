@@ -22,7 +22,12 @@ def computes_nan(manager, group, kind, bad_rank):
 
 @pytest.mark.parametrize(
     ("kind", "groups", "ranks"),
-    [*((kind, 2, 1) for kind in SOURCES), ("sampler", 3, 1), ("sampler", 2, 2)],
+    [
+        ("sampler", 2, 2),
+        ("shards", 2, 1),
+        *(pytest.param(it, 2, 1, marks=pytest.mark.soak) for it in SOURCES if it != "shards"),
+        pytest.param("sampler", 3, 1, marks=pytest.mark.soak),
+    ],
 )
 def test_a_group_that_computes_nan_is_left_out_and_no_sample_is_lost(kind, groups, ranks):
     on = Processes(ranks=ranks, may_fail=True)

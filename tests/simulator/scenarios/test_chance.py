@@ -1,5 +1,6 @@
 """NaN that comes by chance blames no machine, and a bad machine is found amid it."""
 
+import msgspec
 import pytest
 
 from everstep.core.batches.casebook import Casebook
@@ -107,3 +108,8 @@ class CountsToThree(Casebook):
 def test_a_rule_that_blames_a_machine_for_chance_is_caught(job, sabotage):
     with pytest.raises(Violation, match="B5"):
         job(sabotage)
+
+
+def test_the_strikes_that_release_0_4_has_stored_can_be_read():
+    stored = b'{"strikes": [{"member": ["0", 1], "is_measured": true}], "skips": 2}'
+    assert msgspec.json.decode(stored, type=Casebook).for_new_history() == Casebook(skips=2)

@@ -166,9 +166,29 @@ def test_who_differs_from_the_others_takes_over_their_state_and_costs_no_step() 
         }
 
 
-def test_faults_while_members_differ_end_well() -> None:
+@pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.soak)])
+def test_a_newcomer_that_differs_incurably_ends_alone_and_costs_no_step(ranks: int) -> None:
+    faults = Faults(differ=1, is_incurable=True)
+    for seed in range(10):
+        world = World(seed, groups=4, ranks=ranks, steps=8, faults=faults, climate=LAN)
+        outcome = world.run()
+        assert outcome.verdict == "ok", str(outcome)
+        assert len(world.living()) == 4 - outcome.faults.count("differ")
+
+
+@pytest.mark.parametrize("is_incurable", [False, pytest.param(True, marks=pytest.mark.soak)])
+def test_faults_while_members_differ_end_well(is_incurable: bool) -> None:
     for seed in range(40):
-        faults = Faults(differ=4, kill=2, join=1, link=2, error=2, lighthouse=1, stall=1)
+        faults = Faults(
+            differ=4,
+            is_incurable=is_incurable,
+            kill=2,
+            join=1,
+            link=2,
+            error=2,
+            lighthouse=1,
+            stall=1,
+        )
         outcome = World(seed, groups=3 + seed % 3, steps=8, faults=faults).run()
         assert outcome.is_ok, str(outcome)
 

@@ -755,8 +755,8 @@ class Replica(ReplicaState):
         """Handle the result of comparing the weights, after a vote has shown that some differ.
 
         That vote's outcome has waited in `deferred_vote`. If this group's weights are right, the
-        step now commits or aborts as voted. A group whose weights differ from those of most others
-        drops its state instead (T4a).
+        step now commits or aborts as voted. A group whose weights are wrong drops its state instead,
+        and may have to end (T4a).
         """
         ended = self.deferred_vote
         if ended is None or not self._is_live(event.quorum_id):
@@ -765,7 +765,7 @@ class Replica(ReplicaState):
         out: list[Effect] = []
         # `detail` describes the difference for people, and may be empty. Not every member needs to
         # report it: only the quorum's first member does, and each group whose own weights differ.
-        differs_here = event.difference is Difference.HERE
+        differs_here = event.difference in (Difference.HERE, Difference.INCURABLE)
         if event.detail and (differs_here or self.rank == 0):
             out.append(
                 Log("replicas differ", {"quorum": str(event.quorum_id), "detail": event.detail})
@@ -785,6 +785,9 @@ class Replica(ReplicaState):
         # member has voted, and the others may commit the step. The flag tells the lighthouse so.
         self.may_have_voted_without_state = True
         self._waiting_for = "an invitation to recover the state of the other groups"
+        if event.difference is Difference.INCURABLE:
+            why = f"only this group ends, and a restart would not help it: {event.detail}"
+            self.departure.refusal = Refused(RefusalCode.REPLICAS_DIFFER, why)
         return [*sever, *out]
 
     def _adopt(self, proposal: Quorum) -> list[Effect]:

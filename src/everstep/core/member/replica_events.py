@@ -156,10 +156,12 @@ class Difference(enum.IntEnum):
     # This group's weights are right. All are equal or have been made equal, or another group's
     # weights are the wrong ones.
     NONE = 0
-    # This group's weights differ from those of most others.
+    # This group's weights differ from those of the veterans, or of most others.
     HERE = 1
+    # They do, and another copy of the state would not help. This group ends, and no other.
+    INCURABLE = 2
     # Nobody can tell whose weights are right.
-    NO_MAJORITY = 2
+    NO_MAJORITY = 3
 
 
 class Compared(msgspec.Struct, frozen=True, array_like=True, tag="compared"):

@@ -16,7 +16,7 @@ copies.py uses the same class to compare the ranks of one replica group.
 
 import secrets
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -25,13 +25,15 @@ from torch import Tensor
 from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.types import MemberId
+from everstep.core.witnesses import NEWCOMER_STEPS
 from everstep.engine.divergence.findings import (
     Finding,
+    Standing,
     Verdict,
+    longest_here,
     real_difference,
     rounding_difference,
     when_last_equal,
-    witnesses_among,
 )
 from everstep.engine.divergence.first_difference import differing_columns, first_difference
 from everstep.engine.divergence.optimizer_settings import settings_of, take_over_settings
@@ -76,8 +78,8 @@ class Comparison:
             raise ValueError(f"within={within} steps; use 1 or more, or 0 for no comparison")
         self._within_steps = within
         self._host = host
-        # This is the Manager's `on_difference="level"`: if nobody can tell whose weights are right,
-        # all members take over those of rank 0, instead of stopping.
+        # This is the Manager's `on_difference="level"`: where a difference would end a group, all
+        # members take over the weights of a veteran instead.
         self.levels_without_majority = levels_without_majority
         self._registry = registry
         self._parameters = WatchedParameters(registry, within, host)
@@ -99,6 +101,9 @@ class Comparison:
         # doubted.
         self._saved_steps: list[int] = []
         self._doubt: Callable[[Sequence[int]], None] = lambda _: None
+        # The groups that have lately differed as newcomers, each with the step. Joiners fetch this,
+        # so a group learns of its own past even if it was restarted.
+        self._differing_newcomers: dict[str, int] = {}
 
     def with_same_settings(self, registry: Registry) -> "Comparison":
         """Return a comparison with the same settings, of the parameters in another registry."""
@@ -246,12 +251,7 @@ class Comparison:
         return take_over_settings(optimizers, group.allgather(own)[rank].tolist())
 
     def investigate(
-        self,
-        group: ProcessGroupWithVotes,
-        step: int,
-        names: Sequence[str],
-        *,
-        counts_witnesses: bool = True,
+        self, group: ProcessGroupWithVotes, step: int, names: Sequence[str], joined_at: int = 0
     ) -> Finding:
         """Find out why the digests differ. `names` has the members' names, in rank order.
 
@@ -259,25 +259,27 @@ class Comparison:
         since the step's gradients help to tell rounding from a real difference (rounding.py). If a
         peer is gone it raises StepInterrupted or PeerLost, and nothing has changed here.
 
-        Without `counts_witnesses` every member has a vote, as in release 0.3.
+        `joined_at` is the step at which this member got the job's state.
         """
         layout = self._parameters.look_again()
         # For weights on a device, the vote has carried the digest of the previous step.
         digest_step = step if layout.is_on_host else step - 1
         steps = [self._first_step, self._last_compared_step(step), self._levelled_at]
+        has_differed = self._recent_newcomers(step).get(names[group.rank], joined_at) < joined_at
         # The shift makes the unsigned 64-bit digest fit into an int64.
         own = [layout.digest >> 1, *(_NO_STEP if at is None else at for at in steps)]
-        gathered = group.allgather(torch.tensor(own, device="cpu"))
-        layout_digests, first_steps, last_compared_steps, levelled_steps = gathered.T.tolist()
+        gathered = group.allgather(torch.tensor([*own, joined_at, has_differed], device="cpu"))
+        layout_digests, first_steps, last_compared_steps, levelled_steps, joins, have_differed = (
+            gathered.T.tolist()
+        )
+        were_compared = [at != _NO_STEP for at in last_compared_steps]
+        standings = list(map(Standing, joins, were_compared, map(bool, have_differed)))
         # `when` is a phrase for messages, such as "since a step between 400 and 500".
         equal_at, when = when_last_equal(step, first_steps, last_compared_steps, levelled_steps)
-        witnesses: Sequence[int] = range(len(names))
-        if counts_witnesses:
-            witnesses = witnesses_among(first_steps, last_compared_steps)
         if len(set(layout_digests)) > 1:
             # The members do not even have the same parameters.
             rows, what = first_difference(group, layout.texts, names)
-            return real_difference(rows, names, f"{what}, {when}", witnesses)
+            return real_difference(rows, names, f"{what}, {when}", standings, step)
 
         # Compare a digest of each whole parameter. A row is a member, and a column is a parameter.
         count = len(layout.watched)
@@ -297,12 +299,21 @@ class Comparison:
         for watched in (layout.watched[index] for index in differing):
             if not differs_by_rounding(group, watched.parameter, step - equal_at):
                 what = f"{watched.name} differs, {when}"
-                return real_difference(list(map(tuple, digest_rows)), names, what, witnesses)
+                return real_difference(list(map(tuple, digest_rows)), names, what, standings, step)
         # Rounding explains every difference. The caller levels the weights next.
         name = layout.watched[differing[0]].name
-        finding = rounding_difference(name, when, names[0], is_new=self._levelled_at is None)
+        source = longest_here(standings)
+        finding = rounding_difference(name, when, names, source, is_new=self._levelled_at is None)
         self._levelled_at = step
         return finding
+
+    def note_differing_newcomers(self, names: Iterable[str], step: int) -> None:
+        """Remember that these newcomers have differed. An earlier step of theirs is kept."""
+        self._differing_newcomers = dict.fromkeys(names, step) | self._recent_newcomers(step)
+
+    def _recent_newcomers(self, step: int) -> dict[str, int]:
+        differing = self._differing_newcomers.items()
+        return {name: at for name, at in differing if step - at < NEWCOMER_STEPS}
 
     def _end_levelling(self, step: int) -> None:
         if self._levelled_at is not None:
@@ -344,11 +355,13 @@ class Comparison:
         ((common, _),) = Counter(rows[rank] for rank in by_age).most_common(1)
         return [rank for rank, row in enumerate(rows) if row != common], what
 
-    def level(self, group: ProcessGroupWithVotes, piece_bytes: int = PIECE_BYTES) -> None:
-        """Take over the parameters of rank 0, bit for bit. All members call this together.
+    def level(
+        self, group: ProcessGroupWithVotes, source: int = 0, piece_bytes: int = PIECE_BYTES
+    ) -> None:
+        """Take over the parameters of rank `source`, bit for bit. All members call this together.
 
         It needs `piece_bytes` of scratch memory. If a peer is gone it raises StepInterrupted or
-        PeerLost. Some pieces then have the values of rank 0, and the others are unchanged.
+        PeerLost. Some pieces then have the values of `source`, and the others are unchanged.
         """
         for watched in self._parameters.look_again().watched:
             values = local_values(watched.parameter)
@@ -358,9 +371,9 @@ class Comparison:
             for piece in torch.split(flat, piece_bytes):
                 # Round the length up to a multiple of 8 bytes, so that it can be viewed as int64.
                 words = piece.new_zeros(len(piece) + -len(piece) % _WORD_BYTES)
-                if group.rank == 0:
+                if group.rank == source:
                     words[: len(piece)] = piece
-                # This sum is a broadcast from rank 0, since all others contribute zeros.
+                # This sum is a broadcast from `source`, since all others contribute zeros.
                 group.allreduce(words.view(torch.int64), ReduceOp.SUM).wait()
                 piece.copy_(words[: len(piece)])
             # If the tensor's memory has gaps, `flat` is a copy and has to be written back.
@@ -370,12 +383,16 @@ class Comparison:
     # ---- what a joiner fetches
 
     def state_dict(self) -> dict[str, object]:
-        """Return what a joiner has to know: whether the members round differently."""
-        return {"levelled_at": self._levelled_at}
+        """Return what a joiner has to know of the members' earlier differences."""
+        return {
+            "levelled_at": self._levelled_at,
+            "differing_newcomers": [list(each) for each in self._differing_newcomers.items()],
+        }
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Load this state, and forget earlier comparisons, since the weights are replaced too."""
         self._levelled_at = state_dict["levelled_at"]
+        self._differing_newcomers = dict(state_dict.get("differing_newcomers", ()))
         self._first_step = None
         self._equal_at = _NO_STEP
         self.differed_at = _NO_STEP

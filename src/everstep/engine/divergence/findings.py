@@ -6,27 +6,31 @@ only compute from what the members have exchanged, so every member arrives at th
 
 import dataclasses
 import enum
-from collections.abc import Collection, Hashable, Sequence
+from collections.abc import Hashable, Sequence
+from typing import NamedTuple
 
-from everstep.core.witnesses import outvoted
+from everstep.core.witnesses import outvoted, veterans_among
 
+_CAUSES = (
+    "the script usually has state of its own that changes the weights, such as a GradScaler, an "
+    "average or a counter: call manager.register() for it (`everstep help ema`). Or it has copied "
+    "weights that were changed for a moment: begin each iteration with manager.start_step(). Or an "
+    "update bypasses Everstep: wrap every module and optimizer that trains, and "
+    "manager.allreduce() a gradient that you compute yourself. Or each script changes gradients or "
+    "weights using its own random numbers or data: draw the same ones everywhere, from a generator "
+    "seeded with manager.current_step(). If the module may differ, give register_state_dict_fn "
+    "`lambda: module.state_dict()`. If none of these applies, test the machines' memory and GPUs."
+)
 _NO_MAJORITY = (
-    "the replica groups {} train different models: {}. If a group has just returned, the script "
-    "usually has state of its own that changes the weights, such as an average or a counter: call "
-    "manager.register() for it (`everstep help ema`). Or it has copied weights that were changed "
-    "for a moment: begin each iteration with manager.start_step(). Or an update bypasses Everstep: "
-    "wrap every module and optimizer that trains, and manager.allreduce() a gradient that you "
-    "compute yourself. Or each script changes gradients or weights using its own random numbers or "
-    "data: draw the same ones everywhere, from a generator seeded with manager.current_step(). If "
-    "the module may differ, give register_state_dict_fn `lambda: module.state_dict()`. If none of "
-    "these applies, test the machines' memory and GPUs."
+    "the replica groups {} train different models: {}. If a group has just returned, " + _CAUSES
+)
+_NEWCOMERS_DIFFER = (
+    "replica group {} has just returned or joined, and has other weights than those that have "
+    "trained without a break: {}. In that case " + _CAUSES
 )
 _SOME_DIFFER = (
-    "replica group {} has other weights than the majority: {}. If it has just returned, the script "
-    "usually has state of its own that changes the weights: call manager.register() for that "
-    "state. Or it has copied weights that were changed for a moment: begin each iteration with "
-    "manager.start_step(). Otherwise the script takes a different branch in that group, or memory "
-    "or a GPU flips bits. If it happens there again, test the machine."
+    "replica group {} has other weights than the majority: {}. The script takes a different branch "
+    "in that group, or memory or a GPU flips bits. If it happens there again, test the machine."
 )
 _ROUNDING = (
     "the replica groups' weights differ by rounding: {}, {}. All groups will periodically take "
@@ -41,9 +45,9 @@ class Verdict(enum.Enum):
 
     # The weights are equal after all.
     EQUAL = "equal"
-    # A majority has equal weights, and the others are wrong.
+    # The veterans or a majority have equal weights, and the others are wrong.
     SOME_DIFFER = "some differ"
-    # Nobody can tell whose weights are right. With two members that is always so.
+    # Nobody can tell whose weights are right. With two veterans that is always so.
     NO_MAJORITY = "no majority"
     # The members' hardware rounds differently, so nobody is wrong.
     ROUNDING = "rounding"
@@ -54,36 +58,68 @@ class Finding:
     """The result of an investigation, which is the same on every member."""
 
     verdict: Verdict
-    # If a majority agrees: the members that differ from it, by their position among those compared.
+    # The members whose weights are wrong, by their position among those compared.
     differing: tuple[int, ...] = ()
     # A message for the user: what differs, since when, and what to do. It is empty for EQUAL, and
     # for a ROUNDING that an earlier investigation has reported already.
     text: str = ""
     # Which parameter differs, and since when.
     what: str = dataclasses.field(default="", compare=False)
+    # The differing members that are newcomers, and those of them that another copy would not help.
+    newcomers: tuple[int, ...] = ()
+    incurable: tuple[int, ...] = ()
+    # The member whose weights all take over, if they are levelled.
+    source: int = 0
+
+
+class Standing(NamedTuple):
+    """What a member tells the others of its past, so that all can weigh its word."""
+
+    # The step at which it got the job's state.
+    joined_at: int
+    # Whether its weights have been found equal to the others' since then.
+    was_compared: bool
+    # Whether it has lately differed as a newcomer, and has copied the state again since.
+    has_differed: bool
+
+
+def longest_here(standings: Sequence[Standing]) -> int:
+    """Return the position of the first member among those that have trained for longest."""
+    return min(range(len(standings)), key=lambda rank: standings[rank].joined_at)
 
 
 def real_difference(
-    rows: Sequence[Hashable], names: Sequence[str], what: str, witnesses: Collection[int]
+    rows: Sequence[Hashable],
+    names: Sequence[str],
+    what: str,
+    standings: Sequence[Standing],
+    step: int,
 ) -> Finding:
     """Return the Finding for a difference beyond rounding. `rows` has each member's digests."""
-    differing = outvoted(rows, witnesses)
+    veterans = veterans_among([each.joined_at for each in standings], step)
+    compared = [rank for rank, each in enumerate(standings) if each.was_compared]
+    differing = outvoted(rows, veterans, compared)
     if differing is None:
-        return Finding(
-            Verdict.NO_MAJORITY, text=_NO_MAJORITY.format(_join_names(names), what), what=what
-        )
-    return Finding(
-        Verdict.SOME_DIFFER,
-        differing,
-        _SOME_DIFFER.format(_join_names([names[rank] for rank in differing]), what),
-        what,
-    )
+        text = _NO_MAJORITY.format(_join_names(names), what)
+        return Finding(Verdict.NO_MAJORITY, text=text, what=what, source=longest_here(standings))
+    newcomers = tuple(rank for rank in differing if rank not in veterans)
+    # A newcomer may have had a flipped bit like any member, so it copies the state once more. But if
+    # nobody confirms the veteran's weights, that would hide a difference which may be the veteran's.
+    is_confirmed = len(rows) - len(differing) > 1
+    incurable = tuple(it for it in newcomers if standings[it].has_differed or not is_confirmed)
+    message = _NEWCOMERS_DIFFER if newcomers == differing else _SOME_DIFFER
+    text = message.format(_join_names([names[rank] for rank in differing]), what)
+    source = min(veterans.difference(differing))
+    return Finding(Verdict.SOME_DIFFER, differing, text, what, newcomers, incurable, source)
 
 
-def rounding_difference(parameter: str, when: str, source: str, *, is_new: bool) -> Finding:
+def rounding_difference(
+    parameter: str, when: str, names: Sequence[str], source: int, *, is_new: bool
+) -> Finding:
     """Return the Finding for weights that differ by rounding. All take over those of `source`."""
-    text = _ROUNDING.format(parameter, when, source) if is_new else ""
-    return Finding(Verdict.ROUNDING, text=text, what=f"{parameter} differs by rounding, {when}")
+    text = _ROUNDING.format(parameter, when, names[source]) if is_new else ""
+    what = f"{parameter} differs by rounding, {when}"
+    return Finding(Verdict.ROUNDING, text=text, what=what, source=source)
 
 
 def when_last_equal(
@@ -110,14 +146,6 @@ def when_last_equal(
     # assume that the part was equal when the members began to compare.
     equal_at = min((at for at in first_steps if at >= 0), default=step)
     return equal_at, f"at step {step}, when it was first compared"
-
-
-def witnesses_among(first_steps: list[int], last_compared_steps: list[int]) -> list[int]:
-    """Return the ranks of the witnesses (core/witnesses.py). The lists are `when_last_equal`'s."""
-    compared = [rank for rank, step in enumerate(last_compared_steps) if step >= 0]
-    # If nobody has been compared yet, the members that have been here for longest count.
-    earliest = min(first_steps)
-    return compared or [rank for rank, step in enumerate(first_steps) if step == earliest]
 
 
 def _join_names(names: Sequence[str]) -> str:

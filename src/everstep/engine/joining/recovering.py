@@ -74,6 +74,11 @@ class Recovery:
         self.steps_committed = 0
         # Whether every member of the quorum has `RankClaim.compares_fully`.
         self.do_all_compare_fully = False
+        # The highest `min_replicas` that a member of the quorum has claimed.
+        self.min_replicas = 0
+        # The step at which this group got the job's state, and the history that it belongs to.
+        self.joined_at = 0
+        self._history = ""
         # The `RankClaim.group_number` of this group, and those of the quorum's members.
         self._group_number: int | None = None
         self.group_numbers: frozenset[int] = frozenset()
@@ -163,6 +168,7 @@ class Recovery:
         self._tell_checkpoints(quorum, claims)
         self.transfers.enter(quorum, quorum_rank, claims)
         self.do_all_compare_fully = all(each.compares_fully for each in claims)
+        self.min_replicas = max(each.claim.min_replicas for each in claims)
         numbers = (each.group_number for each in claims)
         self.group_numbers = frozenset(number for number in numbers if number is not None)
         # All members must make these two calls together, so each is skipped if a member runs a
@@ -183,6 +189,9 @@ class Recovery:
             # Every member has used the new process group, so the old ones can be closed.
             group.release_previous()
             self.transfers.follow(plan)
+            if quorum_rank in plan.source_of or plan.lineage.history != self._history:
+                self.joined_at = plan.lineage.step
+                self._history = plan.lineage.history
             # The keys of `source_of` are the quorum ranks of the members that must fetch the state.
             has_joiners = bool(plan.source_of)
             if has_joiners and quorum_rank not in plan.source_of:

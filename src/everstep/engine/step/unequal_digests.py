@@ -65,24 +65,29 @@ class UnequalDigests:
         # A failure round may overtake the verdict, as when another odd group reports first.
         self._comparison.ask_at_next_vote()
         names = [member.replica_id for member in members]
-        finding = self._comparison.investigate(
-            process_group, step, names, counts_witnesses=self._recovery.do_all_compare_fully
-        )
+        finding = self._comparison.investigate(process_group, step, names, self._recovery.joined_at)
         if finding.text:
             self._runtime.log.warning("%s", finding.text)
-        has_no_majority = finding.verdict is Verdict.NO_MAJORITY
-        # With `on_difference="level"`, weights without a majority are levelled.
-        levels_without_majority = self._comparison.levels_without_majority
+        self._comparison.note_differing_newcomers((names[it] for it in finding.newcomers), step)
+        # A veteran that may not train alone would wait for ever.
+        is_one_left = finding.verdict is Verdict.SOME_DIFFER and (
+            len(finding.incurable) == len(members) - 1
+        )
+        ends_all = finding.verdict is Verdict.NO_MAJORITY or (
+            is_one_left and self._recovery.min_replicas > 1
+        )
+        # With `on_difference="level"`, no difference ends a group.
+        levels = self._comparison.levels_without_majority and (ends_all or bool(finding.incurable))
         difference = Difference.NONE
-        if finding.verdict is Verdict.ROUNDING or (has_no_majority and levels_without_majority):
-            # All members take over the weights of the first one.
-            self._comparison.level(process_group)
-        elif has_no_majority:
+        if finding.verdict is Verdict.ROUNDING or levels:
+            self._comparison.level(process_group, finding.source)
+        elif ends_all:
             difference = Difference.NO_MAJORITY
         elif process_group.rank in finding.differing and not self._along.is_learner:
-            # This member's weights differ from the majority's. A learner is excluded above,
-            # since it has no rank of its own: its `process_group.rank` is another member's rank.
-            difference = Difference.HERE
+            # This member's weights are wrong. A learner is excluded above, since it has no rank of
+            # its own: its `process_group.rank` is another member's rank.
+            is_incurable = process_group.rank in finding.incurable
+            difference = Difference.INCURABLE if is_incurable else Difference.HERE
         if difference is Difference.NONE:
             self._note_equal(step)
         else:
@@ -90,7 +95,8 @@ class UnequalDigests:
             self._comparison.doubt_checkpoints(step)
         # If some groups differ from a majority, only the differing groups report to the lighthouse.
         # A group of the majority gives its machine an empty text, which means "report nothing".
-        is_in_majority = finding.verdict is Verdict.SOME_DIFFER and difference is Difference.NONE
+        has_outvoted = finding.verdict is Verdict.SOME_DIFFER and not levels
+        is_in_majority = has_outvoted and difference is Difference.NONE
         compared = Compared(quorum.id, difference, "" if is_in_majority else finding.text)
         if difference is Difference.NO_MAJORITY:
             self._stop_together(process_group, compared)
