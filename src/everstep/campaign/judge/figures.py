@@ -78,7 +78,8 @@ def _of_log(history: History, records: Records) -> Iterator[_Figure]:
         if struck and (went_on := _WENT_ON.search(text)):
             said_s = float(went_on[1]) / (1000 if went_on[2] == "ms" else 1)
             most_s = struck[-1].at - struck[0].at + SLACK_S
-            least_s = _certain_pause_s(struck, step_s)
+            # A bad GPU aborts attempts before its group ends, and the log's pause begins only then.
+            least_s = 0.0 if failure.kind == "bad-gpu" else _certain_pause_s(struck, step_s)
             yield _Figure(f"{name} pause in s", said_s, round(least_s, 2), round(most_s, 2))
             lost = steps_lost(struck)
             yield _Figure(f"{name} count of lost steps", int(went_on[3]), lost, lost)
