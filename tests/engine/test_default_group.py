@@ -58,6 +58,22 @@ def test_the_warning_names_the_call_and_both_of_its_remedies_reach_all_groups():
     assert "manager.process_group.make_default()" in line
 
 
+def gathers_objects(manager, group):
+    heard = listen()
+    manager.start_step()
+    dist.all_gather_object([None] * 2, group, manager.process_group)
+    dist.gather_object(group, [None] * 2 if dist.get_rank() == 0 else None)
+    return heard.getvalue()
+
+
+@pytest.mark.soak
+def test_a_collective_for_objects_is_named_too():
+    found = run_groups(2, gathers_objects, on=Processes(ranks=2, has_process_group=True))
+    (line,) = "".join(found).splitlines()
+    assert line.count(__file__) == 1
+    assert "dist.gather_object() on torch's default group" in line
+
+
 def sums_in_each_way(manager, group):
     heard = listen()
     manager.start_step()

@@ -17,7 +17,8 @@ _EXEMPT_PACKAGES = frozenset({"torch", "torchtitan", "everstep"})
 # These modules of torch only wrap the script's own collective, to make it differentiable.
 _AUTOGRAD_WRAPPERS = ("torch.distributed.nn", "torch.autograd.function")
 _C10D = "torch.distributed.distributed_c10d"
-_DISTRIBUTED = (_C10D, "torch.distributed.c10d_logger")
+# These modules lie between the script's call and its collective.
+_DISTRIBUTED = (_C10D, "torch.distributed.c10d_logger", "everstep.train.object_collectives")
 
 _WARNING_FOR_ONE_RANK = (
     "{place}: dist.{call}() on torch's default group reaches this process alone, and not the other "

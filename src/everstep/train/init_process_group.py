@@ -12,6 +12,7 @@ from everstep.engine.world import World
 from everstep.errors import ConfigError
 from everstep.settings.worker_environment import local_rank, show_job_ranks
 from everstep.train.manager import Manager, engine_of
+from everstep.train.object_collectives import keep_object_collectives_whole
 from everstep.train.world.functions import check_numbers, install
 from everstep.train.world.own_checkpoints import keep_checkpoints_whole
 from everstep.train.world.world_group import WorldGroup
@@ -85,6 +86,7 @@ def _start(
     group = WorldGroup(world)
     engine.at_end(make_default_group(group, backend))
     engine.at_end(install(group))
+    engine.at_end(keep_object_collectives_whole())
     engine.at_end(keep_checkpoints_whole())
     _managers[group] = manager
     return group

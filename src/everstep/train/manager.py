@@ -30,6 +30,7 @@ from everstep.settings.checks import check_count, check_flag
 from everstep.settings.config import join_mode, skips_max
 from everstep.train import formats
 from everstep.train.members_group import MembersGroup
+from everstep.train.object_collectives import keep_object_collectives_whole
 from everstep.train.optim.registered_optimizer import register_optimizer
 from everstep.train.positions import load_positions, save_positions
 from everstep.train.script_loop import IsMain, Iterations, Steps
@@ -296,6 +297,7 @@ class Manager(FormerMethods):
         """A torch ProcessGroup that spans this rank and the same rank of every other group."""
         if self._process_group is None:
             self._process_group = MembersGroup(self._engine)
+            self._engine.while_running(keep_object_collectives_whole)
         return self._process_group
 
     def report_error(self, error: Exception) -> None:

@@ -9,9 +9,11 @@ members that began the step. The quorum's ranks cannot be used, because a failur
 member's script might read its rank before the failure, and another's after it.
 """
 
+import dataclasses
 import datetime
 import itertools
 import logging
+import secrets
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -39,6 +41,7 @@ if TYPE_CHECKING:
 #
 # Each row begins with a header of this length, which keeps the data behind it aligned for every
 # dtype. The sender sets the header's first byte to 1. If it is 0 in the sum, the sender has failed.
+# Within `try_whole`, the header's second half holds a random number that stands for the sender.
 _HEADER_BYTES = 16
 
 SHARD_WITHIN_A_GROUP = (
@@ -63,6 +66,15 @@ _group_numbers = itertools.count()
 _unawaited: "dict[int, Work]" = BoundedDict(16)
 
 
+@dataclasses.dataclass
+class _WholeCall:
+    """A call of several collectives, whose results fit together only if they have the same senders."""
+
+    # The headers of the rows in the call's first gather.
+    senders: Tensor | None = None
+    is_broken: bool = False
+
+
 class MembersGroup(torch.distributed.ProcessGroup):
     """Runs torch's collectives between the replica groups. `send` and `recv` are not supported.
 
@@ -82,6 +94,10 @@ class MembersGroup(torch.distributed.ProcessGroup):
         self._engine: Engine = weakref.proxy(engine)
         self._name = f"everstep_{next(_group_numbers)}"
         self._has_warned = False
+        self._whole_call: _WholeCall | None = None
+        # Before a converted script's loop, a rank may die and be back for the next collective. This
+        # number tells the new process from the old one.
+        self._sender_id = secrets.randbits(63)
         register_group(self, self._name)
         engine.while_running(allow_get_rank)
 
@@ -111,6 +127,37 @@ class MembersGroup(torch.distributed.ProcessGroup):
         if torch.distributed.group.WORLD is not self:
             restore_previous_default = make_default_group(self)
             self._engine.at_end(restore_previous_default)
+
+    def try_whole(self, call: Callable[[], object]) -> bool:
+        """Make a call of several collectives. Break it off and return False if a sender changes.
+
+        All members see the same senders, so all break off at the same collective.
+        """
+        whole_call = self._whole_call = _WholeCall()
+        try:
+            call()
+        except Exception:
+            # The exception's class says nothing, since torch's logger may raise one of its own.
+            if not whole_call.is_broken:
+                raise
+        finally:
+            self._whole_call = None
+        return not whole_call.is_broken
+
+    def _break_off_whole_call(self) -> None:
+        """Leave the call that `try_whole` is making, if it is making one."""
+        if self._whole_call is not None:
+            self._whole_call.is_broken = True
+            raise RuntimeError("the members have changed within a call of several collectives")
+
+    def _check_same_senders(self, table: Tensor) -> None:
+        if self._whole_call is None:
+            return
+        senders = table[:, :_HEADER_BYTES]
+        if self._whole_call.senders is None:
+            self._whole_call.senders = senders
+        elif not torch.equal(senders, self._whole_call.senders):
+            self._break_off_whole_call()
 
     # torch's C++ side calls them by these names.
     getSize = size  # noqa: N815
@@ -150,6 +197,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         def copy_results() -> None:
             if not all(_is_filled(table[0]) for table in tables):
                 self._abort_for_missing(members[root], "broadcast")
+                self._break_off_whole_call()
                 return
             for table, tensor in zip(tables, tensors, strict=True):
                 _copy_rows(table, [tensor])
@@ -172,9 +220,13 @@ class MembersGroup(torch.distributed.ProcessGroup):
         for each in outputs:
             _check_count(len(each), members)
         tables = [_make_rows(len(members), tensor, my_rank) for tensor in inputs]
+        if self._whole_call is not None:
+            for table in tables:
+                table[my_rank, :_HEADER_BYTES].view(torch.int64)[1] = self._sender_id
 
         def copy_results() -> None:
             for table, output in zip(tables, outputs, strict=True):
+                self._check_same_senders(table)
                 _copy_rows(table, output)
 
         return Work(

@@ -6,23 +6,38 @@ finds the body in its closure.
 """
 
 import inspect
+import threading
 from collections.abc import Callable
+from types import CellType
 from typing import Any
 
 import torch.distributed as dist
 
 from everstep.collectives.torch_private.patches import Undo, replace
 
+# For each function whose body is replaced: the cell that holds the body, once for each caller.
+_cells: dict[Callable[..., Any], list[CellType]] = {}
+_lock = threading.Lock()
+
 
 def replace_body(function: Callable[..., Any], body: Callable[..., Any]) -> Undo:
-    """Have torch's function call `body`, under whichever name it was imported."""
+    """Have torch's function call `body`, under whichever name it was imported.
+
+    Several Managers may run in one process. The original comes back when all have called the result.
+    """
     original = inspect.unwrap(function)
     wrapper = inspect.unwrap(function, stop=lambda outer: vars(outer)["__wrapped__"] is original)
-    (cell,) = (cell for cell in wrapper.__closure__ if cell.cell_contents is original)
-    cell.cell_contents = body
+    with _lock:
+        uses = _cells.setdefault(function, [])
+        (cell,) = uses[:1] or [it for it in wrapper.__closure__ if it.cell_contents is original]
+        cell.cell_contents = body
+        uses.append(cell)
 
     def undo() -> None:
-        cell.cell_contents = original
+        with _lock:
+            uses.pop()
+            if not uses:
+                cell.cell_contents = original
 
     return undo
 

@@ -56,7 +56,10 @@ def _watched_rank_not_in_group(group: torch.distributed.ProcessGroup | None) -> 
             # frame of their logging decorator, which still has the script's original arguments.
             arguments = [group]
             caller = frame.f_back
-            if caller is not None and caller.f_globals is vars(torch.distributed.c10d_logger):
+            # A body of ours may stand between the two (c10d_functions.py).
+            while caller and caller.f_globals is not vars(torch.distributed.c10d_logger):
+                caller = caller.f_back
+            if caller is not None:
                 arguments = [*caller.f_locals["args"], *caller.f_locals["kwargs"].values()]
             is_named = any(argument is world for argument in arguments)
             for watcher in tuple(_watchers):

@@ -3,7 +3,7 @@
 They act as below for as long as the world exists. No class of torch's is replaced.
 
 Two of them send a script's objects in several collectives, and only the source knows their sizes.
-This file only chooses that source. torch's own code encodes the objects, as it does under torchrun.
+This file only chooses that source, and train/object_collectives.py leads their calls here.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ from everstep.collectives.torch_private.c10d_functions import allow_monitored_ba
 from everstep.collectives.torch_private.patches import Undo
 from everstep.errors import ConfigError
 from everstep.train.members_group import SHARD_WITHIN_A_GROUP
-from everstep.train.world.world_group import SourceAway, WorldGroup
+from everstep.train.world.world_group import WorldGroup
 
 _OTHER_NUMBER = (
     "init_process_group() is given {name}={given}, but that is {own} in this job. Call "
@@ -48,8 +48,6 @@ def install(group: WorldGroup) -> Undo:
     bodies: dict[Callable[..., Any], Callable[..., Any]] = {
         dist.init_process_group: _init_again,
         dist.new_group: _new_group,
-        dist.broadcast_object_list: _broadcast_objects,
-        dist.scatter_object_list: _scatter_objects,
     }
     undo = contextlib.ExitStack()
     for function, body in bodies.items():
@@ -79,7 +77,7 @@ def _new_group(
     return world.duplicate(backend or dist.get_backend())
 
 
-def _broadcast_objects(
+def broadcast_objects(
     world: WorldGroup, object_list: list[Any], src: int = 0, group_src: int = 0, **_: object
 ) -> None:
     source = src or group_src or 0
@@ -89,10 +87,10 @@ def _broadcast_objects(
 
 def try_broadcast_objects(world: WorldGroup, object_list: list[Any], source: int) -> bool:
     """Fill the list with the source's objects. Return False if the source is away."""
-    return _try_from(source, world, functools.partial(_torchs_broadcast, object_list))
+    return _try_from(source, world, functools.partial(_torchs_broadcast, object_list, group=world))
 
 
-def _scatter_objects(
+def scatter_objects(
     world: WorldGroup,
     scatter_object_output_list: list[Any],
     scatter_object_input_list: list[Any] | None = None,
@@ -102,25 +100,22 @@ def _scatter_objects(
 ) -> None:
     source = src or group_src or 0
     lists = (scatter_object_output_list, scatter_object_input_list)
-    if not _try_from(source, world, functools.partial(_torchs_scatter, *lists)):
+    if not _try_from(source, world, functools.partial(_torchs_scatter, *lists, group=world)):
         world.miss_scatter(source)
 
 
 def _try_from(source: int, world: WorldGroup, send_from: Callable[[int], object]) -> bool:
-    """Run torch's function with this source. Return False if the source is away, or dies in it."""
-    # A source that has returned must receive what it sent at the job's start, such as the name of
-    # the run's directory. It knows that case by getting another number back than it has sent, and
-    # then names a neighbor as the source. The odd shape keeps the script's own broadcasts apart.
-    sent = secrets.randbits(62)
-    received = torch.tensor([[[sent]]], device="cpu")
-    if not world.try_broadcast(received, source):
-        return False
-    is_recorded = world.rank() == source and int(received) != sent
-    world.needs_source = True
-    try:
-        send_from((source + 1) % world.size() if is_recorded else source)
-    except SourceAway:
-        return False
-    finally:
-        world.needs_source = False
-    return True
+    """Run torch's function with this source. Return False if the source is away."""
+    while True:
+        # A source that has returned must receive what it sent at the job's start, such as the name
+        # of the run's directory. It knows that case by getting another number back than it has
+        # sent, and then names a neighbor as the source. The odd shape keeps the script's own
+        # broadcasts apart.
+        sent = secrets.randbits(62)
+        received = torch.tensor([[[sent]]], device="cpu")
+        if not world.try_broadcast(received, source):
+            return False
+        is_recorded = world.rank() == source and int(received) != sent
+        named = (source + 1) % world.size() if is_recorded else source
+        if world.try_whole(functools.partial(send_from, named)):
+            return True

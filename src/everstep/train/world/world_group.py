@@ -32,10 +32,6 @@ _STAND_IN = "dist.broadcast() from rank %d, which is away, sends the value of ra
 _NO_SCATTER = "dist.scatter() from rank %d, which is away, changes nothing, and aborts the step"
 
 
-class SourceAway(Exception):
-    """The source of a broadcast or a scatter is away, and `needs_source` is set."""
-
-
 class WorldGroup(MembersGroup):
     """Has all ranks of the job, whether they are there or not."""
 
@@ -44,8 +40,6 @@ class WorldGroup(MembersGroup):
         self._ranks = engine.job_ranks
         super().__init__(engine, self._ranks.rank, self._ranks.world_size)
         self._world = world
-        # While this is set, the caller handles an absent source itself (functions.py).
-        self.needs_source = False
 
     def size(self) -> int:
         return self._ranks.world_size
@@ -92,8 +86,7 @@ class WorldGroup(MembersGroup):
 
     def stand_in_for(self, source: int) -> int:
         """Return the lowest rank that is there, which broadcasts in the place of `source`."""
-        if self.needs_source:
-            raise SourceAway
+        self._break_off_whole_call()
         lowest = self.lowest_rank()
         self._world.explain_once(_STAND_IN, source, lowest)
         return lowest
@@ -110,8 +103,7 @@ class WorldGroup(MembersGroup):
         return tensor.tolist()
 
     def miss_scatter(self, source: int) -> None:
-        if self.needs_source:
-            raise SourceAway
+        self._break_off_whole_call()
         self._world.explain_once(_NO_SCATTER, source)
         self._engine.report_error(RuntimeError(f"rank {source}, which was to scatter, is away"))
 
