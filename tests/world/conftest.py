@@ -11,8 +11,8 @@ from tests.world.jobs import Job
 def start(spawn, tmp_path, monkeypatch):
     """Start one node whose processes are groups, or a node for each group of several ranks."""
 
-    def start_job(*command, groups=2, ranks=1, grouping="--job-ranks"):
-        nodes, processes = (1, groups) if ranks == 1 else (groups, ranks)
+    def start_job(*command, groups=2, ranks=1, on_nodes=False, grouping="--job-ranks"):
+        nodes, processes = (groups, ranks) if on_nodes or ranks > 1 else (1, groups)
         options = [grouping, f"--nnodes={nodes}", f"--nproc-per-node={processes}"]
         options += ["--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{port}"]
         arguments = [*options, *map(str, command)]

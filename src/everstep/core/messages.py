@@ -305,6 +305,8 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     patience_s: Seconds = 0.0
     # The script lets joiners in only at places that it names, which may be hours apart.
     may_hold_joiners: bool = False
+    # The agent has sent SIGTERM, and the script handles that itself.
+    is_preempted: bool = False
 
 
 class Drain(msgspec.Struct, frozen=True, tag="drain"):
@@ -434,6 +436,15 @@ class Probe(msgspec.Struct, frozen=True, tag="probe"):
     """Asks for a heartbeat at once."""
 
 
+class Preempted(msgspec.Struct, frozen=True, tag="preempted"):
+    """This member's heartbeat has said `is_preempted`.
+
+    It goes only to the members of its quorum, which have its release, and so know this message.
+    """
+
+    member: MemberId
+
+
 class SetupHost(msgspec.Struct, frozen=True, tag="setup-host"):
     """The answer to AskSetupHost."""
 
@@ -481,6 +492,7 @@ ToMember = (
     | Death
     | GroupNumber
     | SetupHost
+    | Preempted
 )
 
 

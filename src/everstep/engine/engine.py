@@ -31,6 +31,7 @@ from everstep.engine.loop.optimizer_order import BY_SCRIPT, ONLY_REDUCTIONS
 from everstep.engine.member.drain_on_sigterm import DrainOnSigterm
 from everstep.engine.member.job_ranks import JobRanks
 from everstep.engine.member.runtime import MemberRuntime
+from everstep.engine.own_sigterm_handler import OwnSigtermHandler
 from everstep.engine.participant import Participant
 from everstep.engine.range_loop import RangeLoop
 from everstep.engine.ranks.copies import Copies
@@ -54,6 +55,9 @@ from everstep.engine.suspects.divergence_watch import DivergenceWatch
 from everstep.engine.suspects.inquest import NO_COMPLAINT, Complaint, Inquest
 from everstep.errors import CannotTrain, ConfigError, GroupDrained
 from everstep.inprocess.interrupt import at_early_end
+from everstep.monitor.beats import here
+from everstep.monitor.error_file import is_failure
+from everstep.monitor.page import W_SIGNALLED
 from everstep.settings.config import JoinMode, manager_settings
 from everstep.settings.worker_environment import Grouping, grouping, has_lighthouse
 
@@ -91,6 +95,7 @@ class Engine:
         self._host = host
         self._sigterm = DrainOnSigterm(self._on_sigterm) if drain_on_sigterm else None
         self.participant = Participant(arguments)
+        self._own_handler = OwnSigtermHandler(self.participant, may_warn=drain_on_sigterm)
         self._changes_to_torch: list[Callable[[], Undo]] = []
 
         # These hold what the script has wrapped and registered.
@@ -234,6 +239,9 @@ class Engine:
         session = self.participant.session
         try:
             self.inquest.script_ends(error, session.runtime, self.loop.step_so_far.current_batch)
+            is_at_end = self.ranges.has_run_out or self.loop.has_run_out
+            if not is_at_end and (error is None or not is_failure(error)):
+                self._own_handler.script_ends_early()
             if error is None:
                 session.divergence.judge_latest_step()
             if self.ranges.world is not None and isinstance(error, GroupDrained | None):
@@ -472,6 +480,9 @@ class Engine:
         """Start one of the script's own reductions, and return a handle to wait for it."""
         self.loop.handle_missing_start()
         self.loop.step_so_far.has_script_reduction = True
+        # This is `saves.has_agent_signalled()`, without the cost of a call.
+        if here.words[W_SIGNALLED]:
+            self._own_handler.pass_notice_on()
         if self._gate.sits_out:
             return AllReduce(None, reduction)
         stepper = self.participant.session.stepper
@@ -598,6 +609,8 @@ class Engine:
         )
         runtime.log_if_joined(decision.step, decision.contributions)
         self.ranges.step_committed()
+        if self._own_handler.may_warn:
+            self._own_handler.first_step_committed()
 
     def _warn_of_same_batches(self, alike: Sequence[MemberId], groups: int) -> None:
         if self.participant.session.runtime.group_rank == 0:

@@ -113,6 +113,8 @@ class ScriptLoop:
         self.own_count = OwnCount()
         self.own_loaders = OwnLoaders(live_state.positions)
         self._has_warned_of_inner_steps = False
+        # The job's step when one of Everstep's loops last came to its end.
+        self._ran_out_at: int | None = None
         self.stale_gradients = StaleGradients(live_state)
 
     def session_begins(self, session: Session) -> None:
@@ -441,7 +443,10 @@ class ScriptLoop:
             self.skip_open_step()
         if not self.ends_loop(self._participant.known_step() >= count):
             self.start_step()
-        return self._participant.known_step()
+        step = self._participant.known_step()
+        if step >= count:
+            self._ran_out_at = step
+        return step
 
     def ends_loop(self, is_over: bool) -> bool:
         """Return whether the script's loop ends here.
@@ -460,11 +465,17 @@ class ScriptLoop:
         self.note_end_of_loop()
         return True
 
+    @property
+    def has_run_out(self) -> bool:
+        """Whether one of Everstep's loops has come to its end, and no step has followed."""
+        return self._ran_out_at == self._participant.known_step()
+
     def note_end_of_loop(self) -> None:
         """Note which schedulers the script has dropped, so that the last checkpoint lacks them.
 
         Later that cannot be told, since a function that returns drops all of its schedulers.
         """
+        self._ran_out_at = self._participant.known_step()
         for part in self._registry.parts.values():
             if part.look_for_more is not None:
                 part.look_for_more()

@@ -284,6 +284,8 @@ class Agent:
 
     def _conclude(self, code: int) -> int:
         """Print how the job went. Return the exit code, given the state machine's `code`."""
+        if code == CODE_OK and agent_notes.unfinished(self._node.scratch):
+            code = CODE_DRAINED
         may_lack_manager = self._may_have_trained_without_manager()
         code = self._final_report.conclude(code)
         if code == CODE_OK and may_lack_manager and not self._job_ended_during_start:
@@ -494,6 +496,7 @@ class Agent:
         if group in self._workers:
             self._workers[group].logs.finish()
         self._final_report.forget_failures(group)
+        agent_notes.forget_unfinished(self._node.scratch)
         self._workers[group] = GroupWorkers(self._node, rendezvous, start, rendezvous.round)
         self._workers[group].steps.on_training = self._warn_if_no_manager
         self._workers[group].start()
@@ -530,6 +533,8 @@ class Agent:
             self._failure_news.log_directly(report)
 
     def _on_group_ended(self, ended: GroupEnded) -> None:
+        if ended.code == CODE_OK and (unfinished := agent_notes.unfinished(self._node.scratch)):
+            ended = GroupEnded(ended.group, CODE_DRAINED, unfinished)
         group = ended.group
         code = ended.code
         why = ended.why

@@ -17,6 +17,7 @@ _WAITS_PREFIX = "waits-"
 _LAST_LINE = "last-line"
 _UNSAVED = "unsaved"
 _SAVED = "saved"
+_UNFINISHED = "unfinished"
 _SHOWN_PREFIX = "shown-"
 _HISTORY_PREFIX = "history-"
 
@@ -53,6 +54,11 @@ def note_unsaved(text: str) -> bool:
     Pass "" once the checkpoint is written.
     """
     return _write(_UNSAVED, text)
+
+
+def note_unfinished(text: str) -> bool:
+    """Record why a clean exit does not mean a finished training. Return False if that fails."""
+    return _write(_UNFINISHED, text)
 
 
 def note_saved(step: int) -> None:
@@ -144,6 +150,16 @@ def last_line(folder: os.PathLike[str]) -> str:
 def unsaved(folder: os.PathLike[str]) -> str:
     """Return why the job's last checkpoint is missing, or "" if no worker has reported that."""
     return _read(folder, _UNSAVED)
+
+
+def unfinished(folder: os.PathLike[str]) -> str:
+    """Return why the training is not finished though the workers exit cleanly, or ""."""
+    return _read(folder, _UNFINISHED)
+
+
+def forget_unfinished(folder: os.PathLike[str]) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(os.path.join(folder, _UNFINISHED))
 
 
 def saved_step(folder: os.PathLike[str]) -> int | None:

@@ -108,7 +108,7 @@ class Manager(FormerMethods):
       default 100 times. Beyond that it saves, and all groups raise CannotTrain. 0 skips nothing.
     - `drain_on_sigterm`: SIGTERM calls `drain()`, and another one ends the process, unless it is
       the agent's or comes within a second. It works only if the Manager starts on the main thread,
-      and the script has no handler of its own.
+      and the script has no handler of its own. False also silences the warning about such a one.
     - `drain_grace_s`: how long a group that is asked to leave waits for a step boundary, and for
       another group to fetch state that only it holds.
 

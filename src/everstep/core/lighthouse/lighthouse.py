@@ -72,6 +72,7 @@ from everstep.core.messages import (
     Hello,
     JournalRecord,
     LinkClosed,
+    Preempted,
     Ready,
     Send,
     ToLighthouse,
@@ -175,6 +176,8 @@ class LighthouseMachine:
         self._blamed_in: dict[MemberId, QuorumId] = {}
         # The quorum in which `_forget_the_gone` has last looked through the roster.
         self._tidied_in: QuorumId | None = None
+        # The latest quorum whose members have been sent Preempted.
+        self._preempted_in: QuorumId | None = None
 
     def start(self, now: float) -> list[Effect]:
         """Start serving the job, and persist the new epoch, which is part of every new quorum id.
@@ -407,7 +410,17 @@ class LighthouseMachine:
         out += self._incidents.lines.heard(beat.pause, now)
         out += self._recoveries.heard(peer.member, beat.recovery)
         out += self._stuck.judge(peer, beat, now)
+        if beat.is_preempted:
+            out += self._pass_on_preemption(peer.member)
         return out
+
+    def _pass_on_preemption(self, member: MemberId) -> list[Send]:
+        """Tell the quorum once, since all of its members may have a notice at the same time."""
+        quorum = self._state.quorums.current
+        if quorum is None or quorum.id == self._preempted_in or not quorum.is_member(member):
+            return []
+        self._preempted_in = quorum.id
+        return self._roster.send(Preempted(member), quorum.member_ids)
 
     def _current_pace(self) -> Pace:
         """Return the Pace of the current history. Each history is measured afresh."""

@@ -5,6 +5,7 @@ import math
 
 from everstep.core.hangs.reprieve import Reprieve
 from everstep.core.messages import Refused
+from everstep.core.types import MemberId
 
 
 @dataclasses.dataclass
@@ -22,6 +23,8 @@ class Departure:
     counts_by_itself: bool = False
     # In a group of several ranks: the script has ended on one of them.
     has_some_script_ended: bool = False
+    # The latest member whose script has got SIGTERM, and handles that itself.
+    preempted: MemberId | None = None
     # This is set from an eviction as stuck until the script wakes up.
     reprieve: Reprieve | None = None
     # The refusal that has ended this member's part in the job. The training thread raises it.

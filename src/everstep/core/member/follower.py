@@ -251,6 +251,7 @@ class Follower(ReplicaState):
         self.is_departing = view.is_departing
         self.departure.has_some_script_ended = view.has_some_script_ended
         self.departure.others_stay = view.others_stay
+        self.departure.preempted = view.preempted
         self.departure.refusal = view.refusal
         self._waiting_for = view.waiting_for
         self.beat_interval_s = view.beat_interval_s

@@ -138,6 +138,7 @@ class View(msgspec.Struct, frozen=True, array_like=True, tag="view", kw_only=Tru
     # is reset for each new quorum, and may then be empty while this group still copies the state.
     is_learner: bool = False
     group_number: GroupNumber | None = None
+    preempted: MemberId | None = None
 
 
 class Began(msgspec.Struct, frozen=True, array_like=True, tag="began"):

@@ -477,6 +477,7 @@ class Leader(Replica):
             has_some_script_ended=self.departure.has_some_script_ended,
             is_learner=self.is_learner,
             group_number=self.group_number,
+            preempted=self.departure.preempted,
         )
 
 

@@ -82,6 +82,7 @@ from everstep.core.messages import (
     Grant,
     GroupNumber,
     Notice,
+    Preempted,
     Probe,
     Proposal,
     Ready,
@@ -337,6 +338,9 @@ class Replica(ReplicaState):
                 return []
             case Death():
                 self.deaths.note(message)
+                return []
+            case Preempted(member):
+                self.departure.preempted = member
                 return []
             case Probe():
                 return self._link.send(self.heartbeat(now))

@@ -97,6 +97,12 @@ class DrainOnSigterm:
         return len(self._sigterms_at) - saves.has_agent_signalled()
 
 
+def is_handled_by_script() -> bool:
+    """Return whether SIGTERM has a handler that is not Everstep's. Any thread may call this."""
+    handler = signal.getsignal(signal.SIGTERM)
+    return callable(handler) and not isinstance(getattr(handler, "__self__", None), DrainOnSigterm)
+
+
 def _die_of(signum: int) -> None:
     signal.signal(signum, signal.SIG_DFL)
     signal.raise_signal(signum)

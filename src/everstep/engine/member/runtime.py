@@ -61,6 +61,7 @@ from everstep.core.messages import (
     Goodbye,
     Heartbeat,
     Notice,
+    Probe,
     Send,
     Sever,
     Tell,
@@ -394,6 +395,10 @@ class MemberRuntime:
                 self._client.send(
                     AskSetupHost(own_address, config.replica_id, config.nonce, config.workers)
                 )
+
+    def send_heartbeat(self) -> None:
+        """Send a heartbeat now, as if the lighthouse had asked for one. This needs a link."""
+        self.on_message(Probe())
 
     def full_members(self) -> tuple[MemberId, ...]:
         with self.changed:

@@ -7,6 +7,8 @@ import msgspec
 
 from everstep.core.batches.troubles import Troubles
 from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Heartbeat
+from everstep.engine.member.drain_on_sigterm import is_handled_by_script
+from everstep.monitor import saves
 from everstep.monitor.script_line import script_line
 
 # The line is only looked up once the script has been in one activity for this long, so that
@@ -84,6 +86,7 @@ class ScriptStatus:
             failed_save=failed_save,
             why_nobody_saves=self.why_nobody_saves,
             setup_at=self._setup_at,
+            is_preempted=saves.has_agent_signalled() and is_handled_by_script(),
         )
 
 

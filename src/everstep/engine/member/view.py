@@ -29,6 +29,7 @@ class MemberView(msgspec.Struct, frozen=True, kw_only=True):
     setup_host: SetupHost
     has_left: bool
     others_stay: bool
+    preempted: MemberId | None
 
     @property
     def step(self) -> int:
@@ -65,4 +66,5 @@ def view_of(machine: Replica | Follower) -> MemberView:
         setup_host=machine.joining.setup_host,
         has_left=machine.departure.has_left,
         others_stay=machine.departure.others_stay,
+        preempted=machine.departure.preempted,
     )
