@@ -37,6 +37,7 @@ import types
 
 from everstep.core.commands import shell_command
 from everstep.monitor.agent_notes import was_shown_before
+from everstep.monitor.debugger import excuse_sessions
 from everstep.monitor.error_file import write_error
 from everstep.monitor.life_mutex import hold_for_life
 from everstep.monitor.lost_peer import line_for_lost_peer
@@ -233,6 +234,7 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
         # With this, a crash in C shows the lines of Python that led there.
         faulthandler.enable(file=STDERR_FD)
         hold_for_life()
+        excuse_sessions()
     with contextlib.suppress(OSError):
         channel.send(STARTED)
     if run_as == COMMAND:

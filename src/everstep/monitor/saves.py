@@ -25,10 +25,10 @@ ONE_SHUTDOWN_S = 1.0
 
 
 @contextlib.contextmanager
-def not_a_hang() -> Iterator[None]:
-    """Keep the agent from timing the block, in which Everstep saves, loads or copies the state."""
-    here.describe(SECTION, has_own_timeout=True)
-    section = here.section(SECTION)
+def not_a_hang(name: str = SECTION) -> Iterator[None]:
+    """Keep the agent from timing any rank during the block, as when Everstep saves the state."""
+    here.describe(name, has_own_timeout=True)
+    section = here.section(name)
     if section.is_open:
         yield
         return
@@ -38,7 +38,7 @@ def not_a_hang() -> Iterator[None]:
     finally:
         # The agent can also limit the time outside of all sections, once a rank has used any. This
         # section must not turn that limit on.
-        here.mark_unused((SECTION,))
+        here.mark_unused((name,))
 
 
 def offer() -> None:

@@ -17,7 +17,7 @@ import sys
 import threading
 from time import monotonic_ns as clock
 
-from everstep.monitor import page
+from everstep.monitor import debugger, page
 from everstep.monitor.page import W_STEP_AT, W_STEPS, Words
 from everstep.settings.worker_environment import monitor_paths
 
@@ -110,6 +110,7 @@ class _Counter:
     def _start_thread(self) -> None:
         self._needs_thread = False
         page.show_stacks_on_request()
+        debugger.excuse_sessions()
         # The page's path is in the agent's /proc/PID/fd, and so is the pipe.
         agent_fds = os.path.dirname(self._page_path)
         # Without the thread, the agent reports a stall without the stacks.

@@ -10,8 +10,9 @@ import time
 from collections.abc import Mapping
 
 from everstep.core.hangs.stalls import LastStep, RankSample
-from everstep.monitor import page
+from everstep.monitor import debugger, page
 from everstep.monitor.page import STACKS_OFFSET, Words
+from everstep.monitor.page_reader import PageReader
 from everstep.monitor.processes import TEXT_BYTES_MAX, StackSource, dump_all, process
 
 # The worker has a thread, "everstep-stacks", that dumps the stacks on request. It has this long to
@@ -28,6 +29,7 @@ class StepProbe:
 
     def __init__(self, page_fd: int, words: Words) -> None:
         self._words = words
+        self._reader = PageReader(words)
         self._page_fd = page_fd
         self._pipe = (-1, -1)
         self._dumps_at_last_request = 0
@@ -53,6 +55,10 @@ class StepProbe:
 
     def stepped(self) -> LastStep:
         return LastStep(self._words[page.W_STEPS], self._words[page.W_STEP_AT] / 1e9)
+
+    @property
+    def is_in_debugger(self) -> bool:
+        return any(it.name == debugger.AGENTS_SECTION for it in self._reader.read().sections)
 
     def request_stacks(self) -> None:
         """Request a stack dump. Earlier dumps are discarded, or a long hang would pile them up."""

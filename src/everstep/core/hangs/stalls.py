@@ -118,6 +118,10 @@ class StallJudge:
         self._all_idle_s = 0.0 if has_stepped_since_poll else self._all_idle_s + elapsed_s
         return True
 
+    def excuse(self) -> None:
+        """Forget the time without a step so far, and learn nothing from it."""
+        self._stepped = {}
+
     def _learn(self, before: LastStep, after: LastStep) -> None:
         """Learn from the time between a rank's last step at one poll, and its last at the next.
 

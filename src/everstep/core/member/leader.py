@@ -129,7 +129,7 @@ class Leader(Replica):
 
     def heartbeat(self, now: float) -> Heartbeat:
         """Return the heartbeat of the whole group."""
-        return self._vouching.heartbeat(super().heartbeat(now))
+        return self._vouching.heartbeat(super().heartbeat(now), now)
 
     def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:
         return self._adapt_to_group(super().show_recovery(report, now), now)

@@ -8,6 +8,7 @@ when every rank has aborted its collectives.
 Hello is the first message on each new connection to the lighthouse, and Welcome is the answer.
 """
 
+import math
 from collections.abc import Iterable, Mapping
 
 import msgspec
@@ -44,8 +45,10 @@ class Vouching:
         # Whether a Ready, or a Hello, was held back and must be sent as soon as that is allowed.
         self._is_ready_pending = False
         self._is_hello_pending = False
+        # When a heartbeat last showed a rank in a section.
+        self._in_section_at = -math.inf
 
-    def heartbeat(self, own: Heartbeat) -> Heartbeat:
+    def heartbeat(self, own: Heartbeat, now: float) -> Heartbeat:
         """Return the group's heartbeat, made from the leader's and the followers' beats.
 
         The heartbeat shows the activity of one rank. That rank is chosen among the busy ones, so
@@ -55,13 +58,19 @@ class Vouching:
         beats: list[Heartbeat | RankBeat] = [own, *self.beats.values()]
         busy = [beat for beat in beats if beat.activity is not Activity.WAITING]
         shown = max(busy or beats, key=lambda beat: (bool(beat.section), beat.activity_s))
+        activity_s = shown.activity_s
+        if shown.section:
+            self._in_section_at = now
+        elif busy:
+            # The other ranks may have waited for that section, in a collective of the script's own.
+            activity_s = min(activity_s, now - self._in_section_at)
         computed_ms = {0: own.computed_ms}
         for rank, beat in self.beats.items():
             computed_ms[rank] = beat.computed_ms
         return msgspec.structs.replace(
             own,
             activity=shown.activity,
-            activity_s=shown.activity_s,
+            activity_s=activity_s,
             section=shown.section,
             place=shown.place,
             longest_s=max(beat.longest_s for beat in beats),

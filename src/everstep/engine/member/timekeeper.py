@@ -18,7 +18,7 @@ from everstep.core.member.replica_state import ReplicaState
 from everstep.core.messages import Activity
 from everstep.engine.member.phases import REDUCTION, VOTE, Phases
 from everstep.errors import StepInterrupted
-from everstep.monitor import saves
+from everstep.monitor import debugger, saves
 
 
 class Timekeeper:
@@ -31,8 +31,11 @@ class Timekeeper:
 
     def begin(self) -> None:
         self.stopwatch.ledger.begin(time.monotonic())
+        debugger.excuse_sessions()
+        debugger.section_openers.append(self._not_stuck)
 
     def end(self) -> None:
+        debugger.section_openers.remove(self._not_stuck)
         self._phases.end()
 
     def spent(self) -> Spent:

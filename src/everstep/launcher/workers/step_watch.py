@@ -180,6 +180,8 @@ class StepWatch:
         if not stepped:
             return
         stall = None
+        if any(rank.probe.is_in_debugger for rank in running.values()):
+            self._judge.excuse()
         # `note` returns True once a rank has made no step for half the limit. Only then are the
         # ranks' stacks and I/O counters fetched (`samples_of`), which may take a second.
         if self._judge.note(stepped, time.monotonic()):
