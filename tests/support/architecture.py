@@ -271,6 +271,7 @@ INTROSPECTION_ALLOWED: dict[str, dict[str, str]] = {
         "collectives/torch_private/collective_hook.py": "torch has no hook for collectives",
         "engine/default_group.py": "warns only of collectives that are not torch's own",
         "inprocess/restart_log.py": "shows a traceback without our frames",
+        "launcher/cut_checkpoint.py": "torch.load's errors do not name the file",
         "monitor/agent_notes.py": "shows equal tracebacks once",
         "monitor/error_file.py": "the stack of a hang, and argparse's message",
         "monitor/script_line.py": "names the script's line",

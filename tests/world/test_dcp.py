@@ -93,4 +93,5 @@ def test_all_ranks_learn_of_a_failed_save_and_keys_of_one_rank_are_refused(start
     job = start(script(tmp_path, SETUP + CANNOT_SAVE)).wait()
     assert ["Not a directory" in it["text"] for it in job.said("CheckpointException")] == [True] * 2
     assert ["same keys" in it["text"] for it in job.said("ConfigError")] == [True] * 2
+    assert "all_gather_object" in job.said("ConfigError")[0]["text"]
     assert not (tmp_path / "own").exists()

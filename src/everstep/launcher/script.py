@@ -36,6 +36,7 @@ import threading
 import types
 
 from everstep.core.commands import shell_command
+from everstep.launcher.cut_checkpoint import advice_on_cut_checkpoint
 from everstep.monitor.agent_notes import was_shown_before
 from everstep.monitor.debugger import excuse_sessions
 from everstep.monitor.error_file import write_error
@@ -399,6 +400,7 @@ def _show_with_traceback(
     # This imports modules. Within the hook, that would make Python forget that a KeyboardInterrupt
     # must end the process by SIGINT.
     is_repeated = sys.stderr is sys.__stderr__ and was_shown_before(error)
+    advice = advice_on_cut_checkpoint(error)
 
     def hook(
         kind: type[BaseException], value: BaseException, _: types.TracebackType | None
@@ -417,6 +419,8 @@ def _show_with_traceback(
                     original_hook(kind, value, script_traceback)
             else:
                 original_hook(kind, value, script_traceback)
+                if advice:
+                    _warn(advice)
         finally:
             _forget_file(vars(sys.modules["__main__"]))
 

@@ -7,6 +7,7 @@ import torch
 import torch.distributed as dist
 
 from everstep.collectives.torch_private.group_registry import make_default_group
+from everstep.engine.files_of_ranks import explain_missing_file
 from everstep.engine.ranks.regrouping import start_again_with_job_ranks
 from everstep.engine.world import World
 from everstep.errors import ConfigError
@@ -88,6 +89,7 @@ def _start(
     engine.at_end(install(group))
     engine.at_end(keep_object_collectives_whole())
     engine.at_end(keep_checkpoints_whole())
+    engine.at_end(lambda: explain_missing_file(engine))
     _managers[group] = manager
     return group
 

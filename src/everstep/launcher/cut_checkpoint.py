@@ -1,0 +1,43 @@
+"""Recognizes the exception of a `torch.load` whose file a kill has cut short.
+
+`torch.save` writes in place. After a kill within it, every start of the script fails to load the
+file, while the other groups still hold the weights. torch's error names neither file nor cause.
+"""
+
+import os
+
+# torch's files are zip archives, which begin with these bytes, and have their index at the end.
+_ZIP_START = b"PK\x03\x04"
+_ADVICE = (
+    "{path} is cut short: a kill or a full disk has interrupted its torch.save(), or that is still "
+    "writing. Do not stop the job, since groups that still train hold the weights. Move the file "
+    "away, or put an older one in its place: this group then returns at its next attempt, or after "
+    "`everstep restart GROUP`, and copies their weights. To prevent this, save under another name "
+    'and rename: torch.save(state, f"{{path}}.new"); os.replace(f"{{path}}.new", path)'
+)
+
+
+def advice_on_cut_checkpoint(error: BaseException) -> str:
+    """Return what to tell the user, or "" unless `torch.load` has raised this for such a file."""
+    # These imports would slow down the start of every worker.
+    import traceback
+    import zipfile
+
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        if (frame.f_globals.get("__name__"), frame.f_code.co_name) != (
+            "torch.serialization",
+            "load",
+        ):
+            continue
+        # The script has passed either a path or an open file.
+        given = frame.f_locals.get("f")
+        path = given if isinstance(given, os.PathLike) else getattr(given, "name", given)
+        if not isinstance(path, str | os.PathLike) or not os.path.isfile(path):
+            return ""
+        try:
+            with open(path, "rb") as file:
+                is_cut = _ZIP_START.startswith(file.read(4)) and not zipfile.is_zipfile(file)
+        except (OSError, zipfile.BadZipFile):
+            return ""
+        return _ADVICE.format(path=os.path.abspath(path)) if is_cut else ""
+    return ""
