@@ -116,7 +116,9 @@ def _run(arguments: list[str]) -> int:
     else:
         logs.configure_logging("text")
     if arguments[0] == "config":
-        options.show(arguments[2:], os.environ)
+        from everstep.launcher.config_show import show
+
+        show(arguments[2:], os.environ)
         return 0
     settings = settings_of(arguments[1:], os.environ)
     options.apply_log_options(settings.options)

@@ -23,6 +23,7 @@ from everstep.core.rendezvous.node_messages import Fence
 from everstep.core.types import worker_name
 from everstep.launcher.config import command_line, options
 from everstep.launcher.config.settings import settings_of
+from everstep.launcher.config_show import show
 from everstep.launcher.hosting.embedded import lighthouse_of, with_token
 from everstep.link.node import NodeClient
 from everstep.link.websocket.auth import Credentials
@@ -262,11 +263,11 @@ def test_a_file_that_is_no_toml_is_named_with_its_line(tmp_path: Path) -> None:
 
 
 def test_the_settings_are_shown_as_json(capsys: pytest.CaptureFixture[str]) -> None:
-    options.show(["--json", "--nnodes", "1:4", "--preload", "a,b", "s.py", "--json"], {})
+    show(["--json", "--nnodes", "1:4", "--preload", "a,b", "s.py", "--json"], {})
     shown = json.loads(capsys.readouterr().out)
     expected = {"nnodes": "1:4", "preload": ["a", "b"], "max_restarts": 0, "no_template": False}
     assert shown.items() >= (expected | {"training_script_args": ["--json"]}).items()
-    options.show(["--origin", "--json"], {"PET_MAX_RESTARTS": "3"})
+    show(["--origin", "--json"], {"PET_MAX_RESTARTS": "3"})
     shown = json.loads(capsys.readouterr().out)
     assert shown["max_restarts"] == {"value": 3, "origin": "PET_MAX_RESTARTS"}
 

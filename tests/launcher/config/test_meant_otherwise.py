@@ -5,7 +5,7 @@ import json
 import pytest
 
 from everstep.errors import ConfigError
-from everstep.launcher.config import options
+from everstep.launcher.config_show import show
 from everstep.settings.receiver import Receiver
 from tests.launcher.config.typed import settings, values
 
@@ -150,7 +150,7 @@ def test_config_show_prints_what_was_understood(file, capsys, caplog):
         "health-check: yes": "--health-check on",
         "notify: $HOOK": "--notify (secret) URL",
     }
-    options.show([file("\n".join(lines))], ENVIRON)
+    show([file("\n".join(lines))], ENVIRON)
     shown = {" ".join(line.split()) for line in capsys.readouterr().out.splitlines()}
     assert {f"{line} (job.yaml)" for line in lines.values()} <= shown
     assert "the port of A and b is 29520, and not 29400" in caplog.text

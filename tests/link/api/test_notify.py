@@ -6,9 +6,9 @@ import pytest
 
 from everstep.core.status.alarms import Alarm, AlarmCause
 from everstep.errors import ConfigError
-from everstep.launcher.config import options
 from everstep.launcher.config.launched import launched
 from everstep.launcher.config.settings import settings_of
+from everstep.launcher.config_show import show
 from everstep.link.api.notify import NotDelivered, Notification, Sender, deliver, payload
 from everstep.settings.receiver import Receiver, receiver
 from tests.support.webhook import SECRET, webhook
@@ -135,6 +135,6 @@ def test_neither_workers_nor_the_status_nor_config_show_get_the_url(capsys):
     assert settings.notify == Receiver(url=environ["EVERSTEP_NOTIFY"])
     (command,) = launched(settings, "").command
     assert command.endswith("everstep run --max-restarts 2 train.py --hf-token SECRET --lr '1 e'")
-    options.show(["train.py"], environ)
-    options.show(["--json", "train.py"], environ)
+    show(["train.py"], environ)
+    show(["--json", "train.py"], environ)
     assert SECRET not in f"{settings.environment} {settings!r} {capsys.readouterr().out}"

@@ -5,20 +5,16 @@ is parsed, and an invalid one raises ConfigError. option_table.py lists the opti
 needed.
 """
 
-import enum
-import json
 import logging
 import re
-import sys
 from collections.abc import Mapping, Sequence
 
-from everstep.core.commands import shell_command
 from everstep.errors import ConfigError
 from everstep.launcher.config import command_line, option_files, option_kinds
 from everstep.launcher.config.file_variables import with_variables
 from everstep.launcher.config.former_options import FORMER_OPTIONS, with_current_names
 from everstep.launcher.config.option_declaration import Option, RawOption
-from everstep.launcher.config.option_kinds import AUTO, FILTERS, SCRIPT_ARGUMENTS
+from everstep.launcher.config.option_kinds import AUTO, SCRIPT_ARGUMENTS
 from everstep.launcher.config.option_table import (
     BY_NAME,
     OPTIONS,
@@ -28,10 +24,8 @@ from everstep.launcher.config.option_table import (
     FtLauncherOptions,
     TorchrunOptions,
 )
-from everstep.launcher.config.understood import understood
-from everstep.settings import receiver, spelling
+from everstep.settings import spelling
 from everstep.settings.spelling import Written
-from everstep.settings.worker_environment import without_job
 
 COMMAND_LINE = "command line"
 # These loggers report protocol details. Below WARNING they are shown only with `--log-level debug`.
@@ -80,6 +74,10 @@ class ParsedOptions(TorchrunOptions, EverstepOptions, FtLauncherOptions):
 
     def is_given(self, name: str) -> bool:
         return name in self._given
+
+    def without(self, *names: str) -> "ParsedOptions":
+        """Return these options with the defaults of the named ones, and without the script."""
+        return ParsedOptions({name: raw for name, raw in self._given.items() if name not in names})
 
     def is_on_command_line(self, name: str) -> bool:
         return self.origin(name) == COMMAND_LINE
@@ -193,66 +191,6 @@ def _check_that_nodes_can_meet(options: ParsedOptions, environ: Mapping[str, str
             "give --nnodes, --node-rank, --master-addr and --master-port, or --standalone if this "
             "node is alone"
         )
-
-
-def show(arguments: Sequence[str], environ: Mapping[str, str]) -> None:
-    """Run `everstep config show`: print each option's value, and where it came from."""
-    # If this runs within a worker, ignore the variables that tie that worker to its job.
-    options = read(arguments, without_job(environ), command_line.SHOW_COMMAND)
-    # `--json` and `--origin` belong to this command alone, so `options` does not have them.
-    switches = command_line.parse(arguments, command_line.SHOW_COMMAND)
-    notified = receiver.receiver(options.notify or "", options.named("notify"), environ)
-    if "json" in switches:
-        _show_as_json(options, with_origin="origin" in switches)
-        return
-    width = max(len(option.flag) for option in OPTIONS)
-    texts = {option.name: _as_text(options, option) for option in OPTIONS if not option.is_secret}
-    texts["notify"] = spelling.OFF if options.notify else ""
-    if notified is not None:
-        texts["notify"] = f"{receiver.HIDDEN} {'URL' if notified.url else 'command'}"
-    if options.health_check == "":
-        texts["health_check"] = "on"
-    if any(re.search(r"[\s:,]", name) for name in options.ft_rank_section_timeouts):
-        # Only quotes show where such a name ends.
-        texts["ft_rank_section_timeouts"] = json.dumps(options.ft_rank_section_timeouts)
-    for option in OPTIONS:
-        origin = options.origin(option.name)
-        sys.stdout.write(f"{option.flag:{width}}  {texts[option.name]}  ({origin})\n")
-    script = shell_command(options.script, *options.script_args) if options.script else ""
-    sys.stdout.write(f"{SCRIPT:{width}}  {script}\n")
-
-
-def _show_as_json(options: ParsedOptions, with_origin: bool) -> None:
-    found = {option.name: _as_json(options, option) for option in OPTIONS}
-    found |= {SCRIPT: options.script or None, SCRIPT_ARGS: options.script_args}
-    origins = {name: options.origin(name) for name in found}
-    # Two options are also shown under their former names, as release 0.1.0 showed them.
-    found |= {"no_template": options.no_standby, "rank_assignment": options.rdzv_conf.get("ranks")}
-    origins |= {"no_template": origins["no_standby"], "rank_assignment": origins["rdzv_conf"]}
-    if with_origin:
-        found = {name: {"value": value, "origin": origins[name]} for name, value in found.items()}
-    sys.stdout.write(json.dumps(found, indent=2) + "\n")
-
-
-def _as_json(options: ParsedOptions, option: Option) -> object:
-    """Return an option's value for JSON.
-
-    Numbers, flags and lists of strings keep their type. Any other value becomes text.
-    """
-    value = getattr(options, option.name)
-    if value is None and not options.is_given(option.name):
-        return option.default
-    if option.is_secret:
-        return receiver.HIDDEN
-    if isinstance(value, int | float) and not isinstance(value, enum.Enum):
-        return value
-    if option.kind in (spelling.ITEMS, FILTERS):
-        return value
-    return _as_text(options, option)
-
-
-def _as_text(options: ParsedOptions, option: Option) -> str:
-    return understood(option.kind, getattr(options, option.name), options.raw(option.name).value)
 
 
 def apply_log_options(options: ParsedOptions) -> None:
