@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 from everstep.engine.divergence.comparison import Comparison
-from everstep.engine.rescue.committed_state import _Fingerprint
+from everstep.engine.rescue.committed_state import Fingerprint
 from everstep.engine.state.registry import Part, Registry
 
 STEPS = 200
@@ -47,7 +47,7 @@ def measure_digest(model: nn.Module, blocks: int) -> list[float]:
 
 def measure_fingerprint(model: nn.Module, blocks: int) -> list[float]:
     parameters = list(model.parameters())
-    return measure(lambda _: _Fingerprint(parameters), blocks)
+    return measure(lambda _: Fingerprint(parameters), blocks)
 
 
 def measure(work: Callable[[int], object], blocks: int) -> list[float]:

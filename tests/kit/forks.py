@@ -7,7 +7,9 @@ DEADLINE_S = 120.0
 
 # A test run has one fork server, so it has one list of what that imports.
 forks = multiprocessing.get_context("forkserver")
-forks.set_forkserver_preload(["tests.kit.preloaded", "tests.loops.habits"])
+forks.set_forkserver_preload(
+    ["tests.kit.preloaded", "tests.loops.habits", "tests.every_line.forked_run"]
+)
 
 
 class Forked:

@@ -11,12 +11,13 @@ from tests.world.jobs import Job
 def start(spawn, tmp_path, monkeypatch):
     """Start one node whose processes are groups, or a node for each group of several ranks."""
 
-    def start_job(*command, groups=2, ranks=1, on_nodes=False, grouping="--job-ranks"):
+    def start_job(*command, groups=2, ranks=1, on_nodes=False, grouping="--job-ranks", only=None):
         nodes, processes = (groups, ranks) if on_nodes or ranks > 1 else (1, groups)
         options = [grouping, f"--nnodes={nodes}", f"--nproc-per-node={processes}"]
         options += ["--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{port}"]
         arguments = [*options, *map(str, command)]
-        return Job([start_agent(spawn, tmp_path, *arguments, as_typed=True) for _ in range(nodes)])
+        started = range(only or nodes)
+        return Job([start_agent(spawn, tmp_path, *arguments, as_typed=True) for _ in started])
 
     monkeypatch.chdir(tmp_path)
     with reserved_port() as port:

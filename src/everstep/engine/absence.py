@@ -1,11 +1,11 @@
 """Says what it costs that ranks are away, and keeps the result of a job that ends without rank 0."""
 
 import time
-import warnings
 from collections.abc import Set
 from pathlib import Path
 
 from everstep.engine.engine import Engine
+from everstep.engine.final_state import WHERE_IT_IS, save_on_disk
 from everstep.monitor import agent_notes
 
 # Once rank 0 has been away for this long, the job reports that it writes no checkpoints.
@@ -21,9 +21,8 @@ _UNSAVED = (
     "saves is not saved. Add es.Checkpointer(manager, DIRECTORY), which any group writes"
 )
 _FINAL_STATE = (
-    "rank 0 was away when the training ended, so the script may not have saved its result. The "
-    "state_dict() of each model and optimizer is in {path}. To get one file, run: python -m "
-    "torch.distributed.checkpoint.format_utils dcp_to_torch {path} {path}.pt"
+    "rank 0 was away when the training ended, so the script may not have saved its result. "
+    + WHERE_IT_IS
 )
 
 
@@ -96,13 +95,7 @@ class Absence:
         state |= {name: it.state_dict() for name, it in registry.optimizers.items()}
         path = Path(time.strftime("everstep-final-%Y%m%d-%H%M%S")).absolute()
         with session.runtime.timekeeper.section("checkpoint"):
-            # This import takes a second, and few jobs get here.
-            from torch.distributed.checkpoint.state_dict_saver import save
-
-            with warnings.catch_warnings():
-                # torch warns that it saves in a single process, which is what is meant.
-                warnings.simplefilter("ignore")
-                save(state, checkpoint_id=path, no_dist=True)
+            save_on_disk(state, path)
         text = _FINAL_STATE.format(path=path)
         if not agent_notes.leave_last_line(text):
             session.runtime.log.warning("%s", text)

@@ -27,6 +27,7 @@ from everstep.engine.evaluation.evaluator import Evaluator
 from everstep.engine.joining.recovering import Recovery
 from everstep.engine.joining.sliced_fetches import SlicedFetches
 from everstep.engine.last_checkpoint import LastCheckpoint
+from everstep.engine.last_lines import LastLines
 from everstep.engine.loop.optimizer_order import BY_SCRIPT, ONLY_REDUCTIONS
 from everstep.engine.member.drain_on_sigterm import DrainOnSigterm
 from everstep.engine.member.job_ranks import JobRanks
@@ -113,6 +114,7 @@ class Engine:
         self.inquest = Inquest(self.live_state, max_skips, self.participant.is_main)
 
         # These follow the script's loop.
+        self.last_lines = LastLines(self.participant, self.live_state, self.rank_layout, comparison)
         self.loop = ScriptLoop(
             self.participant,
             self.live_state,
@@ -120,15 +122,14 @@ class Engine:
             self.rank_layout,
             self.rescuing,
             self.inquest,
+            self.last_lines,
             join_mode=join_mode,
             decide=self.decide,
         )
         self._gate = self.loop.gate
-        self.ranges = RangeLoop(self.loop, self.participant, self.live_state)
+        self.ranges = RangeLoop(self.loop, self.participant, self.live_state, self.last_lines)
         # This is set while a wrapped optimizer updates the weights.
         self.is_updating = False
-        # A trainer runs the loop. It loads the same checkpoint on every rank.
-        self.is_of_trainer = False
         self.advice = Advice(
             warn=lambda text, *values: self.participant.session.runtime.log.warning(text, *values),
             is_main=self.participant.is_main,
@@ -196,6 +197,7 @@ class Engine:
         # A Manager without a `with` block ends when its restartable function fails.
         at_early_end(self.end)
         self.loop.session_begins(session)
+        self.last_lines.session_begins()
         for change in self._changes_to_torch:
             self.at_end(change())
 
@@ -203,10 +205,11 @@ class Engine:
         """Return whether the script may have left the loading of its first state to rank 0."""
         if self.ranges.world is not None:
             return self.ranges.world.relies_on_rank_zero
-        # The native loop has no collectives before its first step, so a script that names a start
-        # has loaded that itself. And only automatic groups are certain to include a group 0.
+        # A trainer loads on every rank. The native loop has no collectives before its first step,
+        # so a script that names a start has loaded that itself. And only automatic groups are
+        # certain to include a group 0.
         return (
-            not self.is_of_trainer
+            not self.last_lines.is_of_trainer
             and self.participant.numbers.is_told_of_other_group_zero
             and self.participant.session.recovery.held.scripts_step == 0
             and grouping() is Grouping.AUTOMATIC
@@ -238,12 +241,17 @@ class Engine:
             return
         session = self.participant.session
         try:
-            self.inquest.script_ends(error, session.runtime, self.loop.step_so_far.current_batch)
-            is_at_end = self.ranges.has_run_out or self.loop.has_run_out
+            so_far = self.loop.step_so_far
+            had_batch = self.inquest.script_ends(error, session.runtime, so_far.current_batch)
+            is_at_end = self.ranges.has_run_out or self.last_lines.has_run_out
             if not is_at_end and (error is None or not is_failure(error)):
                 self._own_handler.script_ends_early()
             if error is None:
                 session.divergence.judge_latest_step()
+            self.last_lines.follows_job = self.loop.own_count.ends_with_job
+            self.last_lines.manager_ends(
+                error, had_batch=had_batch, was_within_step=so_far.has_forward
+            )
             if self.ranges.world is not None and isinstance(error, GroupDrained | None):
                 self.ranges.world.script_ends()
             self.rescuing.script_ends(error)
@@ -329,6 +337,7 @@ class Engine:
     def _on_sigterm(self) -> None:
         # A group that has left may be writing the last checkpoint, so it ignores the signal.
         if self.participant.is_running:
+            self.last_lines.was_signalled = True
             self.drain()
 
     # ---- what the script hands over
@@ -611,6 +620,8 @@ class Engine:
         self.ranges.step_committed()
         if self._own_handler.may_warn:
             self._own_handler.first_step_committed()
+        if self.last_lines.is_after_loop:
+            self.last_lines.training_goes_on()
 
     def _warn_of_same_batches(self, alike: Sequence[MemberId], groups: int) -> None:
         if self.participant.session.runtime.group_rank == 0:

@@ -9,6 +9,7 @@ import enum
 from collections.abc import Iterator
 from typing import Protocol
 
+from everstep.engine.last_lines import LastLines
 from everstep.engine.loop.range_place import Stage
 from everstep.engine.participant import Participant
 from everstep.engine.script_loop import ScriptLoop
@@ -61,7 +62,14 @@ class WorldEvents(Protocol):
 class RangeLoop:
     """The range loops of one script, on its training thread."""
 
-    def __init__(self, loop: ScriptLoop, participant: Participant, live_state: LiveState) -> None:
+    def __init__(
+        self,
+        loop: ScriptLoop,
+        participant: Participant,
+        live_state: LiveState,
+        last_lines: LastLines,
+    ) -> None:
+        self._last_lines = last_lines
         self._loop = loop
         self._participant = participant
         self._live_state = live_state
@@ -99,6 +107,8 @@ class RangeLoop:
         try:
             while place.loop == this_loop and place.number < numbers.stop:
                 place.stage = Stage.WITHIN
+                if unit is Unit.EPOCH:
+                    self._last_lines.epoch_begins(this_loop, place.number)
                 self._loop.start_step()
                 yield place.number
                 if self._loops_begun != this_loop:
@@ -107,7 +117,8 @@ class RangeLoop:
                 place.steps = 0
                 self._steps_to_repeat = 0
                 self._pass_top(unit)
-            self._loop.note_end_of_loop()
+            if not self.is_behind:
+                self._loop.note_end_of_loop(place.state())
         finally:
             if self._loops_begun == this_loop:
                 self._end(numbers, unit)
@@ -118,7 +129,11 @@ class RangeLoop:
         # Many loops over steps keep the `break` with which they ended as a `while True`.
         has_broken_off_last_step = unit is Unit.STEP and place.number == numbers.stop - 1
         self.has_run_out = place.number >= numbers.stop or has_broken_off_last_step
-        if self.world is not None and self._participant.is_running:
+        if not self._participant.is_running:
+            return
+        if not self.is_behind:
+            self._last_lines.loop_is_left([place.loop, max(place.number, numbers.stop), 0])
+        if self.world is not None:
             self.world.loop_ends()
 
     def repeats_step(self) -> bool:

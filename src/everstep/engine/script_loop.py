@@ -18,6 +18,7 @@ from everstep.collectives.torch_private.tracing import untraced
 from everstep.core.member.learners import Setback
 from everstep.engine.advice import SkipReason
 from everstep.engine.divergence.optimizer_settings import has_zero_rate
+from everstep.engine.last_lines import LastLines
 from everstep.engine.loop.loop_top import Start
 from everstep.engine.loop.optimizer_order import ANY_OPTIMIZER, ONLY_REDUCTIONS
 from everstep.engine.loop.own_count import OwnCount
@@ -94,6 +95,7 @@ class ScriptLoop:
         rank_layout: RankLayout,
         rescuing: Rescuing,
         inquest: Inquest,
+        last_lines: LastLines,
         *,
         join_mode: JoinMode,
         decide: Callable[..., StepResult],
@@ -106,6 +108,7 @@ class ScriptLoop:
         self._rank_layout = rank_layout
         self._rescuing = rescuing
         self._inquest = inquest
+        self._last_lines = last_lines
         self._join_mode = join_mode
         self._decide = decide
         self.step_so_far = StepSoFar()
@@ -113,8 +116,6 @@ class ScriptLoop:
         self.own_count = OwnCount()
         self.own_loaders = OwnLoaders(live_state.positions)
         self._has_warned_of_inner_steps = False
-        # The job's step when one of Everstep's loops last came to its end.
-        self._ran_out_at: int | None = None
         self.stale_gradients = StaleGradients(live_state)
 
     def session_begins(self, session: Session) -> None:
@@ -443,10 +444,10 @@ class ScriptLoop:
             self.skip_open_step()
         if not self.ends_loop(self._participant.known_step() >= count):
             self.start_step()
-        step = self._participant.known_step()
-        if step >= count:
-            self._ran_out_at = step
-        return step
+            if self._participant.known_step() >= count:
+                # This group has just got the state of a job that has no step left.
+                self._last_lines.loop_runs_out()
+        return self._participant.known_step()
 
     def ends_loop(self, is_over: bool) -> bool:
         """Return whether the script's loop ends here.
@@ -465,20 +466,14 @@ class ScriptLoop:
         self.note_end_of_loop()
         return True
 
-    @property
-    def has_run_out(self) -> bool:
-        """Whether one of Everstep's loops has come to its end, and no step has followed."""
-        return self._ran_out_at == self._participant.known_step()
-
-    def note_end_of_loop(self) -> None:
-        """Note which schedulers the script has dropped, so that the last checkpoint lacks them.
-
-        Later that cannot be told, since a function that returns drops all of its schedulers.
-        """
-        self._ran_out_at = self._participant.known_step()
+    def note_end_of_loop(self, place: list[int] | None = None) -> None:
+        """Note that the script's loop has run out. `place` is its end, if it is a range loop."""
+        # Note which schedulers the script has dropped, so that the last checkpoint lacks them.
+        # Later that cannot be told, since a function that returns drops all of its schedulers.
         for part in self._registry.parts.values():
             if part.look_for_more is not None:
                 part.look_for_more()
+        self._last_lines.loop_runs_out(place)
 
     def try_end_epoch(self, is_over: bool) -> bool:
         """Return whether an epoch's loop ends here, as `ends_loop` does, but write no checkpoint.

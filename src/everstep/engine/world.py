@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from everstep.collectives.process_group import ReduceOp
+from everstep.core.restarts.script_note import Rerun
 from everstep.engine.absence import Absence
 from everstep.engine.engine import Engine
 from everstep.engine.loop.range_place import Stage
@@ -56,12 +57,14 @@ class World:
         # The digest of the setup of the group whose state this one has fetched, if it has.
         self._donors_digest = ""
         self._explained: set[str] = set()
+        self._has_loop_lacked_rank_zero = False
 
     def start(self) -> None:
         engine = self.engine
         self._session.runtime.note_patience(self._timeout_s)
         self._session.recovery.tell_number(engine.job_ranks.group_number)
         engine.ranges.require(self)
+        engine.last_lines.world_begins()
         # A sum is scaled to the world's size, so a count of tokens stays right through a failure.
         engine.advice.may_warn_of_counts = False
         engine.register(Part("world", self._state_dict, self._load_state_dict))
@@ -152,7 +155,9 @@ class World:
             raise ConfigError(_NO_STATE)
         self._unit = unit
         # An equal start does not mean equal weights, since rank 0 may have read them alone.
-        self._setup.needs_rank_zero = self.engine.live_state.checkpoints.newest() is None
+        has_checkpoint = self.engine.live_state.checkpoints.newest() is not None
+        is_rerun = self.engine.last_lines.rerun is not Rerun.NO
+        self._setup.needs_rank_zero = is_rerun or not has_checkpoint
         # This reduction also makes the groups wait for each other, so that they begin together.
         extremes, _ = self.reduce(self._streams.digests(), END.op, END.name)
         self._streams.note_extremes(extremes)
@@ -162,7 +167,11 @@ class World:
     def group_has_entered(self) -> None:
         engine = self.engine
         start = engine.ranges.place.number
-        is_scripts_start = not self._setup.is_job_running and not engine.live_state.has_checkpointer
+        is_scripts_start = not (
+            self._setup.is_job_running
+            or engine.live_state.has_checkpointer
+            or engine.last_lines.rerun is not Rerun.NO
+        )
         if start > 0 and is_scripts_start and engine.participant.is_first_rank_present():
             announce(self._session.runtime.log, _SCRIPTS_START, self._unit.value, start)
         lineage = self._session.runtime.view().lineage
@@ -175,6 +184,7 @@ class World:
 
     def loop_ends(self) -> None:
         self._session.runtime.note_patience(TIMEOUT_AFTER_LOOP_S)
+        self._has_loop_lacked_rank_zero = self._absence.has_rank_zero_missed_last_step
 
     def step_committed(self) -> None:
         self._absence.step_committed(self._unit.value)
@@ -194,6 +204,9 @@ class World:
                 lowest, _ = self.reduce(torch.tensor([own], device="cpu"), "min", "the end")
                 is_first = int(lowest) == own
                 is_unsaved |= int(lowest) > 0
+        if engine.last_lines.can_rerun and engine.ranges.has_run_out and not view.is_departing:
+            # The last lines will run again if need be. What rank 0 does within the loop will not.
+            is_unsaved = self._has_loop_lacked_rank_zero and engine.last_lines.rerun is Rerun.NO
         if is_first and is_unsaved and engine.participant.batches_committed:
             self._absence.save_final_state()
 

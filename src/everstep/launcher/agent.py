@@ -39,19 +39,20 @@ from everstep.core.restarts.restart_events import (
     Closed,
     CloseGroup,
     DrainRequested,
+    EndJudged,
     EndRequested,
     Exit,
     GroupEnded,
-    JobFinished,
-    JobGoesOn,
     JoinNext,
     Report,
+    ReportEnd,
     ReportFailure,
     ReportHealth,
     RestartAction,
     RestartRequested,
     ReviveGroup,
     RoundOver,
+    SaveFinalState,
     StartWorkers,
     StillSaving,
     Stop,
@@ -66,9 +67,10 @@ from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.group_rendezvous import Event, GroupRendezvous, NeededIn
 from everstep.launcher.health.health_verdict import NodeHealth
 from everstep.launcher.health.node_health import quick_checks
-from everstep.launcher.reports.failure_news import FailureNews
+from everstep.launcher.reports.failure_news import FailureNews, job_news_of
 from everstep.launcher.reports.final_report import FinalReport
 from everstep.launcher.reports.notifier import Notifier
+from everstep.launcher.workers.final_states import FinalStates
 from everstep.launcher.workers.report import Failure
 from everstep.launcher.workers.starter import Starter
 from everstep.launcher.workers.store_host import StoreHost
@@ -149,6 +151,7 @@ class Agent:
             monitor=monitor,
             scratch=scratch,
             log_folder=make_log_folder(settings, scratch),
+            final_states=FinalStates(settings),
             cpus_by_gpu=cpus_near_gpus(numa, settings.environment) if numa else (),
             on_gone=self._on_gone,
             on_request=self._on_request,
@@ -159,6 +162,7 @@ class Agent:
             is_automatic=settings.has_automatic_restarts,
             no_progress_max=settings.options.ft_max_no_progress_cycles,
             is_no_progress_max_given=settings.options.is_given("ft_max_no_progress_cycles"),
+            no_progress_s=settings.options.no_progress_timeout,
         )
         # None only wakes the loop.
         self._queue: queue.SimpleQueue[_Event | None] = queue.SimpleQueue()
@@ -179,6 +183,7 @@ class Agent:
         self._final_report = FinalReport(settings, scratch)
         self._has_warned_of_manager = False
         self._has_logged_job_ranks = False
+        self._latest_report: Report | None = None
         self._exit_code: int | None = None
         # The world's workers are being stopped, so that they can start again as replica groups.
         self._is_stopping_to_regroup = False
@@ -220,6 +225,8 @@ class Agent:
                     self._on_incident(event)
                 elif isinstance(event, Order):
                     self._carry_out(event, now)
+                elif isinstance(event, EndJudged):
+                    self._on_verdict(event, now)
                 elif event is None:
                     self._perform(self._machine.tick(now))
                 else:
@@ -253,6 +260,7 @@ class Agent:
             workers=settings.node.local_world_size,
             policy=settings.restart_policy,
             budget=self._budget,
+            is_alone=settings.endpoints.is_alone,
             shutdown_timeout_s=settings.shutdown_timeout_s,
             is_shutdown_timeout_given=settings.is_shutdown_timeout_given,
             drain_timeout_s=settings.options.term_timeout,
@@ -287,7 +295,10 @@ class Agent:
         if code == CODE_OK and agent_notes.unfinished(self._node.scratch):
             code = CODE_DRAINED
         may_lack_manager = self._may_have_trained_without_manager()
-        code = self._final_report.conclude(code)
+        if not self._final_report.is_job_complete:
+            self._node.final_states.save_all()
+        self._node.final_states.close()
+        code = self._final_report.conclude(code, self._node.final_states.where)
         if code == CODE_OK and may_lack_manager and not self._job_ended_during_start:
             # The script's output has pushed an earlier message off the screen.
             self._has_warned_of_manager = False
@@ -321,20 +332,19 @@ class Agent:
         if self._assignment_client is None:
             return
         group = self.settings.replica_groups[0]
-        if (closed := self._assignment_client.closed) is not None:
-            self._perform(self._machine.receive(JobFinished(), time.monotonic()))
-            if not self._job_ended_during_start and not self._has_manager():
-                # The job is over, but this node's workers are still loading. Stop them, or they
-                # would find nobody to join, and begin a new job.
-                self._job_ended_during_start = True
-                if closed.is_stopped:
-                    # The operator has stopped the job. If the group's link was not open yet, the
-                    # lighthouse's order to end has not arrived. So make the same request here.
-                    self._queue.put(EndRequested(group, closed.reason))
-                else:
-                    why = "the other nodes have finished the job while this one was starting"
-                    log.info("%s", why)
-                    self._queue.put(Closed.with_code(group, CODE_OK, why))
+        closed = self._assignment_client.closed
+        if closed is not None and not self._job_ended_during_start and not self._has_manager():
+            # The job is over, but this node's workers are still loading. Stop them, or they would
+            # find nobody to join, and begin a new job.
+            self._job_ended_during_start = True
+            if closed.is_stopped:
+                # The operator has stopped the job. If the group's link was not open yet, the
+                # lighthouse's order to end has not arrived. So make the same request here.
+                self._queue.put(EndRequested(group, closed.reason))
+            else:
+                why = "the other nodes have finished the job while this one was starting"
+                log.info("%s", why)
+                self._queue.put(Closed.with_code(group, CODE_OK, why))
         # The assignment changes if a spare node took over this node's group while this node was cut
         # off.
         assignment = self._assignment_client.assignment
@@ -398,13 +408,20 @@ class Agent:
         is_new = self._failure_news.log_incident(incident)
         if not is_new:
             return
-        if incident.others_train:
-            self._queue.put(JobGoesOn())
+        if not incident.is_afterword:
+            for news in job_news_of(incident, self._rendezvous):
+                self._queue.put(news)
         # If the failure ends the job, `ends_with` is the exit code for every node. Else it is 0.
         if incident.ends_with:
             self._final_report.note_job_end(incident.text)
             for group in self._rendezvous:
                 self._queue.put(Closed.with_code(group, incident.ends_with, incident.text))
+
+    def _on_verdict(self, judged: EndJudged, now: float) -> None:
+        workers = self._workers.get(judged.group)
+        have_joined = workers is not None and workers.have_joined()
+        event = EndJudged(judged.group, judged.order, have_joined)
+        self._perform(self._machine.receive(event, now))
 
     # ---- calls from other threads
 
@@ -471,6 +488,11 @@ class Agent:
                     self._stop_workers(group, how)
                 case ReportHealth(group, health):
                     self._rendezvous[group].report_health(health)
+                case ReportEnd(report):
+                    self._rendezvous[report.group].report_end(report)
+                case SaveFinalState(group):
+                    if where := self._node.final_states.save(group):
+                        log.warning("%s", where)
                 case CloseGroup(group, reason, exit_code):
                     self._rendezvous[group].close_soon(reason, exit_code)
                 case GroupEnded():
@@ -480,7 +502,16 @@ class Agent:
                 case ReportFailure():
                     self._report_failure(action)
                 case Report():
-                    _log_report(action)
+                    self._log_report(action)
+
+    def _log_report(self, report: Report) -> None:
+        """Log the line, unless it is about the whole job and another group has just brought it."""
+        is_repeated = not report.group and report.is_warning and report == self._latest_report
+        self._latest_report = report
+        level = logging.WARNING if report.is_warning else logging.INFO
+        who = f"group {report.group}: " if report.group else ""
+        is_hidden = report.is_debug_only or is_repeated
+        log.log(logging.DEBUG if is_hidden else level, "%s%s", who, report.text)
 
     def _revive(self, group: str) -> None:
         """Reconnect a group that had ended on this node, and forget why it had ended."""
@@ -540,11 +571,11 @@ class Agent:
         why = ended.why
         if group in self._workers:
             self._workers[group].logs.finish()
-        has_completed_training = self._final_report.note_end(ended)
-        if has_completed_training:
-            self._queue.put(JobFinished())
-            if self._assignment_client is not None:
-                self._assignment_client.close("the training is complete")
+        self._final_report.note_end(ended)
+        if ended.is_job_complete and self._assignment_client is not None:
+            self._assignment_client.close("the training is complete")
+        if code == CODE_OK and not why:
+            self._node.final_states.forget(group)
         # Only a drain that no signal caused is logged at INFO. Failures appear in the final report,
         # and whoever sent a signal already knows of the drain.
         is_unexpected_drain = code == CODE_DRAINED and not self.signals.was_signalled
@@ -612,6 +643,7 @@ class Agent:
         )
         rendezvous.on_incident = self._queue.put
         rendezvous.on_order = self._queue.put
+        rendezvous.on_end_order = lambda order: self._queue.put(EndJudged(group, order))
         return rendezvous
 
 
@@ -625,9 +657,3 @@ def link_target(settings: JobSettings, lighthouse: str) -> LinkTarget:
         token_file=settings.token_file,
         named_by="--lighthouse or --rdzv-endpoint",
     )
-
-
-def _log_report(report: Report) -> None:
-    level = logging.WARNING if report.is_warning else logging.INFO
-    who = f"group {report.group}: " if report.group else ""
-    log.log(logging.DEBUG if report.is_debug_only else level, "%s%s", who, report.text)

@@ -166,7 +166,10 @@ class GroupRendezvous(NodeClient):
             except EverstepError as error:
                 self._send_event(JoinFailed(self.group, error.exit_code, str(error)))
             else:
-                self._send_event(Joined(self.group, self.round.restarts, self.round.size))
+                is_judged = bool(self.group) and self._machine.judges_ends
+                self._send_event(
+                    Joined(self.group, self.round.restarts, self.round.size, is_judged)
+                )
                 self._watch()
         self.shutdown()
 

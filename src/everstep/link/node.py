@@ -22,6 +22,8 @@ from everstep.compat.releases import round_store, takes_close_scope
 from everstep.core.node_news import NodeNews, Order
 from everstep.core.rendezvous.node import NodeMachine, NodeStage, Report
 from everstep.core.rendezvous.node_messages import (
+    EndOrder,
+    EndReport,
     Fence,
     FromNode,
     Incident,
@@ -71,6 +73,7 @@ class NodeClient:
     - `on_spare(worker, seconds)` asks not to kill a worker as hung yet: the lighthouse times it.
     - `on_incident(incident)` is called for each failure in the job.
     - `on_order(order)` gets an operator's orders, if `spec.launched` is set, as by `everstep run`.
+    - `on_end_order(order)` gets the lighthouse's answers to `report_end`.
     - `show_logs()` returns the end of what the workers have written. It may block.
 
     All callbacks but `show_logs` run on the link's thread, and must not block or raise. A callback
@@ -84,6 +87,7 @@ class NodeClient:
         self.vouch: Callable[[str], str] = lambda _: ""
         self.on_incident: Callable[[Incident], object] = lambda _: None
         self.on_order: Callable[[Order], object] = lambda _: None
+        self.on_end_order: Callable[[EndOrder], object] = lambda _: None
         self.show_logs: Callable[[], str] = lambda: ""
         # If this is set, this node waits without a limit for a lighthouse that has gone away.
         self.outwaits_lighthouse = False
@@ -359,6 +363,11 @@ class NodeClient:
             self._send(messages)
             return bool(messages)
 
+    def report_end(self, report: EndReport) -> None:
+        """Say how the group's script has ended. This is repeated after every reconnect."""
+        with self._changed:
+            self._send(self._machine.report_end(report))
+
     def tell(self, news: NodeNews) -> bool:
         """Send news for the job's status, such as the workers' steps or the group's exit code.
 
@@ -400,6 +409,8 @@ class NodeClient:
                 self.on_incident(message)
             case Order():
                 self.on_order(message)
+            case EndOrder():
+                self.on_end_order(message)
             case _:
                 self._pass_to_machine(message)
 

@@ -25,7 +25,7 @@ from time import monotonic_ns as clock
 
 from everstep.core.hangs.limits import HEARTBEAT, OUTSIDE, Observed, is_section, merge
 from everstep.errors import ConfigError
-from everstep.monitor import debugger, page
+from everstep.monitor import page
 from everstep.monitor.page import (
     NAME_BYTES_MAX,
     NAMES_MAX,
@@ -436,7 +436,6 @@ def _attach(pid: int) -> str:
     here.rebind(words)
     words[page.W_PID] = pid
     show_stacks_on_request()
-    debugger.excuse_sessions()
     return pipe_path
 
 

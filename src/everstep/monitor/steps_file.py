@@ -2,6 +2,8 @@
 
 The agent (`everstep run`) reads the file after the worker has ended. If the worker's replica group
 makes progress, the agent refills that group's restart budget (core/restarts/restart_policy.py).
+
+A second file beside it has the ScriptNote, which changes less often.
 """
 
 import contextlib
@@ -9,7 +11,11 @@ import logging
 import os
 import struct
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+import msgspec
+
+from everstep.core.restarts.script_note import ScriptNote
 
 log = logging.getLogger("everstep")
 
@@ -43,6 +49,14 @@ def read_progress(path: Path) -> Progress | None:
     except (OSError, struct.error):
         return None
     return Progress(steps, reached, is_done, has_departed=len(data) > _FIELDS.size)
+
+
+def read_note(path: Path) -> ScriptNote:
+    """Return the note beside this steps file. A worker of release 0.4 writes none."""
+    try:
+        return msgspec.json.decode(Path(f"{path}.note").read_bytes(), type=ScriptNote)
+    except (OSError, msgspec.DecodeError):
+        return ScriptNote()
 
 
 class StepsFile:
@@ -85,6 +99,16 @@ class StepsFile:
     def depart(self) -> None:
         """Note that the script ends early, because its group was asked to leave or has left."""
         self._write(b"\1", _DEPARTED_OFFSET)
+
+    def note(self, **fields: Any) -> None:
+        """Change these fields of the ScriptNote. This also works after `close`."""
+        if not self._path:
+            return
+        note = msgspec.structs.replace(read_note(Path(self._path)), **fields)
+        new_path = f"{self._path}.new"
+        with contextlib.suppress(OSError):
+            Path(new_path).write_bytes(msgspec.json.encode(note))
+            os.replace(new_path, f"{self._path}.note")
 
     def _write(self, data: bytes, offset: int) -> None:
         if self._fd >= 0:

@@ -1,7 +1,11 @@
 """Makes a file without a name, whose descriptor can be handed to another process."""
 
+import contextlib
 import os
 import tempfile
+from pathlib import Path
+
+_CGROUPS = Path("/sys/fs/cgroup")
 
 
 def memory_file(name: str) -> int:
@@ -14,3 +18,33 @@ def memory_file(name: str) -> int:
     # Python builds for an old C library, such as conda's Python, lack `os.memfd_create`.
     with tempfile.TemporaryFile(prefix=name) as file:
         return os.dup(file.fileno())
+
+
+def free_memory_bytes() -> int:
+    """Return how much this process may put into such files: on the machine, and in its cgroups."""
+    free = _numbers_in(Path("/proc/meminfo"))["MemAvailable:"] << 10
+    for line in Path("/proc/self/cgroup").read_text(encoding="utf-8").splitlines():
+        _, controllers, name = line.split(":", 2)
+        if controllers not in ("", "memory"):
+            continue
+        root = _CGROUPS / controllers
+        own = Path(name.lstrip("/"))
+        for folder in (own, *own.parents):
+            # A container sees only some of these folders, and "max" stands for no limit.
+            with contextlib.suppress(OSError, KeyError, ValueError):
+                free = min(free, _free_in_cgroup(root / folder))
+    return free
+
+
+def _free_in_cgroup(folder: Path) -> int:
+    """Return the cgroup's limit, less the memory that the kernel cannot take back."""
+    used = _numbers_in(folder / "memory.stat")
+    if "hierarchical_memory_limit" in used:
+        # This is version 1 of cgroups.
+        return used["hierarchical_memory_limit"] - used["total_rss"] - used.get("total_shmem", 0)
+    return int((folder / "memory.max").read_text(encoding="ascii")) - used["anon"] - used["shmem"]
+
+
+def _numbers_in(file: Path) -> dict[str, int]:
+    rows = map(str.split, file.read_text(encoding="ascii").splitlines())
+    return {name: int(number) for name, number, *_ in rows}

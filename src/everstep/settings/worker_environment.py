@@ -20,6 +20,9 @@ RANK_IN_GROUP = "EVERSTEP_RANK_IN_GROUP"
 GROUP_SIZE = "EVERSTEP_GROUP_SIZE"
 # The agent sets this if it would start the worker again with job ranks, when it is asked to.
 OFFERS_JOB_RANKS = "EVERSTEP_OFFERS_JOB_RANKS"
+# These two are for the script's last lines (launcher/workers/final_states.py).
+FINAL_STATE = "EVERSTEP_FINAL_STATE"
+RERUN = "EVERSTEP_RERUN"
 # The names of torchrun's ranks, each with that of its size. Its "group" is a node.
 _SIZE_OF = {"RANK": "WORLD_SIZE", "GROUP_RANK": "GROUP_WORLD_SIZE", "ROLE_RANK": "ROLE_WORLD_SIZE"}
 
@@ -142,6 +145,17 @@ def show_once_scope() -> str:
 def steps_path() -> str:
     """Return the path of this worker's steps file (monitor/steps_file.py), or ""."""
     return os.environ.get("EVERSTEP_STEPS_FILE", "")
+
+
+def final_state_paths() -> tuple[str, str] | None:
+    """Return the agent's file for this rank's final state, and that for its node's first rank."""
+    own, _, first = os.environ.get(FINAL_STATE, "").partition(":")
+    return (own, first) if own else None
+
+
+def rerun_word() -> str:
+    """Return the value of a `Rerun` (core/restarts/script_note.py)."""
+    return os.environ.get(RERUN, "")
 
 
 class Grouping(enum.Enum):

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from everstep.core.rendezvous.node_messages import NodeHealth
-from everstep.core.restarts.budget import Exhausted, RestartBudget
+from everstep.core.restarts.budget import Exhausted, FailedStart, RestartBudget
 from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
 from everstep.core.restarts.restart_events import (
     NO_RESTART_CODES,
@@ -185,23 +185,29 @@ def test_no_two_attempts_run_at_once_the_budget_holds_and_it_always_ends(start: 
         assert world.machine.restarts_used <= world.max_restarts + sum(world.others.values())
 
 
+def ask(budget, ran_s, steps, reached=0, raised=""):
+    start = FailedStart(ran_s=ran_s, steps=steps, position=(0, 0, reached), raised=raised)
+    return budget.ask("0", start, now=0.0)
+
+
 def test_quick_failures_are_followed_by_growing_pauses() -> None:
     budget = RestartBudget(
         BudgetPolicy(max_restarts=10, pause_s=1.0, pause_max_s=8.0, quick_s=10.0)
     )
-    answers = [budget.ask("", 0.5, 0) for _ in range(7)]
+    answers = [ask(budget, 0.5, 0) for _ in range(7)]
     assert answers == [0.0, 1.0, 2.0, 4.0, 8.0, 8.0, 8.0]
-    assert budget.ask("", 11.0, 0) == 0.0
-    assert budget.ask("", 0.5, 0) == 0.0
+    assert ask(budget, 11.0, 0) == 0.0
+    assert ask(budget, 0.5, 0) == 0.0
 
 
 def test_attempts_that_do_not_pass_the_furthest_step_are_given_up_whatever_the_budget() -> None:
-    budget = RestartBudget(BudgetPolicy(max_restarts=100, no_progress_max=3))
+    policy = BudgetPolicy(max_restarts=100, no_progress_max=3, is_no_progress_max_given=True)
+    budget = RestartBudget(policy)
     reached = [50, 50, 51, 51, 40]
-    assert all(isinstance(budget.ask("", 60.0, 5, step), float) for step in reached)
-    answer = budget.ask("", 60.0, 0, 0)
+    assert all(isinstance(ask(budget, 60.0, 5, step), float) for step in reached)
+    answer = ask(budget, 60.0, 5, 30)
     assert isinstance(answer, Exhausted)
-    assert answer.were_restarts_allowed
+    assert answer.code == 93
     assert "3 attempts in a row ended without passing step 51" in answer.why
 
 
@@ -215,15 +221,15 @@ def test_a_script_that_raises_the_same_before_its_first_step_is_given_up() -> No
         "ValueError: b",
         "ValueError: b",
     ):
-        assert isinstance(budget.ask("0", 60.0, 0, 0, raised), float)
-    answer = budget.ask("0", 60.0, 0, 0, "ValueError: b")
+        assert isinstance(ask(budget, 60.0, 0, 0, raised), float)
+    answer = ask(budget, 60.0, 0, 0, "ValueError: b")
     assert isinstance(answer, Exhausted)
     assert answer.why == "3 attempts in a row raised this before the first step"
 
 
 def test_attempts_that_others_ended_before_the_first_step_are_not_given_up_for_that() -> None:
     budget = RestartBudget(BudgetPolicy(max_restarts=100, no_progress_max=3))
-    assert all(isinstance(budget.ask("", 60.0, 0), float) for _ in range(20))
+    assert all(isinstance(ask(budget, 60.0, 0), float) for _ in range(20))
 
 
 @pytest.mark.parametrize(
@@ -247,7 +253,7 @@ def test_a_mistake_after_a_restart_ends_the_job_unless_an_earlier_attempt_has_tr
 
 
 def test_without_restarts_progress_does_not_help() -> None:
-    assert isinstance(RestartBudget(BudgetPolicy(max_restarts=0)).ask("", 1e6, 10**6), Exhausted)
+    assert isinstance(ask(RestartBudget(BudgetPolicy(max_restarts=0)), 1e6, 10**6), Exhausted)
 
 
 def _node_with_one_of_two_workers_failed(policy: RestartPolicyName) -> RestartMachine:

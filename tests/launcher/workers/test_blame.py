@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from everstep.core.restarts.restart_events import Fault
 from everstep.launcher.workers.report import Failure, read_error
 
 WRITES_ITS_ERROR = """
@@ -147,16 +148,21 @@ def test_the_base_classes_and_the_causes_of_an_exception_count(
 
 
 @pytest.mark.parametrize(
-    ("printed", "is_typo"),
+    ("printed", "fault"),
     [
-        ("AttributeError: 'Net' object has no attribute 'fc3'", True),
-        ("RuntimeError: mat1 and mat2 shapes cannot be multiplied (8x5 and 4x1)", True),
-        ("AttributeError: 'NoneType' object has no attribute 'shape'", False),
-        ("FileNotFoundError: [Errno 2] No such file or directory: 'data'", False),
-        ("RuntimeError: CUDA error: unspecified launch failure", False),
-        ("ClientError: An error occurred (SlowDown) when calling GetObject", False),
+        ("AttributeError: 'Net' object has no attribute 'fc3'", Fault.TYPO),
+        ("AttributeError: 'Config' object has no attribute 'max_memory'", Fault.TYPO),
+        ("NameError: name 'timeout' is not defined", Fault.TYPO),
+        ("RuntimeError: mat1 and mat2 shapes cannot be multiplied (8x5 and 4x1)", Fault.TYPO),
+        ("KeyError: 'accuracy'", Fault.SUSPECT),
+        ("AttributeError: 'NoneType' object has no attribute 'shape'", Fault.SUSPECT),
+        ("FileNotFoundError: [Errno 2] No such file or directory: 'data'", Fault.SUSPECT),
+        ("RuntimeError: Parent directory exports does not exist.", Fault.SUSPECT),
+        ("OSError: [Errno 116] Stale file handle", Fault.PASSING),
+        ("RuntimeError: PytorchStreamWriter failed writing file data/0", Fault.PASSING),
+        ("RuntimeError: CUDA error: unspecified launch failure", Fault.PASSING),
+        ("ClientError: An error occurred (SlowDown) when calling GetObject", Fault.UNKNOWN),
     ],
 )
-def test_a_fault_of_the_data_or_the_machine_is_no_typo(printed, is_typo, tmp_path):
-    blame = recorded_by_torch(printed, tmp_path).raised.blame
-    assert blame.is_typo == is_typo
+def test_a_fault_of_the_data_or_the_machine_is_no_typo(printed, fault, tmp_path):
+    assert recorded_by_torch(printed, tmp_path).fault is fault

@@ -1,1 +1,1 @@
-"""A virtual world of its own for the rendezvous of nodes. Read rendezvous.py first."""
+"""Virtual worlds for nodes: their rendezvous (read rendezvous.py first), and the end of their job."""

@@ -6,6 +6,7 @@ H12 to H25 number the holes that a model of the first design had; each name says
 import msgspec
 
 from everstep.core.lighthouse.admission import Admission
+from everstep.core.lighthouse.completion import Completion
 from everstep.core.lighthouse.drains import Drains
 from everstep.core.lighthouse.failures.agents import Agents
 from everstep.core.lighthouse.failures.decision import RoundView, Won, count_round
@@ -219,6 +220,7 @@ class SabotagedLighthouse(LighthouseMachine):
     founding_type: type[Founding] = Founding
     strangers_type: type[Strangers] = Strangers
     paths_type: type[BrokenPaths] = BrokenPaths
+    completion_type: type[Completion] = Completion
 
     def __init__(
         self,
@@ -242,6 +244,14 @@ class SabotagedLighthouse(LighthouseMachine):
         )
         self._drains = Drains(self._state, self._rounds, self._proposer)
         self._end = JobEnd(self._state, self._founding, self._workers)
+        self._completion = self.completion_type(
+            self._state,
+            self._workers,
+            self._founding,
+            self._setup_hosts,
+            self._end,
+            self._incidents.lines,
+        )
 
 
 class KeepsNoJournal(LighthouseMachine):

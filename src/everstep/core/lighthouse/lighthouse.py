@@ -31,6 +31,7 @@ from everstep.core.events import EventKind, JobEvent, Publish, of_member
 from everstep.core.failover.messages import Course, Twin
 from everstep.core.failure_detector import Doubt, Suspicion
 from everstep.core.lighthouse.admission import Admission
+from everstep.core.lighthouse.completion import Completion
 from everstep.core.lighthouse.drains import Drains
 from everstep.core.lighthouse.failures.agents import Agents
 from everstep.core.lighthouse.failures.deaths import announce_death
@@ -78,7 +79,7 @@ from everstep.core.messages import (
     ToLighthouse,
 )
 from everstep.core.own_pauses import OwnPauses
-from everstep.core.rendezvous.node_messages import FromAgent
+from everstep.core.rendezvous.node_messages import FromAgent, WorkersRunning
 from everstep.core.status.books import Books
 from everstep.core.status.pace import Pace, Stragglers
 from everstep.core.types import Cause, MemberId, QuorumId
@@ -162,6 +163,14 @@ class LighthouseMachine:
         self._drains = Drains(self._state, self._rounds, self._proposer)
         self._end = JobEnd(self._state, self._founding, self._workers)
         self._setup_hosts = SetupHosts(self._state, self._workers)
+        self._completion = Completion(
+            self._state,
+            self._workers,
+            self._founding,
+            self._setup_hosts,
+            self._end,
+            self._incidents.lines,
+        )
         self._own_pauses = OwnPauses()
         # These four only collect what people are shown of the job.
         self._pace = Pace()
@@ -186,6 +195,8 @@ class LighthouseMachine:
         """
         self._state.begin(now)
         self._advice_withheld_until = now + self._config.return_timeout_s
+        if self._state.quorums.history or self._state.quorums.ended:
+            self._completion.expect_agents(now)
         started = JobEvent(
             kind=EventKind.LIGHTHOUSE_STARTED, evidence=f"epoch {self._state.quorums.epoch}"
         )
@@ -198,6 +209,8 @@ class LighthouseMachine:
             case LinkMessage(link, message):
                 if isinstance(message, FromAgent):
                     out += self._agents.receive(link, message, now)
+                    if isinstance(message, WorkersRunning) and message.end is not None:
+                        out += self._completion.note_report(link, message.end, now)
                 else:
                     out += self._on_message(link, message, now)
                 if not out and isinstance(message, Heartbeat):
@@ -256,6 +269,7 @@ class LighthouseMachine:
             out += self._stuck.probe(now)
         out += fence_left_out(self._state, self._workers, self._incidents, now)
         out += self._incidents.announce_failures(self._pace, now)
+        out += self._completion.tick(now)
         out += self._numbers.tick(now)
         self._forget_the_gone(now)
         return out
@@ -315,6 +329,7 @@ class LighthouseMachine:
             self._detector.next_deadline(),
             self._founding.next_deadline(),
             self._end.next_deadline(),
+            self._completion.next_deadline(),
             self._numbers.next_deadline(),
             self._workers.next_deadline(),
             self._advice_withheld_until if self._is_advice_withheld else None,
@@ -402,6 +417,9 @@ class LighthouseMachine:
         ):
             self._current_pace().heard(beat, now, groups=len(state.quorums.current.members))
             self._pace.troubles.heard(peer.member, beat.troubles)
+            if beat.steps and not peer.has_said_goodbye:
+                self._workers.has_run_trained = True
+                out += self._completion.note_training(beat.step)
             out += self._stragglers.heard(peer.member, beat, state.quorums.current, now)
         elif shows_pace and peer.left_history == state.quorums.history:
             self._current_pace().heard_from_leaver(beat, now)
@@ -539,6 +557,8 @@ class LighthouseMachine:
         is_member = state.quorums.is_current(peer.member)
         has_finished = message.has_finished and is_member and not is_being_drained
         state.ending.note_goodbye(peer.member, has_finished=has_finished)
+        if message.had_state and is_member and not is_being_drained:
+            self._completion.note_goodbye(peer)
         was_joiner = peer.member in self._joiners
         state.stop_joining(peer.member)
         self._detector.forget(peer.member)
@@ -592,9 +612,10 @@ class LighthouseMachine:
     def _on_link_closed(self, link: int, detail: str, now: float) -> list[Effect]:
         """Give a member a short grace to connect again, and forget any other process at once."""
         self._numbers.link_closed(link)
-        # The link may have been an agent's. For any other link, these two calls do nothing.
+        # The link may have been an agent's. For any other link, these three calls do nothing.
         self._workers.agent_gone(link)
         self._incidents.link_closed(link)
+        self._completion.link_closed(link, now)
         self._setup_hosts.link_closed(link)
         peer = self._roster.disconnect(link)
         if peer is None:

@@ -16,6 +16,8 @@ class Departure:
     has_left: bool = False
     # This member has left, and other groups either train on or have already finished the job.
     others_stay: bool = False
+    # This process has come when the others had finished the job.
+    is_too_late: bool = False
     # A group that has rejoined after a failure may still be in its loop when the others finish the
     # job. The lighthouse then relieves the group, which leaves instead of voting (T6).
     is_relieved: bool = False

@@ -516,6 +516,7 @@ class Replica(ReplicaState):
             return self._job_ended(message)
         if message.code is RefusalCode.JOB_FINISHED:
             self.departure.has_left = True
+            self.departure.is_too_late = True
             return [replica_log.nothing_left_to_do(message.detail)]
         if message.code is RefusalCode.STRANGER:
             return self._link.refused_as_stranger(message)

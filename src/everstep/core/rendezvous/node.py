@@ -10,6 +10,7 @@ import enum
 
 from everstep.core.rendezvous.node_messages import (
     CloseRendezvous,
+    EndReport,
     ExcludedNode,
     ExcludeNode,
     FromNode,
@@ -70,6 +71,8 @@ class NodeMachine:
         self.lighthouse = ""
         # The lighthouse has welcomed this node on the link that is open.
         self.is_registered = False
+        # This is from the last NodeWelcome too.
+        self.judges_ends = False
 
         self.stage = NodeStage.IDLE
         # This is the last completed round that the node was in.
@@ -96,6 +99,7 @@ class NodeMachine:
 
         # These are resent on each new link.
         self._running_workers: OrderedSet[str] = OrderedSet()
+        self._end: EndReport | None = None
         self._ended_workers: collections.deque[WorkerEnded] = collections.deque(
             maxlen=ENDED_KEPT_MAX
         )
@@ -110,8 +114,8 @@ class NodeMachine:
         """Return the messages that must be sent first on a new link."""
         self.is_registered = False
         out: list[FromNode] = [self._hello(), *self._ended_workers]
-        if self._running_workers:
-            out.append(WorkersRunning(tuple(self._running_workers)))
+        if self._running_workers or self._end is not None:
+            out.append(self._workers_running())
         if self.health is not NodeHealth.HEALTHY:
             out += self.report_health(self.health)
         return out
@@ -125,6 +129,7 @@ class NodeMachine:
             case NodeWelcome(lighthouse):
                 self.lighthouse = lighthouse
                 self.is_registered = True
+                self.judges_ends = message.judges_ends
                 unsent = list(self._unsent)
                 self._unsent.clear()
                 return unsent
@@ -205,7 +210,14 @@ class NodeMachine:
 
     def worker_started(self, worker: str) -> list[FromNode]:
         self._running_workers.add(worker)
-        return [WorkersRunning(tuple(self._running_workers))]
+        return [self._workers_running()]
+
+    def report_end(self, report: EndReport) -> list[FromNode]:
+        self._end = report
+        return [self._workers_running()]
+
+    def _workers_running(self) -> WorkersRunning:
+        return WorkersRunning(tuple(self._running_workers), self._end)
 
     def worker_ended(self, report: WorkerEnded) -> list[FromNode]:
         if report.worker not in self._running_workers:

@@ -250,6 +250,83 @@ class NodeHeartbeat(msgspec.Struct, frozen=True, tag="node_heartbeat"):
     news: NodeNews | None = None
 
 
+class Ending(enum.IntEnum):
+    """How a group's script has ended."""
+
+    # It runs, or was killed, or has left the job on request.
+    NONE = 0
+    # It has exited with 0 after its training.
+    FINISHED = 1
+    RAISED = 2
+    # It has exited with 0 before it had joined the job.
+    NEVER_JOINED = 3
+    # It has started after the others had finished the training.
+    TOO_LATE = 4
+
+
+class FinalState(enum.IntEnum):
+    """Where a group would get the final state from, if the script's last lines ran again."""
+
+    # It cannot get that by itself.
+    NONE = 0
+    # The group's agent keeps it (engine/last_lines.py).
+    KEPT = 1
+    # The script resumes from a checkpoint.
+    SAVED = 2
+
+
+class EndReport(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node knows of the end of one group's script (core/lighthouse/completion.py)."""
+
+    group: str = ""
+    # Workers run or are about to, so this report may yet change.
+    is_busy: bool = True
+    # The group has ended on this node, which is about to close its link.
+    is_last: bool = False
+    ending: Ending = Ending.NONE
+    # The job's step at that end, and whether the training was over by then.
+    step: int = 0
+    is_after_training: bool = False
+    # The script's loop has come to the end of its range, and was not left by `break`.
+    has_run_out: bool = False
+    # The script has raised an exception after the training, and has not finished since.
+    owes_last_lines: bool = False
+    # Its exception looks like a mistake in the script, and not like an outage or a bad sample.
+    has_mistake: bool = False
+    is_main: bool = False
+    # The script keeps torchrun's ranks, so no other group does the work of group 0.
+    needs_group_zero: bool = False
+    final_state: FinalState = FinalState.NONE
+    is_restart: bool = False
+    # The node's options allow its workers to start once more for the last lines.
+    may_rerun: bool = True
+
+
+class Verdict(enum.IntEnum):
+    """What the lighthouse makes of the EndReports."""
+
+    # The training is over. Workers that have not joined it are stopped, and none start.
+    TRAINING_IS_OVER = 0
+    # The job does not depend on this group's end, which stands as it is.
+    GO_AHEAD = 1
+    # This group's script has exited with 0, but the job needs it. That counts as a failure.
+    UNFINISHED = 2
+    # The script's work is done.
+    COMPLETE = 3
+    # The last lines must run again, and group 0 has no node.
+    WAIT = 4
+    # All groups start again, from the state that an agent keeps or from their checkpoints.
+    RERUN_FROM_KEPT = 5
+    RERUN_FROM_SAVED = 6
+
+
+class EndOrder(msgspec.Struct, frozen=True, tag="end_order"):
+    """The answer to EndReports. It goes only to nodes that have sent one."""
+
+    verdict: Verdict
+    why: str = ""
+
+
 class WorkersRunning(msgspec.Struct, frozen=True, tag="workers_running"):
     """The node's agent runs these workers now.
 
@@ -257,6 +334,8 @@ class WorkersRunning(msgspec.Struct, frozen=True, tag="workers_running"):
     """
 
     workers: tuple[str, ...]
+    # Only a replica group's agent sends this, and only since release 0.5.
+    end: EndReport | None = None
 
 
 class WorkerEnded(msgspec.Struct, frozen=True, tag="worker_ended"):
@@ -300,10 +379,14 @@ class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_fail
     last_words: str = ""
     # The job's step that the workers had reached, or 0 if that is not known.
     step: int = 0
-    # This identifies the step and the exception, if they look like a mistake in the script.
+    # This identifies the exception and its line, if it looks like a mistake in the script.
     mistake: str = ""
     # The job has this many groups, or 0 if the agent does not know.
     groups: int = 0
+    # The main rank has made that mistake, and the next main rank would make it too.
+    is_mistake_of_main: bool = False
+    # If the group is given up, its nodes exit with this code.
+    exit_code: int = 0
 
 
 class Vouched(msgspec.Struct, frozen=True, tag="vouched"):
@@ -357,6 +440,8 @@ class NodeWelcome(msgspec.Struct, frozen=True, tag="node_welcome"):
     # An id of this instance of the rendezvous. It changes when the lighthouse restarts.
     lighthouse: str
     heartbeat_interval_s: Interval
+    # The lighthouse answers EndReports. Release 0.4 does not.
+    judges_ends: bool = False
 
 
 class HostStore(msgspec.Struct, frozen=True, tag="host_store"):
@@ -478,6 +563,12 @@ class Incident(msgspec.Struct, frozen=True, tag="incident"):
     others_train: bool = False
     # The line tells of no new failure, and only adds to an earlier line.
     is_afterword: bool = False
+    # The group that has failed, and whether the job has committed steps since that group's previous
+    # failure. Release 0.4 sends neither.
+    group: str | None = None
+    has_job_advanced: bool = False
+    # The job has committed a step since its nodes were started.
+    has_job_trained: bool = False
 
 
 FromAgent = WorkersRunning | WorkerEnded | WorkersFailed | Vouched
@@ -492,5 +583,5 @@ _RendezvousRequest = (
 )
 FromNode = _RendezvousRequest | ExcludeNode | RankReport | LogsShown | FromAgent
 _RoundNews = HostStore | RoundComplete | RoundDissolved | NodesWaiting | RendezvousClosed | Seated
-_ToAgent = VouchFor | Fence | ShowLogs | Incident | Order
+_ToAgent = VouchFor | Fence | ShowLogs | Incident | Order | EndOrder
 ToNode = NodeWelcome | _RoundNews | NodeMissed | NodeRefused | NodesExcluded | _ToAgent

@@ -356,7 +356,9 @@ class RendezvousMachine:
         if was_lost and spec.is_of_replica_group:
             self._wait_for_the_others(node, hello, now)
         node.restarts = max(node.restarts, hello.restarts)
-        welcome = NodeWelcome(self._config.life, self._config.heartbeat_interval_s)
+        welcome = NodeWelcome(
+            self._config.life, self._config.heartbeat_interval_s, judges_ends=True
+        )
         out.append(SendToNodes(welcome, (link,)))
         if self._exclusions.nodes:
             out.append(SendToNodes(NodesExcluded(self._exclusions.nodes), (link,)))

@@ -1,84 +1,121 @@
-"""Decides how often the workers of a node are restarted, and after which pause: `--max-restarts`.
+"""Decides whether a failed group is restarted, and after which pause.
 
-RestartBudget is for `--max-restarts N`, and AutomaticBudget is for `--max-restarts auto`.
+The rule is that a failure is retried until the job has made no progress for a while. *Progress*
+means that the group has got further in the script's loop than before, or that the other groups have
+trained on. A start without progress is *futile*.
 
-Both budgets ask two separate questions about a failed start:
+Where somebody is probably watching, a few futile starts are enough. That is so before the job's
+first step, and for an exception after its last one that does not look like an outage.
 
-- Did it make *progress*? It did if it ran for long (`progress_s`), or if one of its processes
-  committed STEPS_OF_PROGRESS steps through Everstep.
-- Was it *futile*? Roughly, it was if it got no further than before. Each budget has its own rule.
-
-A start can be both. Suppose that each start resumes at step 100, and fails on a bad batch at step
-150. Each makes progress with its 50 steps, but all except the first are futile.
-
-Despite its name, the setting `no_progress_max` is about the second question: it limits the futile
-starts. It is named after the option `--ft-max-no-progress-cycles`.
+A number in `--max-restarts` or `--ft-max-no-progress-cycles` sets a limit of its own. A mistake in
+the script ends the job sooner (core/lighthouse/failures/mistakes.py).
 """
 
 import dataclasses
 
 import msgspec
 
-# A process that has committed this many steps has made progress.
+from everstep.core.restarts.restart_events import (
+    CODE_DO_NOT_RESTART,
+    CODE_FAILED,
+    Fault,
+    JobNews,
+)
+
+# A start that has committed this many steps refills the budget, and ends a series of pauses.
 STEPS_OF_PROGRESS = 10
+# While the other groups train, the pauses grow up to this. The node may be broken.
 AUTOMATIC_PAUSE_MAX_S = 1800.0
 # This many failures in a row are followed by a restart at once. Later ones get a pause.
 FAILURES_WITHOUT_PAUSE = 1
 # A pause doubles at most this often, so that the power cannot overflow.
 DOUBLINGS_MAX = 30
 
+# A place in the training: the script's range loop, the epoch within that, and the job's step. The
+# step alone would not do, since a converted script that resumes does not know its earlier steps.
+Position = tuple[int, int, int]
+NOWHERE: Position = (0, 0, 0)
+
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class BudgetPolicy:
-    """The settings of a budget. RestartBudget and AutomaticBudget explain how they act."""
+    """The settings of a budget."""
 
     # With 0 the workers never start again, even if they have made progress.
     max_restarts: int = 0
     # The user has passed `--max-restarts auto` instead of a number.
     is_automatic: bool = False
-    # The first and the longest pause before a restart.
+    # The first pause before a restart, and the longest one while the job stands still.
     pause_s: float = 1.0
     pause_max_s: float = 60.0
     # A start that fails within this time has failed quickly.
     quick_s: float = 10.0
-    # A start that runs for this long has made progress, whatever its steps.
+    # A start that runs for this long refills the budget, whatever its steps.
     progress_s: float = 3600.0
-    # A group is given up after this many futile starts in a row. 0 sets no limit.
+    # No group is given up before this many futile starts in a row. 0 gives none up.
     no_progress_max: int = 0
-    # The user has chosen that number, so a suspected mistake does not end the job sooner.
+    # The user has chosen that number, so it holds however short those starts were.
     is_no_progress_max_given: bool = False
+    # A group is given up when the job has made no progress for this long. None sets no limit.
+    no_progress_s: float | None = 1800.0
 
     @property
     def allows_restarts(self) -> bool:
         return self.is_automatic or self.max_restarts > 0
 
-    def gives_up_after(self, futile_starts: int) -> bool:
-        return 0 < self.no_progress_max <= futile_starts
+
+class FailedStart(msgspec.Struct, frozen=True, kw_only=True):
+    """How far a start of a group has come, and what has ended it."""
+
+    ran_s: float = 0.0
+    # The steps that it has committed, or None for a script that has no es.Manager.
+    steps: int | None = 0
+    position: Position = NOWHERE
+    # The script has no es.Manager, and has stepped an optimizer.
+    has_stepped_alone: bool = False
+    is_after_training: bool = False
+    # These are as in WorkerGone.
+    raised: str = ""
+    fault: Fault = Fault.PASSING
+    has_raised: bool = False
 
 
 class Exhausted(msgspec.Struct, frozen=True):
     """The answer of a budget that grants no further restart."""
 
     why: str
-    # This is False only with `--max-restarts 0`. The node's exit code depends on it.
-    were_restarts_allowed: bool
+    # The node's exit code. It lets a scheduler try again unless that would fail in the same way.
+    code: int
+
+
+@dataclasses.dataclass
+class _Failures:
+    """What a budget remembers of the failed starts of one group."""
+
+    # The furthest place that any start of the group has reached.
+    furthest: Position = NOWHERE
+    # The furthest place of the starts after that one, which may have gone back to a checkpoint.
+    furthest_since: Position = NOWHERE
+    # The number of futile starts in a row, and the time of the first failure since any progress.
+    futile_starts: int = 0
+    stalled_since: float | None = None
+    # The pause grows with this. A start with STEPS_OF_PROGRESS begins a new series.
+    in_series: int = 0
+    latest: FailedStart = dataclasses.field(default_factory=FailedStart)
+
+    def gets_further(self, position: Position) -> bool:
+        """Note the place that a start has reached, and return whether that is progress."""
+        if position > self.furthest:
+            self.furthest = position
+            self.furthest_since = NOWHERE
+            return True
+        is_further = position > self.furthest_since > NOWHERE
+        self.furthest_since = max(position, self.furthest_since)
+        return is_further
 
 
 class RestartBudget:
-    """A fixed number of restarts, which all groups of a node share.
-
-    A group is given up when it reaches either of two limits.
-
-    `max_restarts` limits the number of restarts. A start that makes progress resets that count for
-    all groups of the node.
-
-    `no_progress_max` limits a group's futile starts in a row. Here a start is futile if it fails
-    without passing the furthest step of the group's earlier starts. Until the group has made its
-    first step, only the starts in a row that raise the same exception are futile.
-
-    The first restart is immediate. If several starts in a row fail within `quick_s`, restarts back
-    off exponentially, however large the budget is: a broken node must not spin.
-    """
+    """The restarts of one node. With `--max-restarts N`, all its groups share those N."""
 
     def __init__(self, policy: BudgetPolicy) -> None:
         self._policy = policy
@@ -86,15 +123,11 @@ class RestartBudget:
         self._restarts: dict[str, int] = {}
         # How many of each group's restarts no longer count, because progress was made after them.
         self._forgiven_restarts: dict[str, int] = {}
-        self._furthest_step: dict[str, int] = {}
-        # For each group, the number of futile starts in a row.
-        self._futile_starts: dict[str, int] = {}
-        # For each group that has made no step yet, the exception that ended its latest start.
-        self._last_exception: dict[str, str] = {}
-        # For each group, the number of starts in a row that have made no step.
-        self._stepless_starts: dict[str, int] = {}
+        self._failures: dict[str, _Failures] = {}
         # This many starts in a row, of any group, have failed quickly.
         self._quick_failures = 0
+        self.has_job_trained = False
+        self._do_others_train = False
 
     def adopt_count(self, group: str, restarts: int) -> None:
         """Adopt the count of restarts that the nodes of a new rendezvous round have agreed on."""
@@ -110,194 +143,111 @@ class RestartBudget:
             count - self._forgiven_restarts.get(group, 0) for group, count in self._restarts.items()
         )
 
-    def ask(
-        self, group: str, ran_s: float, steps: int, reached: int = 0, raised: str = ""
-    ) -> float | Exhausted:
-        """Ask for a restart of a failed group. Return the seconds to pause first, or a refusal.
-
-        The failed start ran for `ran_s`, and committed `steps` steps. `reached` is the number of
-        its last step, or 0 if that is unknown. `raised` is the exception that ended it, or "" if
-        the cause was a signal, the network or a peer.
-        """
+    def ask(self, group: str, start: FailedStart, now: float) -> float | Exhausted:
+        """Ask for a restart of a failed group. Return the seconds to pause first, or a refusal."""
         policy = self._policy
-        # Check the limit on futile starts in a row.
-        given_up = self._check_progress(group, reached, raised)
-        if given_up is not None:
-            return given_up
-        # Check the limit `max_restarts`, whose count is reset if this start has made progress.
-        if ran_s >= policy.progress_s or steps >= STEPS_OF_PROGRESS:
-            self._forgiven_restarts = dict(self._restarts)
-            self._quick_failures = 0
-        if policy.max_restarts <= 0:
-            return Exhausted(
-                "no restarts (--max-restarts auto brings it back)", were_restarts_allowed=False
-            )
+        if not policy.allows_restarts:
+            return Exhausted("no restarts (--max-restarts auto brings it back)", CODE_FAILED)
+        failures = self._failures.setdefault(group, _Failures())
+        self.has_job_trained |= bool(start.steps) or start.has_stepped_alone
+        self._count(failures, start, now)
+        if refusal := self._refusal(failures, now):
+            return refusal
+        has_run_well = start.ran_s >= policy.progress_s or (start.steps or 0) >= STEPS_OF_PROGRESS
+        if policy.is_automatic:
+            failures.in_series = 1 if has_run_well else failures.in_series + 1
+            self._restarts[group] = self.restarts(group) + 1
+            longest_s = AUTOMATIC_PAUSE_MAX_S if self._do_others_train else policy.pause_max_s
+            return _pause(failures.in_series, policy.pause_s, longest_s)
+        if has_run_well:
+            self._refill()
         if self.used >= policy.max_restarts:
             why = f"{self.used} of {policy.max_restarts} restarts are used up"
-            return Exhausted(why, were_restarts_allowed=True)
-        if ran_s < policy.quick_s:
-            self._quick_failures += 1
-        else:
-            self._quick_failures = 0
+            return Exhausted(why, CODE_DO_NOT_RESTART)
+        self._quick_failures = self._quick_failures + 1 if start.ran_s < policy.quick_s else 0
         self._restarts[group] = self.restarts(group) + 1
         return _pause(self._quick_failures, policy.pause_s, policy.pause_max_s)
 
+    def note_news(self, news: JobNews) -> None:
+        """Note how the job stands after a failure, which `ask` has counted already."""
+        self.has_job_trained |= news.has_job_trained or news.others_train
+        self._do_others_train = news.others_train
+        failures = self._failures.get(news.group)
+        if failures is None:
+            return
+        if news.has_job_advanced:
+            failures.stalled_since = None
+        if self._policy.is_no_progress_max_given:
+            is_excused = self._policy.is_automatic and news.others_train
+            is_excused = is_excused and not failures.latest.steps
+        else:
+            is_excused = news.has_job_advanced
+        if is_excused:
+            failures.futile_starts = 0
+
     def forgive(self, group: str) -> None:
         """Reset the whole budget, since an operator has restarted this group."""
-        self._forgiven_restarts = dict(self._restarts)
-        self._quick_failures = 0
-        self._futile_starts.pop(group, None)
+        self._refill()
         # After a rollback, the job may take days to come as far again.
-        self._furthest_step.pop(group, None)
-
-    def job_goes_on(self) -> None:
-        """Note that other groups have trained on after a failure. A fixed budget ignores this."""
+        self._failures.pop(group, None)
 
     def describe(self, group: str) -> str:
         """Describe the most recent restart for the log, such as "restart 2 of 10"."""
-        text = f"restart {self.used} of {self._policy.max_restarts}"
         in_all = self.restarts(group)
+        if self._policy.is_automatic:
+            return f"restart {in_all}"
+        text = f"restart {self.used} of {self._policy.max_restarts}"
         if in_all == self.used:
             return text
         return f"{text} (this group has had {in_all})" if group else f"{text} ({in_all} in all)"
 
-    def _count_stepless(self, group: str, reached: int) -> int:
-        """Note a failed start, and return how many in a row have made no step.
+    def _refill(self) -> None:
+        self._forgiven_restarts = dict(self._restarts)
+        self._quick_failures = 0
 
-        Such starts may have joined the job far beyond the group's furthest step, so the reason for
-        giving the group up must not name that step.
-        """
-        self._stepless_starts[group] = 0 if reached else self._stepless_starts.get(group, 0) + 1
-        return self._stepless_starts[group]
-
-    def _check_progress(self, group: str, reached: int, raised: str) -> Exhausted | None:
-        """Count this start if it was futile. Return a refusal at `no_progress_max`, else None."""
-        stepless_starts = self._count_stepless(group, reached)
-        furthest_step = self._furthest_step.get(group, 0)
-        if reached > furthest_step:
-            self._furthest_step[group] = reached
-            self._futile_starts[group] = 0
-            return None
-        if furthest_step == 0:
-            # The group has never made a step, so there is no step to compare with. Count only the
-            # starts in a row that raise the same exception.
-            if raised != self._last_exception.get(group, ""):
-                self._last_exception[group] = raised
-                self._futile_starts[group] = 0
-            if not raised:
-                # The cause was a signal, or an unreachable lighthouse or peer. That is not counted.
-                return None
-        futile_starts = self._futile_starts.get(group, 0) + 1
-        self._futile_starts[group] = futile_starts
-        if not self._policy.gives_up_after(futile_starts):
-            return None
-        if furthest_step and stepless_starts >= futile_starts:
-            how = "ended before their first step"
-        elif furthest_step:
-            how = (
-                f"ended without passing step {furthest_step}: the batch there, or this node, is "
-                "suspect"
-            )
-        else:
-            how = "raised this before the first step"
-        return Exhausted(f"{futile_starts} attempts in a row {how}", were_restarts_allowed=True)
-
-
-@dataclasses.dataclass
-class _Failures:
-    """What an automatic budget remembers of the failed starts of one group."""
-
-    # The furthest step that any start of the group has reached.
-    reached: int = 0
-    # The furthest step of the starts after that one, which may have gone back to a checkpoint.
-    reached_since: int = 0
-    # The number of failures in the current series. The pause grows with it. A new series begins
-    # with the failure of a start that has made progress.
-    in_series: int = 0
-    # The number of futile starts in a row.
-    futile_starts: int = 0
-    # Whether the most recent start has committed a step.
-    has_made_steps: bool = False
-
-    def gets_further(self, reached: int) -> bool:
-        """Note the step that a start has reached, and return whether that is progress."""
-        if reached > self.reached:
-            self.reached = reached
-            self.reached_since = 0
-            return True
-        is_further = reached > self.reached_since > 0
-        self.reached_since = max(reached, self.reached_since)
-        return is_further
-
-
-class AutomaticBudget(RestartBudget):
-    """`--max-restarts auto`: a group starts again as long as the job gets further.
-
-    A group is given up after `no_progress_max` futile starts in a row. Here every failed start is
-    futile, except in three cases:
-
-    - It reached a later step than all starts before it, or than all since the furthest one.
-    - It committed no step at all, but other groups train on (`job_goes_on`).
-    - It committed no step at all, but ran for `progress_s`.
-
-    The first restart is immediate. Later ones follow a pause that doubles up to half an hour: the
-    node may be broken, and may be repaired. The pauses begin again from zero after a start that has
-    made progress.
-    """
-
-    def __init__(self, policy: BudgetPolicy) -> None:
-        super().__init__(policy)
-        self._failures: dict[str, _Failures] = {}
-
-    def ask(
-        self, group: str, ran_s: float, steps: int, reached: int = 0, raised: str = ""
-    ) -> float | Exhausted:
-        del raised
+    def _count(self, failures: _Failures, start: FailedStart, now: float) -> None:
+        """Note whether this start was futile."""
         policy = self._policy
-        failures = self._failures.setdefault(group, _Failures())
-        # A script without a Manager commits no steps. So a start with 0 `steps` is judged by
-        # how long it has run.
-        has_run_long = ran_s >= policy.progress_s
-        has_got_further = failures.gets_further(reached) if steps else has_run_long
-        failures.futile_starts = 0 if has_got_further else failures.futile_starts + 1
-        failures.has_made_steps = steps > 0
-        stepless_starts = self._count_stepless(group, reached)
-        if policy.gives_up_after(failures.futile_starts):
-            step = failures.reached
-            how = f"without passing step {step}" if step else "before the first step"
-            if step and stepless_starts >= failures.futile_starts:
-                how = "before their first step"
-            return Exhausted(
-                f"{failures.futile_starts} attempts in a row ended {how}",
-                were_restarts_allowed=True,
-            )
-        if has_run_long or steps >= STEPS_OF_PROGRESS:
-            # This failure is the first of a new series, so the restart has no pause.
-            failures.in_series = 1
+        earlier, failures.latest = failures.latest, start
+        if start.steps is None:
+            # Nothing is known of this script's loop. A number of restarts means what torchrun's does.
+            is_progress = not policy.is_automatic or start.ran_s >= policy.progress_s
         else:
-            failures.in_series += 1
-        self._restarts[group] = self.restarts(group) + 1
-        return _pause(failures.in_series, policy.pause_s, AUTOMATIC_PAUSE_MAX_S)
+            is_progress = start.steps > 0 and failures.gets_further(start.position)
+        if is_progress or failures.stalled_since is None:
+            failures.stalled_since = now
+        if is_progress:
+            failures.futile_starts = int(start.is_after_training)
+        elif policy.is_automatic or self.has_job_trained:
+            failures.futile_starts += 1
+        elif start.raised:
+            # The user's number of restarts is cut short only for the same exception again and again.
+            is_repeated = start.raised == earlier.raised
+            failures.futile_starts = failures.futile_starts + 1 if is_repeated else 1
 
-    def forgive(self, group: str) -> None:
-        self._failures.pop(group, None)
-
-    def job_goes_on(self) -> None:
-        """Note that other groups have trained on after a failure.
-
-        While the job gets further, a start that fails before its first step is not futile. `ask`
-        has already counted such a start as futile, so reset the count of its group here.
-        """
-        for failures in self._failures.values():
-            if not failures.has_made_steps:
-                failures.futile_starts = 0
-
-    def describe(self, group: str) -> str:
-        return f"restart {self.restarts(group)}"
-
-
-def make_budget(policy: BudgetPolicy) -> RestartBudget:
-    return AutomaticBudget(policy) if policy.is_automatic else RestartBudget(policy)
+    def _refusal(self, failures: _Failures, now: float) -> Exhausted | None:
+        policy = self._policy
+        start = failures.latest
+        if not 0 < policy.no_progress_max <= failures.futile_starts:
+            return None
+        attempts = f"{failures.futile_starts} attempts in a row"
+        is_outage = start.has_raised and start.fault is Fault.PASSING
+        if not self.has_job_trained:
+            how = "ended" if policy.is_automatic else "raised this"
+            code = CODE_FAILED if is_outage else CODE_DO_NOT_RESTART
+            return Exhausted(f"{attempts} {how} before the first step", code)
+        if start.is_after_training and start.fault is not Fault.PASSING:
+            return Exhausted(f"{attempts} failed after the training", CODE_DO_NOT_RESTART)
+        if policy.is_no_progress_max_given:
+            how = f"without passing step {failures.furthest[-1]}"
+            how = how if start.steps else "before their first step"
+            return Exhausted(f"{attempts} ended {how}", CODE_DO_NOT_RESTART)
+        assert failures.stalled_since is not None
+        stalled_s = now - failures.stalled_since
+        if policy.no_progress_s is None or stalled_s < policy.no_progress_s:
+            return None
+        why = f"the job has made no progress in {stalled_s:.0f} s (--no-progress-timeout)"
+        return Exhausted(f"{why}, and {attempts} have failed", CODE_FAILED)
 
 
 def _pause(failures: int, first_s: float, longest_s: float) -> float:

@@ -8,6 +8,7 @@ to perform them. A group is in one of these stages:
     RUNNING    The workers were started. Some of them may have ended since.
     STOPPING   The workers were signalled to end. What happens afterwards is decided already.
     PAUSING    No worker runs. The node asks for the next rendezvous round after a pause.
+    WAITING    No worker runs, and the lighthouse is to say if the job's work is done (last_lines.py).
     FINISHED   All workers of this node have ended cleanly, and other nodes are still at work.
     ENDED      The group has ended on this node, with an exit code. Only an operator revives it.
 
@@ -20,6 +21,9 @@ import enum
 
 import msgspec
 
+from everstep.core.rendezvous.node_messages import EndReport
+from everstep.core.restarts.budget import BudgetPolicy
+from everstep.core.restarts.last_lines import LastLines
 from everstep.core.restarts.restart_config import RestartConfig
 from everstep.core.restarts.restart_events import (
     CODE_DRAINED,
@@ -45,6 +49,7 @@ class GroupStage(enum.Enum):
     RUNNING = "running"
     STOPPING = "stopping"
     PAUSING = "pausing"
+    WAITING = "waiting"
     FINISHED = "finished"
     ENDED = "ended"
 
@@ -55,9 +60,11 @@ class Outcome(msgspec.Struct, frozen=True):
     code: int
     why: str = ""
     is_closed_by_others: bool = False
+    is_job_complete: bool = False
 
 
 SUCCESS = Outcome(CODE_OK)
+JOB_COMPLETE = Outcome(CODE_OK, is_job_complete=True)
 
 
 class GroupState(msgspec.Struct):
@@ -74,6 +81,8 @@ class GroupState(msgspec.Struct):
     nodes_in_round: int = 1
     # The local ranks of the workers that still run.
     alive: set[int] = set()
+    # The workers that have ended.
+    gone: list[WorkerGone] = []
     # This many workers have failed before they were told to end.
     failures: int = 0
     # `steps` counts the steps that this start has committed, and `reached` is the job's step number
@@ -94,10 +103,9 @@ class GroupState(msgspec.Struct):
     # `--restart-policy min-healthy` may let a failure pass without a restart. This is the cause of
     # the last such failure.
     tolerated_failure: str = ""
-    # The step and the exception that have ended the latest start, and the start before it. Each is
-    # "" if that start has not ended as a typo would end it.
-    exception: str = ""
-    exception_before: str = ""
+    last_lines: LastLines = msgspec.field(default_factory=LastLines)
+    # What the lighthouse was last told of those.
+    reported: EndReport | None = None
 
     # In STOPPING, the workers get SIGKILL at `kill_at`. If they are still there at `abandon_at`,
     # the group ends without waiting for them.
@@ -108,6 +116,8 @@ class GroupState(msgspec.Struct):
     has_put_off_kill: bool = False
     # The group may ask for the next rendezvous round from this instant on.
     pause_until: float = 0.0
+    # In WAITING, the group ends at this instant if the job still lacks a node for its last lines.
+    give_up_at: float | None = None
     # When the connection to the lighthouse was lost. It is None while the connection is open.
     link_lost_at: float | None = None
     # The group's rendezvous is closed, so there is no next rendezvous round.
@@ -118,7 +128,7 @@ class GroupState(msgspec.Struct):
     @property
     def is_in_round(self) -> bool:
         """Whether the group takes part in a rendezvous round, and is not about to leave it."""
-        return self.stage in (GroupStage.RUNNING, GroupStage.FINISHED)
+        return self.stage in (GroupStage.RUNNING, GroupStage.WAITING, GroupStage.FINISHED)
 
     @property
     def has_workers_to_stop(self) -> bool:
@@ -146,8 +156,8 @@ class GroupState(msgspec.Struct):
         self.alive = set(range(workers))
         self.failures = 0
         self.tolerated_failure = ""
-        self.exception_before = self.exception
-        self.exception = ""
+        self.gone = []
+        self.last_lines.note_start()
         self.steps = 0
         self.reached = 0
         self.is_killed = False
@@ -159,6 +169,11 @@ class GroupState(msgspec.Struct):
 
     def note_progress(self, gone: WorkerGone, config: RestartConfig, now: float) -> None:
         """Take note of how far a worker that has ended had trained."""
+        self.gone.append(gone)
+        if not self.alive:
+            # Workers that are stopped for a drain of their node may still finish their script.
+            was_stopped = self.stage is GroupStage.STOPPING and self.code != CODE_DRAINED
+            self.last_lines.note_start_ended(self.gone, was_stopped=was_stopped)
         self.steps = max(self.steps, gone.steps or 0)
         self.reached = max(self.reached, gone.reached)
         self.has_departed |= gone.has_departed
@@ -167,6 +182,27 @@ class GroupState(msgspec.Struct):
         has_trained = has_run_long if gone.steps is None else gone.steps > 0
         if has_trained and not self.first_trained_start:
             self.first_trained_start = self.start_number
+
+    def end_report(self, budget: BudgetPolicy, now: float) -> EndReport:
+        """Return what the lighthouse should know of the end of the group's script."""
+        last_lines = self.last_lines
+        # A group that owes its last lines runs them again only after its pause.
+        is_pausing = last_lines.report.owes_last_lines and now < self.pause_until
+        if self.stage is GroupStage.JOINING:
+            # A spare has yet to start, and may never.
+            is_busy = self.start_number > 0 and not last_lines.is_training_over
+        elif self.stage is GroupStage.WAITING:
+            is_busy = is_pausing
+        else:
+            is_busy = self.stage not in (GroupStage.FINISHED, GroupStage.ENDED)
+        return msgspec.structs.replace(
+            last_lines.report,
+            group=self.name,
+            is_busy=is_busy,
+            is_last=self.stage is GroupStage.ENDED,
+            is_restart=self.start_number > 1,
+            may_rerun=last_lines.may_rerun(budget, now),
+        )
 
     # ---- stopping workers
 
@@ -229,9 +265,10 @@ class GroupState(msgspec.Struct):
     def end(self, outcome: Outcome) -> list[RestartAction]:
         self.stage = GroupStage.ENDED
         self.outcome = outcome
+        self.give_up_at = None
         self.kill_at = None
         self.abandon_at = None
-        return [GroupEnded(self.name, outcome.code, outcome.why, outcome.is_closed_by_others)]
+        return [GroupEnded(self.name, *msgspec.structs.astuple(outcome))]
 
     # ---- deadlines
 
@@ -242,7 +279,10 @@ class GroupState(msgspec.Struct):
                 return self.kill_at if self.kill_at is not None else self.abandon_at
             case GroupStage.PAUSING:
                 return self.pause_until
-        return self.lighthouse_deadline(config)
+            case GroupStage.WAITING if self.reported is not None and self.reported.is_busy:
+                return self.pause_until
+        deadlines = (self.lighthouse_deadline(config), self.give_up_at)
+        return min((at for at in deadlines if at is not None), default=None)
 
     def lighthouse_deadline(self, config: RestartConfig) -> float | None:
         """Return the deadline for an unreachable lighthouse, if the group's workers are gone.

@@ -10,12 +10,14 @@ import enum
 
 import msgspec
 
-from everstep.core.rendezvous.node_messages import NodeHealth
+from everstep.core.rendezvous.node_messages import EndOrder, EndReport, NodeHealth
+from everstep.core.restarts.script_note import Rerun, ScriptNote
 
 # These are exit codes of agents and workers. everstep/exit_codes.py explains them.
 CODE_OK = 0
 CODE_FAILED = 1
 CODE_CONFIGURATION = 90
+CODE_LIGHTHOUSE_UNREACHABLE = 91
 CODE_DRAINED = 92
 CODE_DO_NOT_RESTART = 93
 # A worker that exits with one of these codes says that it would fail again.
@@ -33,6 +35,21 @@ class Joined(msgspec.Struct, frozen=True):
     restarts: int = 0
     # The round has this many nodes.
     size: int = 1
+    # The lighthouse will say what the end of the group's script means for the job (last_lines.py).
+    is_end_judged: bool = False
+
+
+class Fault(enum.Enum):
+    """What a worker's exception says about the next attempt. launcher/workers/blame.py judges."""
+
+    # There was no exception, or one of the storage, the network, the memory or a GPU.
+    PASSING = enum.auto()
+    # The exception is of a library's own class, and could mean anything.
+    UNKNOWN = enum.auto()
+    # A wrong value or path raises this, but so does a bad sample or a storage that is down.
+    SUSPECT = enum.auto()
+    # The exception is of a kind that a typo raises.
+    TYPO = enum.auto()
 
 
 class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,12 +75,23 @@ class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
     would_fail_again: bool = False
     # The exception that ended the worker, or "" if the cause was a signal, the network or a peer.
     raised: str = ""
-    # That exception is of a kind that a typo raises.
-    is_typo: bool = False
+    fault: Fault = Fault.PASSING
+    # The type and the line of the exception, which are the same each time that a mistake is met.
+    raised_at: str = ""
+    # The worker has ended by an exception or an exit code of its own, or another of its group has.
+    has_raised: bool = False
+    note: ScriptNote = ScriptNote()
+    # The script has no es.Manager, and has stepped an optimizer.
+    has_stepped_alone: bool = False
 
     @property
     def is_clean(self) -> bool:
         return self.code == 0
+
+    @property
+    def may_be_of_sample(self) -> bool:
+        """Whether a bad sample may have caused the exception."""
+        return self.note.had_batch or (self.note.was_within_step and self.fault is not Fault.TYPO)
 
     @property
     def cause(self) -> str:
@@ -168,20 +196,28 @@ class EndRequested(msgspec.Struct, frozen=True):
     workers_leave_unsignalled: bool = False
 
 
-class JobGoesOn(msgspec.Struct, frozen=True):
-    """A group has failed, but others hold the trained state.
+class JobNews(msgspec.Struct, frozen=True, kw_only=True):
+    """How the job stands after a failure of `group`, on any node. The fields are as in Incident."""
 
-    `--max-restarts auto` counts that as progress (`job_goes_on` in budget.py).
-    """
+    group: str
+    others_train: bool = False
+    has_job_advanced: bool = False
+    has_job_trained: bool = False
 
 
-class JobFinished(msgspec.Struct, frozen=True):
-    """A group has completed the training. A group that pauses before a restart may end now."""
+class EndJudged(msgspec.Struct, frozen=True):
+    """The lighthouse has answered the reports on the ends of the groups' scripts."""
+
+    group: str
+    order: EndOrder
+    # The group's running workers have been members of the job.
+    have_workers_joined: bool = False
 
 
 _RendezvousEvent = Joined | RoundOver | ContactLost | NodesWait | Closed | JoinFailed | LinkChanged
-GroupEvent = _RendezvousEvent | WorkerGone | StillSaving | RestartRequested | EndRequested
-RestartEvent = GroupEvent | DrainRequested | JobGoesOn | JobFinished
+_Order = RestartRequested | EndRequested | EndJudged
+GroupEvent = _RendezvousEvent | _Order | WorkerGone | StillSaving
+RestartEvent = GroupEvent | DrainRequested | JobNews
 
 
 # ---- actions: what the machine wants done
@@ -215,6 +251,9 @@ class StartWorkers(msgspec.Struct, frozen=True):
     group: str
     start_number: int
     restarts: int
+    # The workers get a place for the final state, in case the last lines have to run again.
+    keeps_final_state: bool = False
+    rerun: Rerun = Rerun.NO
 
 
 class StopWorkers(msgspec.Struct, frozen=True):
@@ -230,6 +269,18 @@ class ReportHealth(msgspec.Struct, frozen=True):
 
     group: str
     health: NodeHealth
+
+
+class ReportEnd(msgspec.Struct, frozen=True):
+    """Tell the lighthouse how the group's script has ended on this node."""
+
+    report: EndReport
+
+
+class SaveFinalState(msgspec.Struct, frozen=True):
+    """Write the group's final state to the disk, if this node keeps it."""
+
+    group: str
 
 
 class CloseGroup(msgspec.Struct, frozen=True):
@@ -249,6 +300,8 @@ class GroupEnded(msgspec.Struct, frozen=True):
     why: str
     # `why` only repeats the reason for which another node or group has closed the rendezvous.
     is_closed_by_others: bool = False
+    # The work of the whole job is done.
+    is_job_complete: bool = False
 
 
 class Exit(msgspec.Struct, frozen=True):
@@ -277,9 +330,10 @@ class ReportFailure(msgspec.Struct, frozen=True):
     ends_with: int = 0
     is_restarted: bool = False
     is_before_first_step: bool = False
-    # The step and the exception, if they look like a mistake in the script. The lighthouse ends the
-    # job if all groups report the same.
+    # These three are as in WorkersFailed.
     mistake: str = ""
+    is_mistake_of_main: bool = False
+    exit_code: int = 0
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -299,6 +353,8 @@ RestartAction = (
     | StartWorkers
     | StopWorkers
     | ReportHealth
+    | ReportEnd
+    | SaveFinalState
     | CloseGroup
     | GroupEnded
     | Exit

@@ -20,43 +20,56 @@ evicted. It is also free just after the lighthouse has lost contact to a node of
 
 Two kinds of failure are never followed by a restart:
 
-- Before the group has ever trained, a failure that would recur ends the job. A missing module is
+- Before the job has ever trained, a failure that would recur ends the job. A missing module is
   such a failure.
 - A worker that exits with a code of NO_RESTART_CODES ends its group on all nodes.
 
-The lighthouse also ends a job whose groups all report the same mistake
-(core/lighthouse/failures/mistakes.py).
+The lighthouse also ends a job in which the same mistake recurs
+(core/lighthouse/failures/mistakes.py). And it says whether a group whose workers have exited with 0
+is done, or starts again. Until then the group is WAITING (last_lines.py).
 
 A node that gives up a group closes the group's rendezvous with an exit code. The group's other
 nodes then end with the same code.
 """
 
-from everstep.core.rendezvous.node_messages import NodeHealth
+from everstep.core.rendezvous.node_messages import EndOrder, NodeHealth, Verdict
 from everstep.core.restarts.budget import BudgetPolicy as BudgetPolicy
-from everstep.core.restarts.budget import Exhausted, make_budget
-from everstep.core.restarts.group_state import SUCCESS, GroupStage, GroupState, Outcome
+from everstep.core.restarts.budget import Exhausted, FailedStart, RestartBudget
+from everstep.core.restarts.failed_start import NO_MISTAKE, Mistake, describe_start, mistake_in
+from everstep.core.restarts.group_state import (
+    JOB_COMPLETE,
+    SUCCESS,
+    GroupStage,
+    GroupState,
+    Outcome,
+)
+from everstep.core.restarts.last_lines import LastLines
 from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
 from everstep.core.restarts.restart_events import (
     CODE_DO_NOT_RESTART,
     CODE_DRAINED,
     CODE_FAILED,
+    CODE_LIGHTHOUSE_UNREACHABLE,
     CODE_OK,
     NO_RESTART_CODES,
     Closed,
     CloseGroup,
     ContactLost,
     DrainRequested,
+    EndJudged,
     EndRequested,
     Exit,
+    Fault,
+    GroupEnded,
     GroupEvent,
-    JobFinished,
-    JobGoesOn,
+    JobNews,
     Joined,
     JoinFailed,
     JoinNext,
     LinkChanged,
     NodesWait,
     Report,
+    ReportEnd,
     ReportFailure,
     ReportHealth,
     RestartAction,
@@ -64,12 +77,14 @@ from everstep.core.restarts.restart_events import (
     RestartRequested,
     ReviveGroup,
     RoundOver,
+    SaveFinalState,
     StartWorkers,
     StillSaving,
     Tally,
     WorkerGone,
     closing_reason,
 )
+from everstep.core.restarts.script_note import Rerun
 from everstep.core.types import LocalProtocolError
 
 _FIRST_DRAIN_TEXT = "workers are asked to leave; a second signal kills them"
@@ -79,6 +94,11 @@ _ABANDONED_TEXT = (
     "restarting the host"
 )
 _NO_LIGHTHOUSE_TEXT = "its workers failed, and there is no lighthouse to ask"
+_NO_VERDICT_TEXT = (
+    "its script has finished, and there is no lighthouse to say whether the main rank's has"
+)
+_NEVER_JOINED_TEXT = "it exited with 0 before it had joined the job"
+_NO_GROUP_ZERO_TEXT = "the script's last lines have to run again, and no node has come for rank 0"
 
 
 class RestartMachine:
@@ -88,12 +108,10 @@ class RestartMachine:
         if not config.groups or config.workers < 1:
             raise LocalProtocolError("a node needs at least one group and one worker")
         self._config = config
-        self._budget = make_budget(config.budget)
+        self._budget = RestartBudget(config.budget)
         self._groups = {name: GroupState(name) for name in config.groups}
         self._is_draining = False
         self._has_exited = False
-        # Once the training is complete, a group in PAUSING ends instead of starting again.
-        self._ends_paused_groups = False
 
     def start(self, now: float) -> list[RestartAction]:
         del now
@@ -105,15 +123,12 @@ class RestartMachine:
         actions: list[RestartAction] = []
         if isinstance(event, DrainRequested):
             actions += self._drain(event.why, now)
-        elif isinstance(event, JobGoesOn):
-            self._budget.job_goes_on()
-        elif isinstance(event, JobFinished):
-            # Only `--max-restarts auto` ends the paused groups. With a number, they start again.
-            self._ends_paused_groups = self._config.budget.is_automatic
+        elif isinstance(event, JobNews):
+            self._on_job_news(event, now)
         # Events may still come for a group that this node has moved away from. They are ignored.
         elif event.group in self._groups:
             actions += self._on_group_event(self._groups[event.group], event, now)
-        return actions + self.tick(now)
+        return self._with_reports(actions, now) + self.tick(now)
 
     def move(self, old: str, new: str) -> list[RestartAction]:
         """Move this node from group `old` to group `new`, if it is waiting for a round of `old`."""
@@ -129,6 +144,7 @@ class RestartMachine:
         actions: list[RestartAction] = []
         for group in self._groups.values():
             actions += self._tick_group(group, now)
+        actions = self._with_reports(actions, now)
         have_all_ended = all(group.stage is GroupStage.ENDED for group in self._groups.values())
         if have_all_ended and not self._has_exited:
             self._has_exited = True
@@ -150,6 +166,18 @@ class RestartMachine:
         restarts = self._budget.restarts(group)
         limit = self._config.budget.max_restarts if restarts == self.restarts_used else 0
         return Tally(restarts, limit, self._groups[group].reached)
+
+    def _with_reports(self, actions: list[RestartAction], now: float) -> list[RestartAction]:
+        """Add the reports that have changed. They precede a group's end, which closes its link."""
+        reports: list[RestartAction] = []
+        for group in self._groups.values():
+            if not group.last_lines.is_judged:
+                continue
+            if (report := group.end_report(self._config.budget, now)) != group.reported:
+                group.reported = report
+                reports.append(ReportEnd(report))
+        ends = [action for action in actions if isinstance(action, GroupEnded)]
+        return [*(action for action in actions if action not in ends), *reports, *ends]
 
     def _exit_code(self) -> int:
         """Return the node's exit code. A failure of one group wins over the drain of another."""
@@ -193,20 +221,46 @@ class RestartMachine:
                 return self._on_restart_requested(group, event, now)
             case EndRequested():
                 return self._on_end_requested(group, event, now)
+            case EndJudged() if group.stage is not GroupStage.ENDED and group.outcome is None:
+                return self._on_verdict(group, event, now)
         return []
+
+    def _on_job_news(self, news: JobNews, now: float) -> None:
+        self._budget.note_news(news)
+        if not news.others_train:
+            self._shorten_pauses(now)
+
+    def _shorten_pauses(self, now: float) -> None:
+        """Cut the long pauses short, which are for a job that trains without the group."""
+        for group in self._groups.values():
+            group.pause_until = min(group.pause_until, now + self._config.budget.pause_max_s)
 
     def _on_joined(self, group: GroupState, joined: Joined, now: float) -> list[RestartAction]:
         if group.stage is not GroupStage.JOINING:
             return []
         self._budget.adopt_count(group.name, joined.restarts)
+        last_lines = group.last_lines
+        last_lines.is_judged = joined.is_end_judged
+        if last_lines.is_training_over:
+            group.stage = GroupStage.WAITING
+            return []
         group.begin_start(self._config.workers, joined.size, now)
-        return [StartWorkers(group.name, group.start_number, self._budget.restarts(group.name))]
+        restarts = self._budget.restarts(group.name)
+        start_number = group.start_number
+        return [
+            StartWorkers(group.name, start_number, restarts, last_lines.is_judged, last_lines.rerun)
+        ]
 
     def _on_round_over(self, group: GroupState, over: RoundOver, now: float) -> list[RestartAction]:
         if group.stage is GroupStage.RUNNING and group.failures:
             # Only under MIN_HEALTHY is a group still RUNNING after a failure. The restart was put
             # off until the round ends, so it is charged to the budget now.
-            return self._ask_budget(group, group.tolerated_failure or over.why, now)
+            failed = next(gone for gone in group.gone if not gone.is_clean)
+            start = describe_start(group, failed, now)
+            return self._ask_budget(group, group.tolerated_failure or over.why, start, now)
+        if group.stage is GroupStage.WAITING:
+            # The verdict says whether this group needs another round.
+            return []
         if group.is_in_round:
             return self._restart_for_free(
                 group, over.why, now, is_logged_elsewhere=over.is_asked_for
@@ -231,38 +285,54 @@ class RestartMachine:
                 if not group.alive:
                     return self._on_all_workers_gone(group, now)
             case GroupStage.RUNNING if gone.is_clean:
-                return self._on_clean_exit(group)
+                return self._on_clean_exit(group, now)
             case GroupStage.RUNNING:
                 return self._on_failure(group, gone, now)
         return []
 
-    def _on_clean_exit(self, group: GroupState) -> list[RestartAction]:
-        """Finish the group on this node if this was the last of its workers."""
+    def _on_clean_exit(self, group: GroupState, now: float) -> list[RestartAction]:
+        """Finish the group on this node, or await the verdict, if this was its last worker."""
         if group.alive:
             return []
+        if group.failures or group.is_closed or group.is_job_stopped:
+            return self._finish(group)
+        if self._config.budget.is_automatic and any(it.note.was_signalled for it in group.gone):
+            # Whoever wants a node to leave signals its agent, too.
+            return self._restart_for_free(group, "a worker has left after a signal", now)
+        if group.last_lines.rerun is not Rerun.NO and group.last_lines.has_never_joined:
+            return self._on_never_joined(group, now)
+        if group.last_lines.awaits_verdict:
+            group.stage = GroupStage.WAITING
+            return []
+        return self._finish(group)
+
+    def _finish(self, group: GroupState, success: Outcome = SUCCESS) -> list[RestartAction]:
+        """Finish a group whose workers on this node have exited, and do not start again."""
+        if not group.last_lines.is_judged and group.last_lines.has_main_finished:
+            success = JOB_COMPLETE
         if group.is_closed:
             # The group succeeds even if MIN_HEALTHY has tolerated a failure on this node, since the
             # other nodes have done the work.
-            return group.end(SUCCESS)
+            return group.end(success)
         if group.failures:
             # Another worker of this node has failed earlier, and MIN_HEALTHY has tolerated that.
             # The group stays RUNNING until the lighthouse ends the round or closes the rendezvous.
             return []
         if group.nodes_in_round == 1:
-            return self._end_on_only_node(group)
+            return self._end_on_only_node(group, success)
         # The lighthouse closes the rendezvous when the other nodes have finished, too.
         group.stage = GroupStage.FINISHED
         return [ReportHealth(group.name, NodeHealth.FINISHED)]
 
-    def _end_on_only_node(self, group: GroupState) -> list[RestartAction]:
+    def _end_on_only_node(self, group: GroupState, success: Outcome) -> list[RestartAction]:
         """End a group of one node with success. Close its rendezvous if the training is done."""
         if group.has_departed:
             # The workers have left the job before its training was done, for example in a drain. So
             # the rendezvous stays open, and a spare or a new node can run this group.
-            return group.end(SUCCESS)
+            return group.end(success)
         group.is_closed = True
         close = CloseGroup(group.name, "its only node has finished")
-        return [close, *group.end(SUCCESS)]
+        return [close, *group.end(success)]
 
     def _on_failure(self, group: GroupState, gone: WorkerGone, now: float) -> list[RestartAction]:
         group.failures += 1
@@ -270,11 +340,12 @@ class RestartMachine:
         if gone.code in NO_RESTART_CODES:
             assert gone.code is not None
             return self._give_up(group, gone.code, why, "it asks not to be started again", now)
-        if gone.would_fail_again and group.has_never_trained:
+        has_trained = self._budget.has_job_trained or not group.has_never_trained
+        if gone.would_fail_again and not has_trained:
             # Without restarts the exit code is torchrun's, which lets a scheduler try again.
             allows_restarts = self._config.budget.allows_restarts
             then = "no restart: it would fail again" if allows_restarts else "no restart"
-            code = _give_up_code(allows_restarts)
+            code = CODE_DO_NOT_RESTART if allows_restarts else CODE_FAILED
             return self._give_up(group, code, why, then, now, ends_job=True)
         if self._config.policy is RestartPolicyName.MIN_HEALTHY and not group.is_closed:
             group.tolerated_failure = why
@@ -285,21 +356,12 @@ class RestartMachine:
                 ReportFailure(group.name, why, "no restart while enough nodes are healthy"),
                 ReportHealth(group.name, NodeHealth.UNHEALTHY),
             ]
-        # The budget gives up a group that keeps raising the same exception before its first step.
-        # A script that counts no steps would meet that rule however long it has trained. So its
-        # exception is kept from the budget.
-        raised = gone.raised if _counts_steps(group, gone) else ""
-        if raised and gone.is_typo:
-            group.exception = f"{group.reached} {raised}"
-        mistake = group.exception if self._looks_like_mistake(group) else ""
-        return self._ask_budget(group, why, now, raised, mistake)
-
-    def _looks_like_mistake(self, group: GroupState) -> bool:
-        """Return whether the job should end if all other groups fail as this one has."""
-        budget = self._config.budget
-        has_user_set_limit = not budget.is_automatic or budget.is_no_progress_max_given
-        # One start proves nothing. Processes that race for a cache raise what a typo raises.
-        return not has_user_set_limit and group.exception == group.exception_before
+        start = describe_start(group, gone, now)
+        if start.is_after_training and group.name and not group.last_lines.is_judged:
+            # An earlier release's lighthouse would tell the next start that nothing is left to do.
+            return self._give_up(group, CODE_FAILED, why, "no restart: the training is over", now)
+        mistake = mistake_in(group, gone, self._config, self._budget.has_job_trained)
+        return self._ask_budget(group, why, start, now, mistake)
 
     def _on_closed(self, group: GroupState, closed: Closed, now: float) -> list[RestartAction]:
         group.is_closed = True
@@ -311,6 +373,8 @@ class RestartMachine:
                 return group.end(SUCCESS)
             case GroupStage.STOPPING if group.outcome is None:
                 group.outcome = _closed_by_others(closed)
+            case GroupStage.WAITING if closed.exit_code is not None:
+                return group.end(_closed_by_others(closed))
             case GroupStage.FINISHED if closed.exit_code in (None, CODE_OK):
                 return group.end(SUCCESS)
             case GroupStage.FINISHED:
@@ -337,10 +401,64 @@ class RestartMachine:
                         actions += group.kill(self._config, now)
                 case GroupStage.FINISHED:
                     actions += group.end(SUCCESS)
-                case GroupStage.JOINING | GroupStage.PAUSING:
+                case GroupStage.JOINING | GroupStage.PAUSING | GroupStage.WAITING:
                     actions += group.end(Outcome(CODE_DRAINED, why))
         self._is_draining = True
         return actions
+
+    # ---- the job's end
+
+    def _on_verdict(self, group: GroupState, judged: EndJudged, now: float) -> list[RestartAction]:
+        last_lines = group.last_lines
+        is_waiting = group.stage is GroupStage.WAITING
+        match judged.order.verdict:
+            case Verdict.TRAINING_IS_OVER:
+                last_lines.is_training_over = True
+                self._shorten_pauses(now)
+                is_late = group.stage is GroupStage.RUNNING and not judged.have_workers_joined
+                if is_late or group.stage is GroupStage.PAUSING:
+                    return self._restart(group, now)
+            case Verdict.GO_AHEAD:
+                has_exited_cleanly = bool(group.gone) and all(it.is_clean for it in group.gone)
+                last_lines.go_ahead()
+                group.give_up_at = None
+                if is_waiting:
+                    return self._finish(group) if has_exited_cleanly else self._restart(group, now)
+            case Verdict.UNFINISHED if is_waiting:
+                return self._on_never_joined(group, now)
+            case Verdict.COMPLETE if is_waiting and group.gone and group.gone[-1].is_clean:
+                return self._finish(group, JOB_COMPLETE)
+            case Verdict.COMPLETE:
+                return group.stop_for_good(JOB_COMPLETE, self._config, now)
+            case Verdict.WAIT:
+                if self._config.budget.no_progress_s is not None:
+                    group.give_up_at = now + self._config.budget.no_progress_s
+                text = f"{judged.order.why}. The job waits for a node for rank 0"
+                return [Report(text, is_warning=True), SaveFinalState(group.name)]
+            case Verdict.RERUN_FROM_KEPT | Verdict.RERUN_FROM_SAVED:
+                return self._rerun(group, judged.order, now)
+        return []
+
+    def _on_never_joined(self, group: GroupState, now: float) -> list[RestartAction]:
+        start = FailedStart(
+            ran_s=now - group.started_at,
+            is_after_training=group.last_lines.rerun is not Rerun.NO,
+            fault=Fault.UNKNOWN,
+        )
+        return self._ask_budget(group, _NEVER_JOINED_TEXT, start, now)
+
+    def _rerun(self, group: GroupState, order: EndOrder, now: float) -> list[RestartAction]:
+        """Start the workers again, only to run the script's last lines."""
+        last_lines = group.last_lines
+        group.give_up_at = None
+        last_lines.begin_rerun(order.verdict, now)
+        again = "again" if last_lines.reruns == 1 else f"again ({last_lines.reruns} times so far)"
+        text = f"{order.why}, so all groups start {again}, and run the lines after the loop"
+        actions: list[RestartAction] = [Report(text, is_warning=True)]
+        if last_lines.rerun is Rerun.WITH_SAVED:
+            # The script may resume from an older checkpoint, or from none.
+            actions.append(SaveFinalState(group.name))
+        return actions + (self._restart(group, now) if group.is_in_round else [])
 
     # ---- the operator's orders
 
@@ -353,6 +471,7 @@ class RestartMachine:
         self._budget.forgive(group.name)
         # If the group is PAUSING, the tick that follows this event then ends the pause.
         group.pause_until = 0.0
+        group.last_lines = LastLines(is_judged=group.last_lines.is_judged)
         actions: list[RestartAction] = [Report(request.why, group.name)]
         if group.stage is GroupStage.ENDED:
             self._groups[group.name] = GroupState(group.name, start_number=group.start_number)
@@ -369,7 +488,8 @@ class RestartMachine:
         if group.stage is GroupStage.ENDED:
             return []
         was_stopping = group.stage is GroupStage.STOPPING
-        if request.workers_leave_unsignalled and (group.is_in_round or was_stopping):
+        has_workers = group.is_in_round and group.stage is not GroupStage.WAITING
+        if request.workers_leave_unsignalled and (has_workers or was_stopping):
             # The workers will leave at a step boundary by themselves, so they get no signal.
             group.is_job_stopped = True
             return []
@@ -389,7 +509,12 @@ class RestartMachine:
     # ---- starting again, and giving up
 
     def _ask_budget(
-        self, group: GroupState, why: str, now: float, raised: str = "", mistake: str = ""
+        self,
+        group: GroupState,
+        why: str,
+        start: FailedStart,
+        now: float,
+        mistake: Mistake = NO_MISTAKE,
     ) -> list[RestartAction]:
         """Restart the workers after a failure if the budget allows it, and give up otherwise."""
         if group.is_closed:
@@ -398,15 +523,13 @@ class RestartMachine:
             return self._give_up(group, CODE_FAILED, why, "no restart: the job is stopped", now)
         if now < group.excused_until:
             return self._restart_for_free(group, why, now)
-        ran_s = now - group.started_at
-        answer = self._budget.ask(group.name, ran_s, group.steps, group.reached, raised)
+        answer = self._budget.ask(group.name, start, now)
         if isinstance(answer, Exhausted):
-            code = _give_up_code(answer.were_restarts_allowed)
-            return self._give_up(group, code, why, answer.why, now)
+            return self._give_up(group, answer.code, why, answer.why, now, mistake=mistake)
         return self._restart_after_failure(group, why, pause_s=answer, now=now, mistake=mistake)
 
     def _restart_after_failure(
-        self, group: GroupState, why: str, pause_s: float, now: float, mistake: str
+        self, group: GroupState, why: str, pause_s: float, now: float, mistake: Mistake
     ) -> list[RestartAction]:
         then = self._budget.describe(group.name)
         if pause_s >= 1:
@@ -417,7 +540,8 @@ class RestartMachine:
             then,
             is_restarted=True,
             is_before_first_step=not group.steps,
-            mistake=mistake,
+            mistake=mistake.text,
+            is_mistake_of_main=mistake.is_of_main,
         )
         actions: list[RestartAction] = [failure]
         for affected in self._affected_by(group):
@@ -449,6 +573,9 @@ class RestartMachine:
             return group.end(group.outcome)
         if group.is_job_stopped:
             return group.end(SUCCESS)
+        if group.last_lines.is_training_over:
+            group.stage = GroupStage.WAITING
+            return []
         if now < group.pause_until:
             group.stage = GroupStage.PAUSING
             return []
@@ -464,6 +591,7 @@ class RestartMachine:
         now: float,
         *,
         ends_job: bool = False,
+        mistake: Mistake = NO_MISTAKE,
     ) -> list[RestartAction]:
         """Tell everybody of the failure, and end the groups that it affects, on all their nodes.
 
@@ -473,7 +601,16 @@ class RestartMachine:
         # so only if the job has committed no step yet.
         ends_with = code if ends_job else 0
         actions: list[RestartAction] = [
-            ReportFailure(group.name, why, then, ends_with, is_before_first_step=not group.steps)
+            ReportFailure(
+                group.name,
+                why,
+                then,
+                ends_with,
+                is_before_first_step=not group.steps,
+                mistake=mistake.text,
+                is_mistake_of_main=mistake.is_of_main,
+                exit_code=code,
+            )
         ]
         outcome = Outcome(code, f"{why}; {then}")
         for affected in self._affected_by(group):
@@ -501,34 +638,27 @@ class RestartMachine:
             text = f"the workers with these local ranks do not end: {ranks}"
             outcome = Outcome(group.code or CODE_FAILED, _ABANDONED_TEXT)
             return [Report(text, group.name, is_warning=True), *group.end(outcome)]
-        if group.stage is GroupStage.PAUSING and self._ends_paused_groups:
-            return group.end(SUCCESS)
+        if group.give_up_at is not None and now >= group.give_up_at:
+            group.give_up_at = None
+            return group.stop_for_good(Outcome(CODE_FAILED, _NO_GROUP_ZERO_TEXT), self._config, now)
         if group.stage is GroupStage.PAUSING and now >= group.pause_until:
             return self._on_all_workers_gone(group, now)
         lighthouse_deadline = group.lighthouse_deadline(self._config)
         if lighthouse_deadline is not None and now >= lighthouse_deadline:
-            if group.stage is GroupStage.FINISHED:
-                return group.end(SUCCESS)
-            return group.end(Outcome(CODE_FAILED, _NO_LIGHTHOUSE_TEXT))
+            return group.end(self._outcome_without_lighthouse(group))
         return []
 
-
-def _counts_steps(group: GroupState, gone: WorkerGone) -> bool:
-    """Return whether the worker's script counts steps, as a script with an es.Manager does.
-
-    The script of a replica group is taken to do so, even if it failed before it made its Manager.
-    """
-    # A job without replica groups runs as one group, whose name is "".
-    is_replica_group = group.name != ""
-    return is_replica_group or gone.steps is not None
-
-
-def _give_up_code(were_restarts_allowed: bool) -> int:
-    """Return the exit code of a group that is given up.
-
-    A node that was never allowed to restart its workers exits with the same code as torchrun would.
-    """
-    return CODE_DO_NOT_RESTART if were_restarts_allowed else CODE_FAILED
+    def _outcome_without_lighthouse(self, group: GroupState) -> Outcome:
+        """Return how a group ends whose workers are gone, if it cannot learn of the other nodes."""
+        if group.stage is GroupStage.FINISHED:
+            return SUCCESS
+        if group.stage is not GroupStage.WAITING or not all(it.is_clean for it in group.gone):
+            return Outcome(CODE_FAILED, _NO_LIGHTHOUSE_TEXT)
+        if any(each.last_lines.has_main_finished for each in self._groups.values()):
+            return JOB_COMPLETE
+        if not group.last_lines.report.is_after_training:
+            return SUCCESS
+        return Outcome(CODE_LIGHTHOUSE_UNREACHABLE, _NO_VERDICT_TEXT)
 
 
 def _closed_by_others(closed: Closed, default_code: int = CODE_FAILED) -> Outcome:

@@ -30,6 +30,14 @@ class OwnStart(NamedTuple):
     needs_founder: bool
 
 
+class KeptStart(NamedTuple):
+    """The final state of a job that starts again only for its last lines (last_lines.py)."""
+
+    step: int
+    # This returns the state. It is None in the groups that have to fetch it.
+    read: Callable[[], dict[str, object]] | None
+
+
 class HeldState:
     """What is known about the state in this rank's tensors. Only the training thread changes it."""
 
@@ -46,6 +54,7 @@ class HeldState:
         self.scripts_step = runtime.view().config.start_step
         # This says whether that state may lack something that rank 0 alone has loaded.
         self.may_lack_rank_zeros_state: Callable[[], bool] = lambda: False
+        self.kept: KeptStart | None = None
         # The step of the checkpoint that was read, until `confirm_start_step` has confirmed it.
         self._checkpoint_step: int | None = None
 
@@ -54,6 +63,8 @@ class HeldState:
 
     def own_start(self) -> OwnStart:
         """Return what this group offers. A Checkpointer's checkpoint is the same for all groups."""
+        if self.kept is not None:
+            return OwnStart(self.kept.step, needs_founder=self.kept.read is None)
         newest = self._state.checkpoints.newest()
         if newest is not None:
             return OwnStart(newest, needs_founder=False)
@@ -96,7 +107,7 @@ class HeldState:
 
     def _read_checkpoint(self, lineage: Lineage) -> None:
         # A checkpoint must exist if the history begins at another step than the script's own state.
-        is_expected = lineage.step != self.scripts_step
+        is_expected = lineage.step != self.scripts_step and self.kept is None
         # `save` writes nothing. It returns the script's state, which the checkpoint has to fit.
         read = self._state.checkpoints.begin_history(
             lineage, self._state.save, is_expected=is_expected
@@ -111,6 +122,11 @@ class HeldState:
         elif is_expected:
             # The job's only checkpoints were passed over.
             self._checkpoint_step = self.scripts_step
+        if self.kept is not None and self.kept.read is not None:
+            # The Checkpointer has now taken its directory over, but its checkpoint may be older.
+            self._state.load(self.kept.read(), is_from_checkpoint=True)
+            self._checkpoint_step = None
+            self.is_torn = False
 
     def confirm_start_step(self, lineage: Lineage) -> bool:
         """Return whether `lineage` is at the loaded checkpoint's step. If not, tell the machine.

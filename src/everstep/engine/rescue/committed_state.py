@@ -51,7 +51,7 @@ class _Mark:
     step: int
     # `LiveState.loads` at that time.
     loads: int
-    fingerprint: "_Fingerprint"
+    fingerprint: "Fingerprint"
     # The GPU that the script uses, if any. Other threads begin on GPU 0.
     gpu: int | None
 
@@ -76,7 +76,7 @@ class CommittedState:
     def note(self, step: int) -> None:
         """Note that the state is that of `step` now, as a periodic checkpoint would find it."""
         is_on_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-        fingerprint = _Fingerprint(self._comparison.parameters_in(step))
+        fingerprint = Fingerprint(self._comparison.parameters_in(step))
         gpu = torch.cuda.current_device() if is_on_gpu else None
         self._mark = _Mark(step, self._state.loads, fingerprint, gpu)
 
@@ -135,7 +135,7 @@ def _memory_of(tensor: Tensor) -> tuple[object, ...] | None:
     return values.data_ptr(), values.shape, values.dtype, is_sharded(tensor)
 
 
-class _Fingerprint:
+class Fingerprint:
     """Shows whether any of these parameters has changed. Making one does not wait for a GPU."""
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
@@ -144,7 +144,7 @@ class _Fingerprint:
         self._samples = _samples_of(parameters)
 
     def is_unchanged(self) -> bool:
-        now = _Fingerprint(self._parameters)
+        now = Fingerprint(self._parameters)
         if now._writes != self._writes or now._samples.keys() != self._samples.keys():
             return False
         # The bytes are compared, since a NaN is not equal to itself.

@@ -132,16 +132,17 @@ class Inquest:
 
     def script_ends(
         self, error: BaseException | None, runtime: MemberRuntime, blamed: tuple[int, ...]
-    ) -> None:
-        """If the script's own exception ends it, name the batch that this rank held."""
+    ) -> bool:
+        """If the script's own exception ends it, name this rank's batch. Return if it had one."""
         self._log.script_ends(runtime)
         if (
             not isinstance(error, Exception)
             or isinstance(error, EverstepError)
             or line_for_lost_peer(error)
         ):
-            return
+            return False
         samples = self._dealers.unreadable()
+        has_read_failed = samples is not None
         if samples is None:
             held = self._dealers.held(only_reduced=False)
             busy_with = [held[index] for index in blamed if index < len(held)] or held
@@ -150,6 +151,7 @@ class Inquest:
         if samples:
             runtime.log.warning("this rank ends with %s: %s", self._dealers.describe(samples), why)
         runtime.note_own_death(Death(runtime.view().member, why, batch_of(samples)))
+        return has_read_failed or bool(samples)
 
     # ---- the inquiry
 

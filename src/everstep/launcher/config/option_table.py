@@ -88,6 +88,13 @@ class EverstepOptions:
         metavar="POLICY",
         default_in_words="group with replica groups, else any-failed",
     )
+    no_progress_timeout: float | None = option(
+        LIMIT,
+        "Stop restarting once the job has made no progress for this long; null means never. "
+        "The node then exits with 1, so that a scheduler may try again.",
+        metavar="SECONDS",
+        default="1800",
+    )
     health_check: str | None = option(
         kinds.HEALTH_CHECK,
         "A command that exits with 0 if this node is healthy. "
@@ -467,7 +474,7 @@ class FtLauncherOptions:
     ft_max_no_progress_cycles: int = option(
         COUNT,
         "Stop restarting a group after this many attempts in a row without progress; 0 means "
-        "never.",
+        "never. Unless this is given, a job that has trained also waits for --no-progress-timeout.",
         default="3",
     )
     ft_restart_policy: str | None = option(RESTART_POLICY, "Another name for --restart-policy.")

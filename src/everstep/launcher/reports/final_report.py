@@ -53,8 +53,10 @@ class FinalReport:
         self._secondhand_reasons: set[str] = set()
         # The groups in which a script closed its es.Manager without an error, and exited cleanly.
         self._groups_with_closed_manager: set[str] = set()
-        # Those of them that have then ended with CODE_OK. Their training is complete.
+        # Those of them that have then ended with CODE_OK.
         self._groups_finished: list[str] = []
+        # The main rank has finished its script, and no group has failed after the training.
+        self.is_job_complete = False
 
     # ---- while the job runs
 
@@ -81,8 +83,9 @@ class FinalReport:
         """Note that a worker has closed its es.Manager without an error, and exited cleanly."""
         self._groups_with_closed_manager.add(group)
 
-    def note_end(self, ended: GroupEnded) -> bool:
-        """Note why a group has ended on this node. Return whether it has completed the training."""
+    def note_end(self, ended: GroupEnded) -> None:
+        """Note why a group has ended on this node."""
+        self.is_job_complete |= ended.is_job_complete
         if ended.is_closed_by_others:
             self._secondhand_reasons.add(ended.why)
         # `why` is "" if all went well.
@@ -90,8 +93,6 @@ class FinalReport:
             self._ended_groups_by_reason.setdefault(ended.why, []).append(ended.group)
         elif ended.code == CODE_OK and ended.group in self._groups_with_closed_manager:
             self._groups_finished.append(ended.group)
-            return True
-        return False
 
     def forget_end(self, group: str) -> None:
         """Forget why a group had ended, since an operator has revived it."""
@@ -103,10 +104,12 @@ class FinalReport:
 
     # ---- at the end
 
-    def conclude(self, code: int) -> int:
+    def conclude(self, code: int, where_weights_are: str = "") -> int:
         """Print how the job went. Return the exit code, given the restart policy's `code`."""
         if code not in (CODE_OK, CODE_DRAINED):
             self._print_failures()
+        if where_weights_are:
+            write_line(logging.WARNING, where_weights_are)
         if workers_message := agent_notes.last_line(self._scratch):
             write_line(logging.WARNING, workers_message)
         if why_checkpoint_is_missing := agent_notes.unsaved(self._scratch):
@@ -117,9 +120,9 @@ class FinalReport:
             write_line(
                 logging.INFO, f"saved step {saved_step}; the same command resumes from there"
             )
-        # One group may have failed for good while another has completed the training. The job then
+        # One group may have failed for good while the others have done the job's work. The job then
         # counts as a success, since a user who allows restarts expects failures.
-        if self._groups_finished and code == CODE_DO_NOT_RESTART:
+        if self.is_job_complete and code == CODE_DO_NOT_RESTART:
             code = CODE_OK
         # A job whose last checkpoint is missing is no success.
         if why_checkpoint_is_missing and code == CODE_OK:
@@ -148,7 +151,7 @@ class FinalReport:
             for why, groups in (firsthand or self._ended_groups_by_reason).items():
                 who = f"{_group_names(groups)}: " if groups[0] else ""
                 write_line(logging.ERROR, f"{who}{why}")
-        if self._groups_finished:
+        if self._groups_finished and self.is_job_complete:
             write_line(
                 logging.INFO,
                 f"{_group_names(self._groups_finished)} finished: the training is complete",

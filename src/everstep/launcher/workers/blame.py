@@ -8,9 +8,12 @@ message, and yield a `Blame`. The names of source files and their lines play no 
 In doubt, the rules let the group restart, since a needless restart costs less than an ended job.
 """
 
+import builtins
 import dataclasses
 import re
 from collections.abc import Sequence
+
+from everstep.core.restarts.restart_events import Fault
 
 # These types point to a mistake in the script, its settings or its installation. Their subclasses
 # do not count: StorageFailed is a ConfigError, but a restart may cure it.
@@ -31,19 +34,38 @@ MISSING_MODULE = re.compile(r"\bNo module named\b")
 # middle of a long message may mention an optional module in passing.
 MISSING_MODULE_WITHIN_CHARS = 300
 
-# A typo raises these. A bad sample may raise them too, so they prove nothing in one group alone.
-TYPO_TYPES = frozenset({"AttributeError", "TypeError", "UnboundLocalError"})
+# A typo raises these. A bad sample may raise them too, so one failure proves nothing.
+TYPO_TYPES = (MISTAKE_TYPES - {"ConfigError"}) | {
+    "AttributeError",
+    "TypeError",
+    "UnboundLocalError",
+}
 # These are torch's words for a layer that does not fit its input.
 TYPO_MESSAGE = re.compile(
     r"shapes cannot be multiplied|must match the size of tensor|is invalid for input of size"
     r"|Dimension out of range|must have the same dtype|to be on the same device"
     r"|channels, but got|to match target batch_size"
 )
+# A wrong path raises these, and so does a file system that is not mounted for the moment.
+WRONG_PATH_TYPES = frozenset(
+    {
+        "FileNotFoundError",
+        "FileExistsError",
+        "IsADirectoryError",
+        "NotADirectoryError",
+        "PermissionError",
+    }
+)
+WRONG_PATH_MESSAGE = re.compile(r"Parent directory .* does not exist")
 # A storage, the memory or a GPU may be well again at a later start.
 PASSING_TYPES = frozenset(
     {"OSError", "EOFError", "MemoryError", "OutOfMemoryError", "AcceleratorError", "EverstepError"}
 )
-PASSING_MESSAGE = re.compile(r"CUDA|CUBLAS|CUDNN|cuDNN|NCCL|memory|Errno|DataLoader worker")
+PASSING_MESSAGE = re.compile(
+    r"CUDA|CUBLAS|CUDNN|cuDNN|NCCL|memory|Errno|DataLoader worker"
+    # torch.save() and torch.load() report the storage's errors as a RuntimeError.
+    r"|PytorchStream|inline_container|cannot be opened"
+)
 
 # This matches the names of types that point to a peer, the lighthouse or the network. It is a
 # pattern because every library has its own, such as ReadTimeout or EndpointConnectionError.
@@ -81,8 +103,7 @@ class Blame:
     is_mistake: bool
     # A peer, the lighthouse or the network seems to have caused the exception.
     is_external: bool
-    # The exception is of a kind that a typo raises.
-    is_typo: bool
+    fault: Fault
 
 
 def blame_for(printed: str, related_types: Sequence[str]) -> Blame:
@@ -100,12 +121,26 @@ def blame_for(printed: str, related_types: Sequence[str]) -> Blame:
     edges = (printed[:MISSING_MODULE_WITHIN_CHARS], printed[-MISSING_MODULE_WITHIN_CHARS:])
     lacks_module = any(MISSING_MODULE.search(edge) for edge in edges)
     has_external_type = any(EXTERNAL_TYPE.search(name) for name in (type_name, *related_types))
-    has_passing_type = not PASSING_TYPES.isdisjoint((type_name, *related_types))
-    may_pass = has_passing_type or PASSING_MESSAGE.search(message) is not None
-    looks_like_typo = type_name in TYPO_TYPES or TYPO_MESSAGE.search(message) is not None
+    is_external = has_external_type or EXTERNAL_MESSAGE.search(message) is not None
     return Blame(
-        # A None often stands for something that could not be read.
-        is_typo=looks_like_typo and not may_pass and "NoneType" not in message,
         is_mistake=type_name in MISTAKE_TYPES or lacks_module,
-        is_external=has_external_type or EXTERNAL_MESSAGE.search(message) is not None,
+        is_external=is_external,
+        fault=_fault(type_name, message, related_types, is_external=is_external),
     )
+
+
+def _fault(
+    type_name: str, message: str, related_types: Sequence[str], *, is_external: bool
+) -> Fault:
+    if type_name in WRONG_PATH_TYPES or WRONG_PATH_MESSAGE.search(message):
+        return Fault.SUSPECT
+    if type_name in TYPO_TYPES or TYPO_MESSAGE.search(message):
+        # Its message may name anything, such as the attribute `max_memory`. Only its causes count.
+        if not PASSING_TYPES.isdisjoint(related_types):
+            return Fault.PASSING
+        # A None often stands for something that could not be read.
+        return Fault.SUSPECT if "NoneType" in message else Fault.TYPO
+    has_passing_type = not PASSING_TYPES.isdisjoint((type_name, *related_types))
+    if is_external or has_passing_type or PASSING_MESSAGE.search(message):
+        return Fault.PASSING
+    return Fault.SUSPECT if hasattr(builtins, type_name) else Fault.UNKNOWN

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from everstep.core.hangs.stacks import own_line
+from everstep.core.restarts.restart_events import Fault
 from everstep.launcher.workers.blame import Blame, blame_for
 from everstep.launcher.workers.death_watch import ExitStatus
 from everstep.launcher.workers.output_stream import LAST_WORDS_CHARS_MAX
@@ -45,6 +46,8 @@ class Raised:
 
     # This is one line, such as "ValueError: bad record, train.py:48". It is for people.
     cause: str
+    # This is the same without the exception's message, which may differ each time.
+    type_and_line: str
     blame: Blame
     stack: str
     at: float  # seconds since the epoch
@@ -87,6 +90,13 @@ class Failure:
         was_never_started = self.pid == 0
         has_raised_mistake = self.raised is not None and self.raised.blame.is_mistake
         return was_never_started or self.status.code == CODE_USAGE or has_raised_mistake
+
+    @property
+    def fault(self) -> Fault:
+        """What the failure says about the next attempt."""
+        if self.raised is not None:
+            return self.raised.blame.fault
+        return Fault.UNKNOWN if self.status.code else Fault.PASSING
 
     @property
     def is_of_the_script(self) -> bool:
@@ -146,6 +156,7 @@ def read_error(path: str) -> Raised | None:
         printed, where = _last_exception(_without_quoted_frames(str(stack), exception_text))
         return Raised(
             cause=_cause_line(printed, where),
+            type_and_line=f"{printed.partition(':')[0]}, {where}",
             blame=blame_for(printed, related_types),
             stack=str(stack),
             at=at,

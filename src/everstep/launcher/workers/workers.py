@@ -23,11 +23,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from everstep.core.rendezvous.node_messages import RoundInfo
-from everstep.core.restarts.restart_events import StartWorkers, Stop, WorkerGone
+from everstep.core.restarts.restart_events import Fault, StartWorkers, Stop, WorkerGone
 from everstep.core.types import worker_name
 from everstep.launcher.config.settings import JobSettings, RunAs
 from everstep.launcher.workers.death_watch import ExitStatus
+from everstep.launcher.workers.final_states import FinalStates
 from everstep.launcher.workers.interpreter import Launch, WorkerNotStarted
 from everstep.launcher.workers.rank_findings import pass_on_finding
 from everstep.launcher.workers.report import Failure, first_failure
@@ -45,7 +48,7 @@ from everstep.monitor import agent_notes
 from everstep.monitor.events import WorkloadAction
 from everstep.monitor.page_reader import PageReader
 from everstep.monitor.reader import Monitor
-from everstep.monitor.steps_file import read_progress
+from everstep.monitor.steps_file import read_note, read_progress
 
 # The kill of a fenced worker is delayed by this time, in which the worker may begin to exit by
 # itself (see `GroupWorkers.fence`).
@@ -70,6 +73,7 @@ class LocalNode:
     # The agent's folder for files that it exchanges with the workers.
     scratch: Path
     log_folder: Path | None
+    final_states: FinalStates
     # With `--numa-binding`, this has the CPUs for each GPU's worker.
     cpus_by_gpu: tuple[frozenset[int], ...]
     # Any thread may call these: when a worker has ended, and when its script asks for an action.
@@ -187,6 +191,11 @@ class GroupWorkers:
             victim.why_ended = why
             victim.signal_group(signal.SIGKILL)
 
+    def have_joined(self) -> bool:
+        """Return whether any of the workers has been a member of the job."""
+        progresses = (_progress_in(worker.steps_file) for worker in self._workers.values())
+        return any(progress and progress["note"].has_joined for progress in progresses)
+
     def is_saving(self) -> bool:
         """Return whether a worker writes a checkpoint, and asks not to be killed yet."""
         return any(reader.is_saving(time.monotonic()) for reader in self._page_readers())
@@ -274,6 +283,8 @@ class GroupWorkers:
             "EVERSTEP_STEPS_FILE": str(steps_file),
             "EVERSTEP_AGENT_FOLDER": str(self._node.scratch),
         }
+        if self._start.keeps_final_state:
+            environment |= self._node.final_states.variables(group, local_rank, self._start.rerun)
         environment |= self._output_variables(files)
         # The worker writes to `steps_file` how far it has trained. If the file cannot be made, the
         # agent treats the worker as if it had made no step.
@@ -422,7 +433,7 @@ class GroupWorkers:
             # Pass the exception on, unless a lost peer or the network seems to have caused it.
             if root_cause.is_of_the_script:
                 raised = root_cause.cause
-        blame = root_cause.raised.blame if root_cause and root_cause.raised else None
+        exception = root_cause.raised if root_cause is not None else None
         gone = WorkerGone(
             group=self._start.group,
             start_number=self._start.start_number,
@@ -432,7 +443,10 @@ class GroupWorkers:
             detail=detail,
             would_fail_again=root_cause is not None and root_cause.would_fail_again,
             raised=raised,
-            is_typo=blame is not None and blame.is_typo,
+            fault=root_cause.fault if root_cause is not None else Fault.PASSING,
+            raised_at=exception.type_and_line if exception is not None else "",
+            has_raised=root_cause is not None and bool(exception or root_cause.status.code),
+            has_stepped_alone=self.steps.has_stepped_without_manager,
             **progress,
         )
         if not self._is_replaced:
@@ -448,4 +462,8 @@ def _call_later(after_s: float, call: Callable[..., None], argument: object) -> 
 def _progress_in(path: Path) -> dict[str, Any]:
     """Return WorkerGone's progress fields from a steps file, or {} if there was no Manager."""
     progress = read_progress(path)
-    return progress._asdict() if progress is not None else {}
+    if progress is None:
+        return {}
+    note = read_note(path)
+    has_joined = note.has_joined or progress.steps > 0
+    return progress._asdict() | {"note": msgspec.structs.replace(note, has_joined=has_joined)}

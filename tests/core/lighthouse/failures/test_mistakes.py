@@ -1,4 +1,4 @@
-"""The lighthouse ends a job only for a mistake of all groups, and only if none holds the state."""
+"""The lighthouse ends a job for a mistake that one group, or the main rank, makes three times."""
 
 import pytest
 
@@ -18,14 +18,14 @@ class Job(AgentStage):
         for line in story.split(", "):
             self.run(line)
 
-    def do_dies(self, name, mistake="", groups="3"):
+    def do_dies(self, name, mistake="", role=""):
         self.do_kill(name)
         self.do_ended(self._runs[name], "exit code 1")
-        self.do_reports(name, mistake, groups)
-
-    def do_reports(self, name, mistake, groups="3"):
-        failed = WorkersFailed(group=name, what="", then="", mistake=mistake, groups=int(groups))
+        failed = WorkersFailed(
+            group=name, what="", then="", mistake=mistake, is_mistake_of_main=role == "main"
+        )
         self._say(name, failed)
+        self.do_start(name)
 
     def _hear(self, name, message):
         if isinstance(message, Incident) and message.ends_with == 93:
@@ -34,25 +34,26 @@ class Job(AgentStage):
 
 
 @pytest.mark.parametrize(
-    "story", ["dies a x, dies b x, dies c x", "dies a x, dies b x, start a, dies c x"]
+    "story",
+    [
+        "dies a x, dies a x, dies a x",
+        "dies a x, dies b y, dies a x, dies c, dies a x",
+        "dies a x main, dies b x main, dies c x main",
+    ],
 )
-def test_a_mistake_of_all_groups_ends_every_node(story):
+def test_a_mistake_that_recurs_ends_every_node(story):
     job = Job()
     job.play(story)
     assert job.told_to_end == set("abc")
 
 
 STORIES = {
-    "a bad sample ends two groups": "dies a x, dies b x",
-    "one has another exception": "dies a x, dies b y, dies c x",
-    "all are killed": "dies a, dies b, dies c",
-    "the number of groups is unknown": "dies a x 0, dies b x 0, dies c x 0",
-    "a group has yet to try": "dies a x 4, dies b x 4, dies c x 4",
-    "a further group lives": "dies a x 2, dies b x 2",
-    "a further group is cut off": "hold c, dies a x 2, dies b x 2",
-    "a report is of an earlier start": "reports a x, dies b x, dies c x",
-    "a report is of an earlier history": (
-        "dies a x, dies b, dies c, start b c, wait 30, build b c, dies b x, dies c x"
+    "all groups race for a cache": "dies a x, dies b x, dies c x, dies a x, dies b x, dies c x",
+    "the exceptions differ": "dies a x, dies a y, dies a x, dies a y",
+    "a kill comes between": "dies a x, dies a x, dies a, dies a x",
+    "it is always killed": "dies a, dies a, dies a, dies a",
+    "the user has started the job again": (
+        "dies a x, dies a x, agent_down a, agent_down b, agent_down c, agents a b c, dies a x"
     ),
 }
 

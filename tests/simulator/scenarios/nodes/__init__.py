@@ -1,1 +1,1 @@
-"""How nodes meet, and which numbers their groups get."""
+"""How nodes meet, which numbers their groups get, and how their job ends."""

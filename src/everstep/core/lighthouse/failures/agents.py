@@ -78,6 +78,8 @@ class Agents:
     def receive(self, link: int, message: FromAgent, now: float) -> list[Effect]:
         if isinstance(message, WorkersFailed):
             self._incidents.note_failure(message)
+            if message.exit_code:
+                self._book.given_up[message.group[:NAME_CHARS_MAX]] = message
             # The group may have failed before it said Hello.
             self._state.ending.note_failure(message.group)
             return []

@@ -101,6 +101,12 @@ class IncidentLines:
         text = "; ".join(filter(None, (line.failed.what, about_others, line.failed.then)))
         return self._send(msgspec.structs.replace(line.incident, text=text))
 
+    def end_job(self, why: str, exit_code: int) -> list[Effect]:
+        """Have every node log this and exit, after the lines that are still held."""
+        held = [self._send_line(line) for line in self._held]
+        self._held.clear()
+        return [*held, self._send(Incident(why, exit_code))]
+
     def _send(self, incident: Incident) -> Effect:
         self._sent += 1
         # The book's `workers_of` has one key for each connected agent: that agent's link.

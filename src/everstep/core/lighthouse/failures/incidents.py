@@ -18,7 +18,7 @@ import msgspec
 
 from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.lighthouse.failures.incident_lines import IncidentLines, Line
-from everstep.core.lighthouse.failures.mistakes import Mistakes
+from everstep.core.lighthouse.failures.mistakes import GROUPS_MAX, IN_A_ROW, Mistakes
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.operator_advice import awaited_groups
 from everstep.core.lighthouse.state.roster import Peer
@@ -27,7 +27,7 @@ from everstep.core.messages import Effect
 from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
 from everstep.core.restarts.restart_events import CODE_DO_NOT_RESTART
 from everstep.core.status.pace import Pace
-from everstep.core.types import FailureRound, MemberId
+from everstep.core.types import BoundedDict, FailureRound, MemberId
 
 # The texts of an event are cut to these lengths.
 GROUP_OR_HOST_CHARS_MAX = 200
@@ -59,20 +59,23 @@ class Incidents:
             maxlen=PENDING_FAILURES_MAX
         )
         self.lines = IncidentLines(state, book)
-        self._mistakes = Mistakes(state, book)
+        self._mistakes = Mistakes()
         # This report has completed the proof that the script has a mistake.
         self._proof: WorkersFailed | None = None
         # This outlasts a history, since a start may die before it has told of its checkpoint.
         self._knows_checkpoint = False
         # The key is the failed group's name.
         self._aftermaths: dict[str, _Aftermath] = {}
+        # For each group, the job's history and step at the group's latest failure.
+        self._failed_at: dict[str, tuple[str, int]] = BoundedDict(GROUPS_MAX)
 
     # ---- what is learned of a failure
 
     def note_failure(self, failed: WorkersFailed) -> None:
         """Keep an agent's report until `announce_failures` passes it on."""
+        self._book.has_run_trained |= failed.step > 0
         if self._mistakes.is_proven_by(failed):
-            then = "no restart: every group has raised this, so it would fail again"
+            then = f"no restart: {IN_A_ROW} attempts in a row raised this, so it would fail again"
             # This becomes the last line of every node's log, so it spells the cause out.
             what = f"group {failed.group} died ({failed.cause})"
             failed = msgspec.structs.replace(failed, what=what, then=then, is_restarted=False)
@@ -127,6 +130,8 @@ class Incidents:
         for group, aftermath in self._aftermaths.items():
             if aftermath.agent_link == closed:
                 self._report_node_lost(group)
+        if not self._book.workers_of:
+            self._mistakes.forget()
 
     def note_hello(self, group: str) -> None:
         """Note that a new process of this group said Hello.
@@ -185,13 +190,28 @@ class Incidents:
                 about_others = ""
             if failed is self._proof:
                 ends_with = CODE_DO_NOT_RESTART
-            incident = Incident("", ends_with, others_train=has_job_stepped and is_anybody_left)
+            incident = Incident(
+                "",
+                ends_with,
+                others_train=has_job_stepped and is_anybody_left,
+                group=failed.group,
+                has_job_advanced=self._has_job_advanced_since_failure_of(failed.group),
+                has_job_trained=self._book.has_run_trained,
+            )
             self.lines.add(Line(failed, incident, now, survived_round, about_others))
             out += self.lines.send_due(now)
             out.append(_event_of(failed))
         self._pending_failures.clear()
         self._proof = None
         return out
+
+    def _has_job_advanced_since_failure_of(self, group: str) -> bool:
+        """Return whether others have trained on since the group's previous failure, and note this."""
+        history = self._state.quorums.history
+        step = max((peer.heartbeat.step for peer in self._state.connected_holders()), default=0)
+        earlier_history, earlier_step = self._failed_at.get(group, ("", step))
+        self._failed_at[group] = (history, step)
+        return history == earlier_history and step > earlier_step
 
     def _is_outcome_known(self) -> bool:
         """Return whether it is clear by now what the other groups do: go on, or wait."""

@@ -1,55 +1,44 @@
 """Finds the proof that a job's script has a mistake, which no restart would cure.
 
-An agent names the exception of a group that it suspects of a mistake (`WorkersFailed.mistake`). One
-group proves nothing, since its batch or its machine may be bad. Neither do two, since a bad batch
-is given to a second group. The proof is that every group of the job has raised the same exception
-at the same step, and that no process is left that may hold the job's state.
+An agent names an exception that looks like a mistake (`WorkersFailed.mistake`). One failure proves
+nothing, since processes that race for a cache raise what a typo raises. The proof is that one
+*witness* fails in that way several times in a row. Each group is a witness. So is the main rank,
+whose role passes to another group at each of its failures.
 """
 
-from everstep.core.lighthouse.state.lighthouse_state import JobState
-from everstep.core.lighthouse.state.worker_book import WorkerBook
 from everstep.core.rendezvous.node_messages import WorkersFailed
 from everstep.core.types import BoundedDict
 
-WITNESSES_MIN = 2
+IN_A_ROW = 3
 GROUPS_MAX = 10_000
 TEXT_CHARS_MAX = 1000
+# This stands for the main rank among the names of groups.
+_MAIN = None
 
 
 class Mistakes:
-    """Keeps what each group's latest failure in the current history was suspected to be."""
+    """Counts, for each witness, the failures in a row that look like one and the same mistake."""
 
-    def __init__(self, state: JobState, book: WorkerBook) -> None:
-        self._state = state
-        self._book = book
-        self._history = ""
-        self._of_group: dict[str, str] = BoundedDict(GROUPS_MAX)
+    def __init__(self) -> None:
+        self._latest: dict[str | None, tuple[str, int]] = BoundedDict(GROUPS_MAX)
 
     def is_proven_by(self, failed: WorkersFailed) -> bool:
         """Note an agent's report, and return whether it completes the proof."""
-        history = self._state.quorums.history
-        if history and history != self._history:
-            self._history = history
-            self._of_group.clear()
         mistake = failed.mistake[:TEXT_CHARS_MAX]
-        self._of_group[failed.group[:TEXT_CHARS_MAX]] = mistake
-        have_all_failed = WITNESSES_MIN <= failed.groups <= len(self._of_group)
-        if not mistake or not have_all_failed:
+        count = self._count(failed.group[:TEXT_CHARS_MAX], mistake)
+        if failed.is_mistake_of_main:
+            count = max(count, self._count(_MAIN, mistake))
+        if not mistake or count < IN_A_ROW:
             return False
-        if any(other != mistake for other in self._of_group.values()) or self._may_anybody_go_on():
-            return False
-        # The user may repair the script, and start the job again at this lighthouse.
-        self._of_group.clear()
+        self.forget()
         return True
 
-    def _may_anybody_go_on(self) -> bool:
-        state = self._state
-        have_all_members_ended = all(
-            self._book.why_ended(state.workers_of(member)) for member in state.quorums.known_members
-        )
-        # An elastic job may have more groups than its agents know of.
-        has_further_group = any(
-            peer.link is not None and peer.member.replica_id not in self._of_group
-            for peer in state.roster.peers()
-        )
-        return has_further_group or bool(state.holders.strangers) or not have_all_members_ended
+    def forget(self) -> None:
+        """Begin anew, since the user may repair the script and start the job again."""
+        self._latest.clear()
+
+    def _count(self, witness: str | None, mistake: str) -> int:
+        earlier, count = self._latest.get(witness, ("", 0))
+        count = count + 1 if mistake == earlier else 1
+        self._latest[witness] = (mistake, count)
+        return count

@@ -13,7 +13,7 @@ connected and says that it holds state, the process is a stranger, and the group
 `Holders.missed`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from everstep.core.events import EventKind, JobEvent, Publish, of_quorum
 from everstep.core.lighthouse.state import operator_advice, releases
@@ -24,6 +24,8 @@ from everstep.core.messages import Activity, Close, Effect, Refused, Send, Switc
 from everstep.core.types import Cause, Log, MemberId, OrderedSet, RefusalCode, genesis
 
 BROADCAST_INTERVAL_S = 1.0
+# If the groups are numbered, this one has rank 0.
+GROUP_ZERO = "0"
 JOB_FINISHED = Refused(
     RefusalCode.JOB_FINISHED,
     "the other groups have finished this job: there is nothing left to do here. "
@@ -145,6 +147,24 @@ class Founding:
         if is_back or any(hello.start_step >= step for hello in hellos):
             return ""
         return _FOUNDER_IS_AWAY.format(group=group, step=step)
+
+    @property
+    def is_state_gone(self) -> bool:
+        """Whether it is certain that no group holds the job's state in memory."""
+        if self._state.quorums.current is None:
+            return not self._may_anybody_hold_state()
+        return self._state.suspicions.round is not None and self._has_every_member_lost_state()
+
+    def groups_needed(self, absent: Collection[str]) -> list[str]:
+        """Return those of the absent groups for which the joiners would wait in vain."""
+        if not self.why_waiting:
+            return []
+        if 0 < self._expected_replicas < self._min_replicas + len(absent):
+            return list(absent)
+        if not self._why_no_founder:
+            return []
+        founder = self._founder[0] if self._founder is not None else GROUP_ZERO
+        return [group for group in absent if group in (founder, GROUP_ZERO)]
 
     def _describe_shortage(self) -> str:
         """Say how many groups are here, and when the training begins."""

@@ -56,7 +56,7 @@ class JobEnd:
             self._ends_at = self._ends_at or now + self._state.config.return_timeout_s
             if now < self._ends_at:
                 return []
-        return self._end_job(now)
+        return self.end_job(now)
 
     def _has_everybody_gone(self) -> bool:
         """Return whether nobody remains to train, and at least one member has left on purpose."""
@@ -114,7 +114,7 @@ class JobEnd:
         report = round_.reports.get(member) if round_ is not None else None
         return report is not None and not report.has_state
 
-    def _end_job(self, now: float) -> list[Effect]:
+    def end_job(self, now: float) -> list[Effect]:
         """Refuse the groups that still wait, and write the end to the journal."""
         state = self._state
         self._ends_at = None

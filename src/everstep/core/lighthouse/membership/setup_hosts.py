@@ -50,6 +50,11 @@ class SetupHosts:
         self._forget_the_silent(now)
         return SetupHost(next(iter(self._addresses.values())), groups=len(self._addresses))
 
+    @property
+    def is_job_starting(self) -> bool:
+        """Whether some group runs its setup for a job that does not train yet."""
+        return bool(self._addresses)
+
     def link_closed(self, link: int) -> None:
         self._addresses.pop(link, None)
         self._asked_at.pop(link, None)

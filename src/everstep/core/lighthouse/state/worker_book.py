@@ -8,6 +8,7 @@ consults it when a process says Hello.
 from collections.abc import Iterable, Sequence
 
 from everstep.core.lighthouse.state.late_restarts import LateRestarts
+from everstep.core.rendezvous.node_messages import WorkersFailed
 from everstep.core.types import BoundedDict, MemberId
 
 # The maximum size of each table of past workers.
@@ -32,9 +33,16 @@ class WorkerBook:
         # After a failover: the members with a worker that no agent has reported yet (successor.py).
         self.agent_not_heard_from: set[MemberId] = set()
         self.late_restarts = LateRestarts()
+        # A step has committed in this run, which lasts as long as any agent is connected.
+        self.has_run_trained = False
+        # The groups that their agents have given up in this run, each with the agent's last report.
+        self.given_up: dict[str, WorkersFailed] = BoundedDict(KEPT_MAX)
 
     def runs(self, link: int, workers: tuple[str, ...]) -> None:
         """Note that the agent on this link runs exactly these workers."""
+        if not self.workers_of:
+            self.has_run_trained = False
+            self.given_up.clear()
         self.late_restarts.note_agent(link, connected=self.workers_of.keys())
         self._forget_workers_of(link)
         self.workers_of[link] = workers

@@ -1,0 +1,26 @@
+"""Takes the mend of a fault out of the agent and its workers, so that the judge has to find it."""
+
+import msgspec
+
+from everstep.core.lighthouse.completion import Completion
+from everstep.core.lighthouse.membership.founding import Founding
+from everstep.core.restarts import failed_start, restart_policy
+
+
+def any_group_begins_the_history():
+    Founding._lack_of_founder = lambda _: ""
+
+
+def the_job_is_done_when_any_group_is():
+    note = Completion.note_report
+
+    def note_report(self, link, report, now):
+        report = msgspec.structs.replace(report, is_main=True, owes_last_lines=False)
+        return note(self, link, report, now)
+
+    Completion.note_report = note_report
+
+
+def the_start_waits_for_a_group_that_is_given_up():
+    Completion._end_hopeless_start = lambda _: []
+    restart_policy.mistake_in = lambda *_: failed_start.NO_MISTAKE

@@ -1,0 +1,63 @@
+"""Runs a script, and strikes it before one of its lines.
+
+    python striker.py SCRIPT STEPS [KIND RANK LINE VISIT]
+
+Without a fault, each rank writes down how often it has come to each line.
+"""
+
+import collections
+import errno
+import json
+import os
+import runpy
+import signal
+import sys
+import threading
+from pathlib import Path
+
+STRUCK = Path("struck")
+WITHIN_A_LINE = ("<lambda>", "<dictcomp>")
+
+
+def strike(kind):
+    is_first_time = not STRUCK.exists()
+    STRUCK.touch()
+    if kind == "lasting":
+        raise AttributeError("a typo")
+    if is_first_time and kind == "passing":
+        raise OSError(errno.ESTALE, "Stale file handle")
+    if is_first_time:
+        os.kill(os.getpid(), {"kill": signal.SIGKILL, "sigterm": signal.SIGTERM}[kind])
+
+
+def main():
+    script, steps, *fault = sys.argv[1:]
+    ranks = int(os.environ["LOCAL_WORLD_SIZE"]) if "TWO_NODES" in os.environ else 1
+    group = int(os.environ["REPLICA_GROUP_ID"])
+    own_rank = group * ranks + int(os.environ["LOCAL_RANK"]) % ranks
+    visits = collections.Counter()
+
+    def on_line(frame, event, _):
+        if event != "line":
+            return on_line
+        line = frame.f_lineno
+        visits[line] += 1
+        is_at_fault = bool(fault) and [own_rank, line] == [int(fault[1]), int(fault[2])]
+        if is_at_fault and (visits[line] == int(fault[3]) or STRUCK.exists()):
+            strike(fault[0])
+        return on_line
+
+    def on_call(frame, *_):
+        code = frame.f_code
+        return on_line if code.co_filename == script and code.co_name not in WITHIN_A_LINE else None
+
+    sys.argv = [script, steps]
+    sys.settrace(on_call)
+    threading.settrace(on_call)
+    runpy.run_path(script, run_name="__main__")
+    sys.settrace(None)
+    Path(f"visits-{own_rank}.json").write_text(json.dumps(visits))
+
+
+if __name__ == "__main__":
+    main()

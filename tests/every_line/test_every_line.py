@@ -1,0 +1,102 @@
+"""A fault at any line of a script leaves true files and a true exit code (trial.py judges)."""
+
+import dataclasses
+import functools
+import random
+import shutil
+
+import pytest
+
+from tests.every_line import mends
+from tests.every_line.trial import GROUPING, Trial, faults_of
+
+SAMPLE = 4
+# The soak is cut into this many parts for each script, which run side by side.
+PARTS = 8
+
+
+@pytest.fixture(scope="module")
+def undisturbed(tmp_path_factory):
+    """Return a function that gives a first run's folder, and all faults of both kinds of run."""
+
+    @functools.cache
+    def run(script, ranks):
+        first = tmp_path_factory.mktemp(script)
+        trials = []
+        for is_resumed, folder in ((False, first), (True, first / "resumed")):
+            trial = Trial(script, is_resumed, ranks)
+            assert not trial.findings(folder, trial.run(folder, first)), log_of(folder)
+            trials += faults_of(trial, folder)
+        random.Random(0).shuffle(trials)
+        return first, trials
+
+    return run
+
+
+def log_of(folder):
+    return (folder / "log").read_text()
+
+
+def findings_of(trials, first_run, tmp_path):
+    """Return what is wrong, by the folder that has the trial's log. The other folders are deleted."""
+    found = {}
+    for trial in trials:
+        folder = tmp_path / str(trial).replace(":", "-")
+        if findings := trial.findings(folder, trial.run(folder, first_run)):
+            found[str(folder)] = findings
+        else:
+            shutil.rmtree(folder)
+    return found
+
+
+@pytest.mark.parametrize("script", GROUPING)
+def test_a_sample_of_the_faults_finds_nothing(script, undisturbed, tmp_path):
+    first_run, trials = undisturbed(script, 1)
+    assert not findings_of(trials[:SAMPLE], first_run, tmp_path)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("part", range(PARTS))
+@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("script", GROUPING)
+def test_a_fault_at_every_line_finds_nothing(script, ranks, part, undisturbed, tmp_path):
+    first_run, trials = undisturbed(script, ranks)
+    assert not findings_of(trials[part::PARTS], first_run, tmp_path)
+
+
+def fault_at(text, kind, **more):
+    trial = Trial("by_steps", kind=kind, **more)
+    (line,) = (n for n, it in enumerate(trial.path.read_text().splitlines(), 1) if text in it)
+    return dataclasses.replace(trial, line=line)
+
+
+@pytest.mark.parametrize(
+    ("trial", "without_mend", "finding"),
+    [
+        (
+            # A real start takes longer than the default timeout, and a forked one does not.
+            fault_at("dict(progress)", "kill", is_resumed=True, options=("--join-timeout=0.01",)),
+            mends.any_group_begins_the_history,
+            "'origin': 0.0",
+        ),
+        (
+            fault_at('"export.pt"', "lasting"),
+            mends.the_job_is_done_when_any_group_is,
+            "exit code 0, but the export is missing",
+        ),
+        pytest.param(
+            fault_at('"pretrained.pt"', "lasting"),
+            mends.the_start_waits_for_a_group_that_is_given_up,
+            "the job does not end",
+            marks=pytest.mark.soak,
+        ),
+    ],
+    ids=["untrained weights", "a failed export", "rank 0 is given up"],
+)
+def test_a_fault_is_found_when_its_mend_is_taken_out(
+    trial, without_mend, finding, undisturbed, tmp_path
+):
+    first_run, _ = undisturbed(trial.script, 1)
+    assert not findings_of([trial], first_run, tmp_path)
+    codes = trial.run(tmp_path, first_run, without_mend, within_s=60.0)
+    assert finding in "\n".join(trial.findings(tmp_path, codes)), log_of(tmp_path)

@@ -1,0 +1,249 @@
+"""The end of a job (G15): the real lighthouse and restart machines, with a model of the workers.
+
+The story begins when the last step has committed. Group 0 has the main rank, which exports the
+model. Group 1 keeps the final state. Messages are delayed, and links and the lighthouse fail.
+"""
+
+import heapq
+import itertools
+import random
+
+from everstep.core.lighthouse.lighthouse import LighthouseMachine, LinkMessage
+from everstep.core.lighthouse.state.job_config import JobConfig
+from everstep.core.messages import LinkClosed, SendToNodes
+from everstep.core.rendezvous.node_messages import (
+    EndOrder,
+    FinalState,
+    Incident,
+    WorkersFailed,
+    WorkersRunning,
+)
+from everstep.core.restarts import restart_events as events
+from everstep.core.restarts.budget import BudgetPolicy
+from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
+from everstep.core.restarts.restart_policy import RestartMachine
+from everstep.core.restarts.script_note import Rerun, ScriptNote
+from tests.simulator.checkers import Violation
+
+LAST_STEP = 100
+MAIN, KEEPER = "0", "1"
+ENDS_WITHIN_S = 4 * 3600.0
+HOW_IT_ENDS = {
+    "finishes": {"code": 0},
+    "killed": {"signal": 9},
+    "outage": {"code": 1, "has_raised": True},
+    "typo": {"code": 1, "has_raised": True, "fault": events.Fault.TYPO, "raised_at": "train.py:9"},
+}
+
+
+class Node:
+    """An agent with one group of one worker."""
+
+    def __init__(self, job, group, is_replacement=False):
+        self.job = job
+        self.group = group
+        self.code = None
+        self.is_lost = False
+        self.link = 0
+        self._has_trained = not is_replacement
+        self._report = None
+        self._running = 0
+        self._arrival = {"up": 0.0, "down": 0.0}
+        budget = BudgetPolicy(is_automatic=True, no_progress_max=3)
+        self.machine = RestartMachine(
+            RestartConfig(groups=(group,), workers=1, policy=RestartPolicyName.GROUP, budget=budget)
+        )
+        self.connect()
+        self._perform(self.machine.start(job.now))
+
+    @property
+    def is_there(self):
+        return self.code is None and not self.is_lost
+
+    def tell(self, event):
+        if self.is_there:
+            self._perform(self.machine.receive(event, self.job.now))
+
+    def tick(self):
+        self._perform(self.machine.tick(self.job.now))
+
+    def connect(self):
+        if self.is_there and not self.link:
+            self.link = next(self.job.numbers)
+            self.tell(events.LinkChanged(self.group, is_open=True))
+            self._send(WorkersRunning((), self._report))
+
+    def disconnect(self):
+        if link := self.link:
+            self.link = 0
+            self._carry("up", lambda: self.job.feed(LinkClosed(link)))
+            self.tell(events.LinkChanged(self.group, is_open=False))
+            self.job.after(self.job.rng.uniform(0.1, 3.0), self.connect)
+
+    def hear(self, link, message):
+        def arrive():
+            if link == self.link and isinstance(message, EndOrder):
+                has_joined = bool(self._running) and self.job.has_joined.get(self, False)
+                self.tell(events.EndJudged(self.group, message, has_joined))
+            elif link == self.link and isinstance(message, Incident) and message.ends_with:
+                self.tell(events.Closed.with_code(self.group, message.ends_with, message.text))
+
+        self._carry("down", arrive)
+
+    def _carry(self, direction, arrive):
+        at = max(self._arrival[direction] + 1e-6, self.job.now + self.job.rng.expovariate(5.0))
+        self._arrival[direction] = at
+        self.job.after(at - self.job.now, arrive)
+
+    def _send(self, message):
+        if link := self.link:
+            self._carry(
+                "up", lambda: link > self.job.born and self.job.feed(LinkMessage(link, message))
+            )
+
+    def _perform(self, actions):
+        for action in actions:
+            match action:
+                case events.JoinNext(group, restarts):
+                    joined = events.Joined(group, restarts, is_end_judged=True)
+                    self.job.after(0.1, lambda joined=joined: self.tell(joined))
+                case events.StartWorkers():
+                    self._start(action)
+                case events.StopWorkers(_, start):
+                    self.job.after(0.5, lambda start=start: self._end(start, {"signal": 15}))
+                case events.ReportEnd(report):
+                    self._report = report
+                    self._send(WorkersRunning((), report))
+                case events.ReportFailure():
+                    names = ("group", "then", "mistake", "is_mistake_of_main", "exit_code")
+                    self._send(WorkersFailed(what="", **{n: getattr(action, n) for n in names}))
+                case events.Exit(code):
+                    self.code = code
+                    self.job.check_exit(self)
+                    self.disconnect()
+
+    def _start(self, start):
+        job = self.job
+        self._running = start.start_number
+        is_first = self._has_trained and start.start_number == 1
+        job.has_joined[self] = is_first or start.rerun is not Rerun.NO
+        if not job.has_joined[self]:
+            # This worker loads for a while, and then finds no job to join.
+            self._note, self._steps = ScriptNote(is_too_late=True), 0
+            job.after(600.0, lambda: self._end(start.start_number, {"code": 0}))
+            return
+        self._steps = LAST_STEP * is_first
+        self._note = ScriptNote(
+            has_joined=True,
+            ended_at=LAST_STEP,
+            has_run_out=True,
+            is_main=self.group == MAIN,
+            needs_group_zero=True,
+            final_state=FinalState.KEPT if is_first and self.group == KEEPER else FinalState.NONE,
+        )
+        how = HOW_IT_ENDS[job.next_ending(self.group)]
+        job.after(job.rng.uniform(5.0, 40.0), lambda: self._end(start.start_number, how))
+
+    def _end(self, start, how):
+        if start != self._running or not self.is_there:
+            return
+        self._running = 0
+        if self._note.has_joined and how.get("code") == 0:
+            self.job.unfinished.discard(self.group)
+        elif how.get("has_raised"):
+            self.job.unfinished.add(self.group)
+        gone = events.WorkerGone(
+            group=self.group,
+            start_number=start,
+            local_rank=0,
+            steps=self._steps,
+            reached=LAST_STEP * self._note.has_joined,
+            note=self._note,
+            **how,
+        )
+        self.tell(gone)
+
+
+class JobEnd:
+    """`endings` says how each start of a group ends, by the group. The last word repeats."""
+
+    def __init__(self, seed, endings, lighthouse_type=LighthouseMachine):
+        self.rng = random.Random(seed)
+        self.now = 0.0
+        self.numbers = itertools.count(1)
+        # The groups whose last lines have yet to run. Those of the main rank make the export.
+        self.unfinished = {MAIN}
+        self.has_joined = {}
+        self._endings = {group: list(words) for group, words in endings.items()}
+        self._agenda = []
+        self._lighthouse_type = lighthouse_type
+        self.nodes = {}
+        self.restart_lighthouse()
+        self.nodes = {group: Node(self, group) for group in "012"}
+
+    def next_ending(self, group):
+        words = self._endings.get(group, ["finishes"])
+        return words.pop(0) if len(words) > 1 else words[0]
+
+    def after(self, seconds, action):
+        heapq.heappush(self._agenda, (self.now + seconds, next(self.numbers), action))
+
+    def feed(self, event):
+        self._did(self._lighthouse.receive(event, self.now))
+
+    def restart_lighthouse(self):
+        # What was sent on a link with a lower number is lost.
+        self.born = next(self.numbers)
+        self._lighthouse = self._lighthouse_type(
+            JobConfig(job_id="job", lighthouse=f"life{self.born}", history="h")
+        )
+        self._lighthouse.start(self.now)
+        # A real one finds the job's history in its journal, and does this by itself.
+        if self.nodes:
+            self._lighthouse._completion.expect_agents(self.now)
+        for node in self.nodes.values():
+            node.disconnect()
+
+    def lose_node(self, group, back_after_s=None):
+        def replace():
+            self.nodes[group] = Node(self, group, is_replacement=True)
+
+        node = self.nodes[group]
+        node.is_lost = True
+        node.disconnect()
+        if back_after_s is not None:
+            self.after(back_after_s, replace)
+
+    def check_exit(self, node):
+        if node.code == 0 and MAIN in self.unfinished:
+            raise Violation(f"G15 node {node.group} exits with 0, and there is no export")
+        if self.unfinished and all(node.code == 0 for node in self.nodes.values()):
+            raise Violation(f"G15 each node exits with 0, and {self.unfinished} has raised")
+
+    def run(self):
+        """Return the exit codes of the nodes that were not lost."""
+        while any(node.is_there for node in self.nodes.values()):
+            nodes = [node for node in self.nodes.values() if node.is_there]
+            timers = [(node.machine.next_deadline(), node.tick) for node in nodes]
+            timers.append((self._lighthouse.next_deadline(), self._tick_lighthouse))
+            timers += [(at, self._do_next) for at, _, _ in self._agenda[:1]]
+            due = [timer for timer in timers if timer[0] is not None]
+            at, action = min(due, key=lambda timer: timer[0], default=(ENDS_WITHIN_S, None))
+            if at >= ENDS_WITHIN_S:
+                raise Violation("G15 the job does not end")
+            self.now = max(self.now + 1e-9, at)
+            action()
+        return {node.code for node in self.nodes.values() if not node.is_lost}
+
+    def _do_next(self):
+        heapq.heappop(self._agenda)[2]()
+
+    def _tick_lighthouse(self):
+        self._did(self._lighthouse.tick(self.now))
+
+    def _did(self, effects):
+        for effect in effects:
+            if isinstance(effect, SendToNodes):
+                for node in self.nodes.values():
+                    if node.link in effect.links:
+                        node.hear(node.link, effect.message)

@@ -1,0 +1,202 @@
+"""The exit code tells whether the script's work is done, and restarts stop for a reason.
+
+tests/every_line has a fault at each line. These are the stories that one fault does not tell.
+"""
+
+import signal
+
+import pytest
+import torch
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+
+from tests.kit.agents import script
+from tests.support.waiting import wait_until
+from tests.world.jobs import DEADLINE_S
+
+pytestmark = pytest.mark.soak
+
+FRAME = """
+import os, signal, sys, threading
+from pathlib import Path
+import torch, torch.distributed as dist
+import everstep as es
+
+def is_first(name):
+    if os.path.exists(name):
+        return False
+    Path(name).touch()
+    return True
+
+def wrap(manager, net):
+    global model, optimizer
+    model = es.DistributedDataParallel(manager, net)
+    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=1.0))
+
+def step():
+    # Each step adds 1 to each weight.
+    optimizer.zero_grad()
+    (-model(torch.ones(1))).sum().backward()
+    optimizer.step()
+
+net = torch.nn.Linear(1, 2, bias=False)
+torch.nn.init.zeros_(net.weight)
+"""
+CONVERTED = """
+manager = es.init_process_group("gloo")
+wrap(manager, net)
+"""
+
+
+def codes_of(job):
+    return [agent.wait(DEADLINE_S) for agent in job.agents]
+
+
+def steps_in(path):
+    return set(torch.load(path)["weight"].flatten().tolist())
+
+
+def steps_in_final_state(folder):
+    (path,) = folder.glob("everstep-final-*")
+    dcp_to_torch_save(path, "final.pt")
+    return set(torch.load("final.pt")["model"]["weight"].flatten().tolist())
+
+
+@pytest.mark.parametrize(
+    ("loop", "options", "code"),
+    [
+        ("for _ in manager.steps(5):", [], 93),
+        ("for _ in manager.steps(5):", ["--max-restarts=0"], 1),
+        # A script that counts by itself would train on if it started again.
+        ("for _ in range(5):", [], 1),
+    ],
+)
+def test_a_failed_export_fails_the_job_and_leaves_the_weights_on_the_disk(
+    start, tmp_path, loop, options, code
+):
+    source = f"""
+with es.Manager(min_replicas=2) as manager:
+    wrap(manager, net)
+    {loop}
+        step()
+if manager.is_main:
+    torch.save(net.state_dict(), "missing/model.pt")
+"""
+    job = start(*options, script(tmp_path, FRAME + source), grouping="--replica-groups=auto")
+    assert codes_of(job) == [code], job.log
+    assert steps_in_final_state(tmp_path) == {5.0}
+
+
+def test_the_last_lines_run_on_the_node_that_replaces_that_of_rank_0(start, tmp_path):
+    source = """
+for _ in manager.steps(0, 5):
+    step()
+if dist.get_rank() == 0:
+    if is_first("exporting"):
+        print(os.getppid(), file=open("agent", "w"), flush=True)
+        threading.Event().wait()
+    torch.save(net.state_dict(), "model.pt")
+"""
+    path = script(tmp_path, FRAME + CONVERTED + source)
+    job = start(path, groups=3, on_nodes=True)
+    agent = tmp_path / "agent"
+    wait_until(lambda: agent.exists() and agent.read_text(), DEADLINE_S)
+    (lost,) = (it for it in job.agents if it.pid == int(agent.read_text()))
+    lost.kill(signal.SIGKILL)
+    job.agents.remove(lost)
+    wait_until(lambda: "waits for a node for rank 0" in job.log, DEADLINE_S)
+    job.agents += start(path, groups=3, on_nodes=True, only=1).agents
+    job.wait()
+    assert steps_in("model.pt") == {5.0}
+
+
+def test_a_sharded_model_is_exported_whole_after_the_main_rank_was_killed(start, tmp_path):
+    source = """
+from torch.distributed.fsdp import fully_shard
+dist.init_process_group("gloo")
+fully_shard(net, mesh=dist.init_device_mesh("cpu", (2,)))
+with es.Manager(min_replicas=2) as manager:
+    wrap(manager, net)
+    for _ in manager.steps(5):
+        step()
+weight = net.weight.full_tensor()
+if manager.is_main:
+    if is_first("killed"):
+        os.kill(os.getpid(), signal.SIGKILL)
+    torch.save({"weight": weight}, "model.pt")
+dist.destroy_process_group()
+"""
+    job = start(script(tmp_path, FRAME + source), ranks=2, grouping="--replica-groups=auto").wait()
+    assert "run the lines after the loop" in job.log
+    assert steps_in("model.pt") == {5.0}
+
+
+def test_a_replacement_that_exits_with_0_before_it_has_joined_starts_again(start, tmp_path):
+    source = """
+if os.environ["RANK"] == "1" and os.path.exists("killed") and is_first("exited"):
+    sys.exit(0)
+manager = es.init_process_group("gloo")
+wrap(manager, net)
+is_replacement = os.path.exists("exited")
+for _ in manager.steps(0, 10**9):
+    step()
+    if dist.get_rank() == 1 and is_first("killed"):
+        os.kill(os.getpid(), signal.SIGKILL)
+    is_back = torch.tensor(float(is_replacement))
+    dist.all_reduce(is_back, dist.ReduceOp.MAX)
+    if is_back:
+        break
+"""
+    job = start(script(tmp_path, FRAME + source)).wait()
+    assert "exited with 0 before it had joined" in job.log
+
+
+def test_a_typo_in_a_line_of_rank_0_ends_a_job_that_could_train_on(start, tmp_path):
+    source = """
+for n in manager.steps(0, 10**9):
+    step()
+    if dist.get_rank() == 0 and n % 10 == 9:
+        torch.save(net.statedict(), "model.pt")
+"""
+    job = start(script(tmp_path, FRAME + CONVERTED + source))
+    assert codes_of(job) == [93]
+    assert "3 attempts in a row raised this" in job.log
+
+
+RESUMES = """
+saved = torch.load("last.pt") if os.path.exists("last.pt") else {"epoch": 0, **net.state_dict()}
+first = saved.pop("epoch")
+net.load_state_dict(saved)
+for epoch in manager.epochs(first, 40):
+    for _ in range(3):
+        step()
+    if dist.get_rank() == 0:
+        torch.save({"epoch": epoch + 1, **net.state_dict()}, "last.pt")
+    dist.barrier()
+"""
+
+
+def test_a_job_that_dies_sooner_after_each_resume_still_makes_progress(start, tmp_path):
+    source = """
+    if epoch in (12, 20, 27, 33, 36) and is_first(f"{epoch}-{dist.get_rank()}"):
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+    path = script(tmp_path, FRAME + CONVERTED + RESUMES + source)
+    start("--no-progress-timeout=0.001", path).wait()
+    assert steps_in("last.pt") == {120.0}
+
+
+@pytest.mark.parametrize(("failed_starts", "timeout_s", "code"), [(4, 1800, 0), (99, 5, 1)])
+def test_an_outage_is_retried_until_the_timeout(start, tmp_path, failed_starts, timeout_s, code):
+    before = f"""
+if os.path.exists("down") and int(os.environ["TORCHELASTIC_RESTART_COUNT"]) <= {failed_starts}:
+    raise OSError(116, "Stale file handle")
+"""
+    after = """
+    if epoch == 20 and first == 0:
+        Path("down").touch()
+        raise OSError(116, "Stale file handle")
+"""
+    path = script(tmp_path, FRAME + before + CONVERTED + RESUMES + after)
+    job = start(f"--no-progress-timeout={timeout_s}", path)
+    assert codes_of(job) == [code], job.log
+    assert steps_in("last.pt") == {63.0 if code else 120.0}
