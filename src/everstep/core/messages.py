@@ -238,6 +238,24 @@ class Diverged(msgspec.Struct, frozen=True, tag="diverged"):
     is_odd: bool = False
 
 
+class LoopProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Where a script is in its loop over `manager.epochs()`."""
+
+    # The loop is at this number of its range, and ends before `epochs`.
+    epoch: int = 0
+    epochs: int = 0
+    # The index of the batch in `manager.enumerate()`, and its loader's length, or 0 if not known.
+    batch: int = 0
+    batches: int = 0
+    # A script that has resumed by itself has made about this many more steps than the job counts.
+    uncounted_steps: int = 0
+    # The job has resumed within an epoch, and has yet to compute this many steps again.
+    steps_to_replay: int = 0
+    # If a group that returns should read its loader forward before it joins: which call of
+    # `manager.enumerate()` in this epoch has that loader, counted from 1.
+    slow_call: int = 0
+
+
 class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     """The member is alive. It says how far it is, and what its training thread is doing."""
 
@@ -307,6 +325,7 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     may_hold_joiners: bool = False
     # The agent has sent SIGTERM, and the script handles that itself.
     is_preempted: bool = False
+    loop: LoopProgress | None = None
 
 
 class Drain(msgspec.Struct, frozen=True, tag="drain"):
@@ -412,6 +431,8 @@ class Donor(msgspec.Struct, frozen=True, tag="donor"):
     are_all_busy: bool = False
     # There is no donor, but members hold the state, and send it when the group joins.
     has_holders: bool = False
+    # Where one of the members that hold the state is in its loop, as of its latest heartbeat.
+    loop: LoopProgress | None = None
 
     @property
     def exists(self) -> bool:

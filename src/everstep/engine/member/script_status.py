@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 
 from everstep.core.batches.troubles import Troubles
-from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Heartbeat
+from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Heartbeat, LoopProgress
 from everstep.engine.member.drain_on_sigterm import is_handled_by_script
 from everstep.monitor import saves
 from everstep.monitor.script_line import script_line
@@ -31,10 +31,14 @@ class ScriptStatus:
         # These are the heartbeat's fields of the same names.
         self.why_nobody_saves = ""
         self._setup_at = ""
+        self._loop: LoopProgress | None = None
 
     def note_final_step(self, step: int) -> None:
         """Note the step after which the script's loop ends. 0 means that it is not known."""
         self._final_step = step
+
+    def note_loop(self, loop: LoopProgress | None) -> None:
+        self._loop = loop
 
     def note_loss(self, step: int, loss: float) -> None:
         self._loss = (step, loss)
@@ -86,6 +90,7 @@ class ScriptStatus:
             failed_save=failed_save,
             why_nobody_saves=self.why_nobody_saves,
             setup_at=self._setup_at,
+            loop=self._loop,
             is_preempted=saves.has_agent_signalled() and is_handled_by_script(),
         )
 
