@@ -38,6 +38,7 @@ from everstep.engine.range_loop import RangeLoop
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.ranks.rank_layout import RankLayout
 from everstep.engine.ranks.regrouping import start_again_as_groups
+from everstep.engine.reductions.gather import gather
 from everstep.engine.reductions.header import Contribution
 from everstep.engine.reductions.reduction_log import Reduction, TensorReduction
 from everstep.engine.reductions.same_batches import SameBatches
@@ -450,6 +451,26 @@ class Engine:
         stepper = self.participant.session.stepper
         if not self._gate.holds_step_back and stepper.makes_optional:
             stepper.reduce_optional(reduction)
+
+    def gather_bytes(self, own: bytes) -> dict[MemberId, bytes]:
+        """Exchange a value with the same rank of the other groups, as a part of the current step.
+
+        Every rank of every member must call this at the same place. It returns the values of the
+        members that have delivered one, in the order of their ranks. An empty value is none, and
+        neither is that of a group that runs along. If the step commits, all got the same result.
+        """
+        self.loop.handle_missing_start()
+        if self._gate.sits_out:
+            return {}
+        stepper = self.participant.session.stepper
+
+        def reduce(reduction: Reduction) -> None:
+            stepper.append(reduction)
+            stepper.complete()
+
+        stepper.get_ready()
+        values = gather(own, stepper.current_beginning().member, reduce, "a gather") or {}
+        return {member: value for member, value in values.items() if value}
 
     def _announce_pass(self, numbers: torch.Tensor, *, waits: bool) -> None:
         """Tell the other members of a backward pass (uneven_passes.py)."""
