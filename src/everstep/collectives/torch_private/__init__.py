@@ -21,6 +21,7 @@ Manager needs is undone at its end, except for dcp_defaults.py.
     dcp_calls.py         intercepts the script's `dcp.save` and `dcp.load`
     dcp_defaults.py      lets `dcp.load` read a state that an earlier release has saved
     new_schedulers.py    notes the learning-rate schedulers that the script makes
+    schedulers.py        the private attributes of those schedulers
     optimizer_steps.py   one hook before the steps of all optimizers, for all Managers
     loader_errors.py     recognises a DataLoader's errors, and wraps its handler of SIGCHLD
     numa.py              the CPUs that are near each GPU

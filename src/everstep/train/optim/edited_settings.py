@@ -15,27 +15,10 @@ from typing import Any
 
 import torch
 
+from everstep.collectives.torch_private.schedulers import NOT_SETTINGS
 from everstep.train.optim.sendable_settings import as_builtin
 
 SETTINGS_SHOWN_MAX = 4
-
-# The attributes of torch's schedulers that are counters or derived values, and not settings.
-_NOT_SETTINGS = frozenset(
-    {
-        "last_epoch",
-        "_step_count",
-        "_last_lr",
-        "_is_initial",
-        "_get_lr_called_within_step",
-        "_schedule_phases",
-        "base_lrs",
-        "best",
-        "num_bad_epochs",
-        "cooldown_counter",
-        "T_cur",
-        "T_i",
-    }
-)
 
 log = logging.getLogger("everstep")
 
@@ -110,7 +93,7 @@ def flatten_setting(name: str, value: object) -> Iterator[tuple[str, str]]:
         value = value.item()
     if isinstance(value, Mapping) and all(isinstance(key, str) for key in value):
         for key, item in value.items():
-            if key not in _NOT_SETTINGS:
+            if key not in NOT_SETTINGS:
                 yield from flatten_setting(f"{name}.{key}", item)
     elif isinstance(value, Mapping):
         # These are the milestones of a MultiStepLR.

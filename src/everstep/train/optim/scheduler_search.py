@@ -15,6 +15,7 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from everstep.collectives.torch_private.new_schedulers import NEW_SCHEDULERS
+from everstep.collectives.torch_private.schedulers import inner_schedulers
 
 
 class SchedulerSearch:
@@ -69,7 +70,7 @@ class SchedulerSearch:
             if issubclass(type(candidate), LRScheduler)
             and any(vars(candidate).get("optimizer") is it for it in self._optimizers)
         ]
-        inner = [it for outer in schedulers for it in vars(outer).get("_schedulers", ())]
+        inner = [it for outer in schedulers for it in inner_schedulers(vars(outer))]
         return [scheduler for scheduler in schedulers if scheduler not in inner]
 
 

@@ -24,6 +24,11 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
+from everstep.collectives.torch_private.schedulers import (
+    STEP_COUNTERS,
+    inner_schedulers,
+    last_rates,
+)
 from everstep.engine.engine import Engine
 from everstep.recovery.layout import check_travels
 from everstep.train.optim.edited_settings import flatten_setting
@@ -32,8 +37,6 @@ from everstep.train.optim.scheduler_search import SchedulerSearch
 
 # The key of the further schedulers in an optimizer's state. It is absent if there are none.
 FURTHER = "further_schedulers"
-# These attributes only say how far a scheduler has come, so they do not help to recognize it.
-_STEP_COUNTERS = ("last_epoch", "_step_count")
 
 _GOES_ON = (
     "the script's %s continues at count %d, as in the job's state. If it should begin a new cycle, "
@@ -125,8 +128,8 @@ class FollowedScheduler:
         """
         if self.count == _count_in(saved.state) > 0:
             return True
-        rates = self._attributes.get("_last_lr")
-        return issubclass(self.kind, LambdaLR) and are_equal(rates, saved.state.get("_last_lr"))
+        rates = last_rates(self._attributes)
+        return issubclass(self.kind, LambdaLR) and are_equal(rates, last_rates(saved.state))
 
 
 @dataclasses.dataclass(kw_only=True)
@@ -385,8 +388,8 @@ def _saved_in(state: Mapping[str, Any]) -> tuple[list[_Saved], list[_Saved]]:
 def _count_in(state: Mapping[str, Any]) -> int:
     """Return how often the scheduler with this state was stepped."""
     # A ChainedScheduler has no counter of its own.
-    if "last_epoch" not in state and state.get("_schedulers"):
-        return _count_in(state["_schedulers"][0])
+    if "last_epoch" not in state and (inner := inner_schedulers(state)):
+        return _count_in(inner[0])
     return int(state.get("last_epoch", 0))
 
 
@@ -397,7 +400,7 @@ def _initial_settings(scheduler: Any) -> list[tuple[str, str]]:
     settings = list(flatten_setting("", state))
     if isinstance(scheduler, LambdaLR):
         # Its settings are hidden in its function, and only its rate tells something of them.
-        settings += flatten_setting(f"rate at {_count_in(state)}", attributes.get("_last_lr"))
+        settings += flatten_setting(f"rate at {_count_in(state)}", last_rates(attributes))
     return settings
 
 
@@ -435,5 +438,5 @@ def _count_equal_settings(scheduler: Any, saved: dict[str, Any]) -> int:
     return sum(
         isinstance(value, int | float | str | dict) and repr(value) == repr(saved.get(key))
         for key, value in vars(scheduler).items()
-        if key not in _STEP_COUNTERS
+        if key not in STEP_COUNTERS
     )

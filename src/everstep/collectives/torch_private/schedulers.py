@@ -1,0 +1,34 @@
+"""Reads the private attributes of learning-rate schedulers, which are also keys of their states.
+
+Each function takes a scheduler's `vars()` or its `state_dict()`. A saved state has no methods, so
+`get_last_lr()` does not serve, and torch has no public way to the schedulers within another.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+# These attributes only say how far a scheduler has come.
+STEP_COUNTERS = frozenset({"last_epoch", "_step_count"})
+# These attributes are counters or derived values, and not settings.
+NOT_SETTINGS = STEP_COUNTERS | {
+    "_last_lr",
+    "_is_initial",
+    "_get_lr_called_within_step",
+    "_schedule_phases",
+    "base_lrs",
+    "best",
+    "num_bad_epochs",
+    "cooldown_counter",
+    "T_cur",
+    "T_i",
+}
+
+
+def last_rates(attributes: Mapping[str, Any]) -> Any:
+    """Return the rates that the scheduler has set most recently, or None."""
+    return attributes.get("_last_lr")
+
+
+def inner_schedulers(attributes: Mapping[str, Any]) -> Sequence[Any]:
+    """Return the schedulers within a SequentialLR or a ChainedScheduler, or their states."""
+    return attributes.get("_schedulers") or ()
