@@ -543,6 +543,8 @@ class Engine:
         session = self.participant.session
         if not objection and self.ranges.repeats_step():
             objection = _IS_IN_CHECKPOINT
+        if objection and self.loop.step_so_far.has_gradients:
+            self.modules.restore_nonfinite_buffers()
         self._prepare_vote(turn)
         if self._gate.sits_out:
             decision = self._gate.sit_step_out(self.participant.known_step())
@@ -563,7 +565,7 @@ class Engine:
         )
 
         # The script itself may skip an update, as a GradScaler does. The samplers then do not go
-        # back, and the modules keep their buffers as if the step had committed.
+        # back, and the modules keep their finite buffers as if the step had committed.
         is_skipped = bool(objection) and not decision.is_left_out
         # The script goes on to update its weights, or to its own code at the end of an iteration.
         may_end_iteration = self._gate.needs_entry_vote() or self._gate.ends_iteration()

@@ -393,7 +393,16 @@ class Optimizer(torch.optim.Optimizer):
         It then skips `step()` when a gradient is not finite, and does so in all groups alike. A
         fused optimizer has True, because it skips such an update by itself. The wrapper must hide
         that. Otherwise the GradScaler would call `step()`, which would commit without an update.
+
+        Nothing tells of a skip until the next step begins, and by then the script may have
+        validated or saved its buffers. But a NaN in a forward pass reaches nearly all gradients. So
+        if the first one shows that the GradScaler will skip, the buffers are restored at once.
         """
+        for parameter in self._parameters():
+            if parameter.grad is not None:
+                if not local_part(parameter.grad).sum().isfinite():
+                    self._engine.modules.restore_nonfinite_buffers()
+                break
         participant = self._engine.participant
         if participant.is_running and participant.announced_groups > 1:
             self._engine.advice.scaler_steps()

@@ -1,7 +1,7 @@
 """Copies a module's buffers into one flat tensor and back, and broadcasts that to other members.
 
 The flat tensor is called a *snapshot*. shared_buffers.py decides when one is taken, sent and
-written back. Nothing here makes the host wait for a GPU.
+written back. Nothing that a steady step calls here makes the host wait for a GPU.
 """
 
 import itertools
@@ -117,6 +117,28 @@ class ModuleBuffers:
             staging.merge(snapshot, unless_changed_since)
         copy_each(list(tensors.values()), [staging.views[index] for index in tensors])
 
+    def restore_nonfinite(self, snapshot: torch.Tensor) -> None:
+        """Write the snapshot back into each submodule that has got a NaN or an infinity since.
+
+        All tensors of such a submodule are written, since they belong together, as BatchNorm's
+        statistics and its count do. This waits for a GPU.
+        """
+        staging = self._stage({})
+        staging.words.copy_(staging.words_of(snapshot))
+        has_turned = {
+            index: _has_turned_nonfinite(staging.views[index], tensor.to(self._device))
+            for index, tensor in self._current_tensors().items()
+            # torch cannot compare floats of 8 bits.
+            if (tensor.is_floating_point() or tensor.is_complex()) and tensor.element_size() > 1
+        }
+        if not has_turned:
+            return
+        indices = itertools.compress(has_turned, torch.stack(list(has_turned.values())).tolist())
+        if spoilt := {id(self.places[index].owner) for index in indices}:
+            self.write(
+                snapshot, skipped={it.name for it in self.places if id(it.owner) not in spoilt}
+            )
+
     def values_in(self, snapshot: torch.Tensor) -> list[tuple[torch.Tensor, torch.Tensor]]:
         """Return each tensor that the snapshot contains, with a copy of its value there."""
         # The usual staging area belongs to the training thread, and another thread calls this.
@@ -170,6 +192,11 @@ class ModuleBuffers:
                     f"{received.get(name, 'missing')} in the others: build the model the same way "
                     "in every group"
                 )
+
+
+def _has_turned_nonfinite(before: torch.Tensor, now: torch.Tensor) -> torch.Tensor:
+    """Return whether an element is newly NaN or infinite. A mask may have had -inf all along."""
+    return (~now.isfinite() & (now != before) & ~before.isnan()).any()
 
 
 class _Staging:

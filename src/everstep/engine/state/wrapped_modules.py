@@ -33,6 +33,9 @@ class Reducer(Passes, Protocol):
     def average_gradients(self) -> None:
         """Average the gradients, unless a backward pass has done so in this step."""
 
+    def restore_nonfinite_buffers(self) -> None:
+        """Undo this step in each submodule whose buffers it has made NaN or infinite."""
+
     def flush(self) -> None:
         """Issue the remaining reductions before the vote, such as the broadcast of the buffers."""
 
@@ -81,6 +84,11 @@ class WrappedModules:
     def average_gradients(self) -> None:
         for reducer in self._reducers.values():
             reducer.average_gradients()
+
+    def restore_nonfinite_buffers(self) -> None:
+        """Take the NaN of a step out of the modules' buffers, since the script skips its update."""
+        for reducer in self._reducers.values():
+            reducer.restore_nonfinite_buffers()
 
     def flush(self) -> None:
         for reducer in self._reducers.values():

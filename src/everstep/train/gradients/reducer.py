@@ -371,6 +371,9 @@ class Reducer:
     def parameters(self) -> list[torch.nn.Parameter]:
         return self._parameters
 
+    def restore_nonfinite_buffers(self) -> None:
+        self.buffers.restore_nonfinite()
+
     def flush(self) -> None:
         """Start the broadcast of the buffers. This follows `average_gradients`, before the vote."""
         if self.late_entries.are_awaited:

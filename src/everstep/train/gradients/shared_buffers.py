@@ -262,6 +262,15 @@ class SharedBuffers:
 
     # ---- votes
 
+    def restore_nonfinite(self) -> None:
+        """Undo this step in each submodule whose buffers it has made NaN or infinite.
+
+        This is for a step whose update the script skips. torch's DDP keeps the buffers of such a
+        step, so the other submodules keep theirs. Call it before `before_vote` sends the buffers.
+        """
+        if self._step.rollback is not None:
+            self._saved_in(self._step).restore_nonfinite(self._step.rollback)
+
     def before_vote(self, copies: Copies | None) -> None:
         """Start the broadcast of the first group's buffers, for the others to keep.
 
