@@ -270,6 +270,7 @@ INTROSPECTION_ALLOWED: dict[str, dict[str, str]] = {
         # These only shape what people read.
         "collectives/torch_private/collective_hook.py": "torch has no hook for collectives",
         "engine/default_group.py": "warns only of collectives that are not torch's own",
+        "engine/state/script_variables.py": "names the state that nobody has registered",
         "inprocess/restart_log.py": "shows a traceback without our frames",
         "launcher/cut_checkpoint.py": "torch.load's errors do not name the file",
         "monitor/agent_notes.py": "shows equal tracebacks once",

@@ -3,10 +3,6 @@
 import enum
 from collections.abc import Callable, Sequence
 
-from torch.nn import Module
-from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
-
 from everstep.engine.default_group import DefaultGroupWatch
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.reductions.step_result import StepResult
@@ -78,11 +74,6 @@ _PAUSES_FOR_JOINER = (
     'es.Manager(join="run_along") or EVERSTEP_JOIN=run_along they train on, and its first batches '
     "do not count (`everstep help loops`)"
 )
-_SCALER_NOT_REGISTERED = (
-    "this script uses a GradScaler that Everstep has not been given. A restarted group would have "
-    "another scale than the others, and their weights would then differ. Before the loop, write "
-    'manager.register("scaler", scaler)'
-)
 # bfloat16 has 8 significant bits, so a sum of this many equal terms grows no further.
 BFLOAT16_TERMS_MAX = 256
 _SUMS_IN_BFLOAT16 = (
@@ -117,7 +108,6 @@ class Advice:
         self._has_shared_batches = False
         self._has_counted_early = False
         self._has_warned_of_bfloat16 = False
-        self._may_warn_of_scaler = True
         # _PAUSES_FOR_JOINER is logged once in a job. Joiners fetch this flag with the state.
         self.has_named_running_along = False
 
@@ -185,19 +175,6 @@ class Advice:
         if groups > BFLOAT16_TERMS_MAX and not self._has_warned_of_bfloat16 and self._is_main():
             self._has_warned_of_bfloat16 = True
             self._warn(_SUMS_IN_BFLOAT16, groups)
-
-    def script_registers(self, owner: object) -> None:
-        """Note what the script has registered. `owner` is None for a plain function."""
-        # Anything else may be a GradScaler, or have one within it.
-        if not isinstance(owner, Module | Optimizer | LRScheduler):
-            self._may_warn_of_scaler = False
-
-    def scaler_steps(self) -> None:
-        """Warn once on the main rank if nothing that is registered can hold the GradScaler."""
-        if self._may_warn_of_scaler:
-            self._may_warn_of_scaler = False
-            if self._is_main():
-                self._warn(_SCALER_NOT_REGISTERED)
 
     def undecided(self, passes: int) -> None:
         """Warn that the script makes backward passes and no step."""

@@ -55,6 +55,7 @@ from everstep.engine.step.script_reductions import AllReduce, checked_reduce_op
 from everstep.engine.step.stepper import Stepper
 from everstep.engine.suspects.divergence_watch import DivergenceWatch
 from everstep.engine.suspects.inquest import NO_COMPLAINT, Complaint, Inquest
+from everstep.engine.unregistered_state import UnregisteredState
 from everstep.errors import CannotTrain, ConfigError, GroupDrained
 from everstep.inprocess.interrupt import at_early_end
 from everstep.monitor.beats import here
@@ -106,6 +107,8 @@ class Engine:
             self.registry, compare_within, levels_without_majority=on_difference == "level"
         )
         self.live_state = LiveState(self.registry)
+        self._unregistered = UnregisteredState(self.live_state, self.participant)
+        self.live_state.on_checked = self._unregistered.search
         self.modules = WrappedModules(self.registry)
         self.rank_layout = RankLayout(
             self.registry, comparison, runs_along=lambda: self.participant.runs_along_now
@@ -641,6 +644,8 @@ class Engine:
         )
         runtime.log_if_joined(decision.step, decision.contributions)
         self.ranges.step_committed()
+        if self.participant.commits >= self._unregistered.due_at:
+            self._unregistered.look()
         if self._own_handler.may_warn:
             self._own_handler.first_step_committed()
         if self.last_lines.is_after_loop:
@@ -737,6 +742,7 @@ class Engine:
             "first_members": self.uneven_passes.first_members,
             "makes_optional": self.participant.makes_optional,
             "has_named_running_along": self.advice.has_named_running_along,
+            "named_unregistered": self._unregistered.named,
         }
 
     def _load_state_dict(self, state: dict[str, Any]) -> None:
@@ -759,6 +765,7 @@ class Engine:
             self.uneven_passes.first_members = state.get("first_members", [])
             self._gate.iteration_starts.load_state_dict(state.get("entrances", {}))
             self.advice.has_named_running_along = state.get("has_named_running_along", False)
+            self._unregistered.named = list(state.get("named_unregistered", ()))
             self.participant.session.stepper.allow_optional(state.get("makes_optional", True))
         self.uneven_passes.are_announced = state.get("announces_passes", False)
         self.participant.load_counts(state, is_from_checkpoint=self.live_state.is_from_checkpoint)

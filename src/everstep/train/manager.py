@@ -363,7 +363,6 @@ class Manager(FormerMethods):
                 "load, save) (`everstep help ema`)"
             )
         engine = self._engine
-        engine.advice.script_registers(stateful)
         if isinstance(stateful, torch.optim.Optimizer):
             register_optimizer(
                 engine, name, stateful, updates=lambda: engine.participant.commits, is_compared=True
@@ -386,7 +385,6 @@ class Manager(FormerMethods):
         """
         # Given `model.state_dict`, the model's weights are compared, as they are by `register`.
         owner = getattr(state_dict, "__self__", None)
-        self._engine.advice.script_registers(owner)
         self._engine.register(Part(key, state_dict, load_state_dict, owner))
         self._engine.load_unless_forward_follows(key)
 

@@ -403,9 +403,6 @@ class Optimizer(torch.optim.Optimizer):
                 if not local_part(parameter.grad).sum().isfinite():
                     self._engine.modules.restore_nonfinite_buffers()
                 break
-        participant = self._engine.participant
-        if participant.is_running and participant.announced_groups > 1:
-            self._engine.advice.scaler_steps()
         return False
 
     @property

@@ -141,7 +141,7 @@ class Fingerprint:
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         self._parameters = parameters
         self._writes = list(map(writes_to, parameters))
-        self._samples = _samples_of(parameters)
+        self._samples = samples_of(parameters)
 
     def is_unchanged(self) -> bool:
         now = Fingerprint(self._parameters)
@@ -155,7 +155,7 @@ class Fingerprint:
 
 
 @torch.no_grad()
-def _samples_of(parameters: Sequence[Tensor]) -> dict[tuple[torch.device, torch.dtype], Tensor]:
+def samples_of(parameters: Sequence[Tensor]) -> dict[tuple[torch.device, torch.dtype], Tensor]:
     """Return a copy of the middle of each parameter, as one tensor for each device and dtype."""
     samples = collections.defaultdict(list)
     for values in map(local_values, parameters):

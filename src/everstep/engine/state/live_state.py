@@ -16,6 +16,7 @@ from everstep.engine.member.rank_exchange import RankExchange
 from everstep.engine.state.late_entries import LateEntries
 from everstep.engine.state.registry import Part, Registry
 from everstep.engine.state.saved_positions import SavedPositions
+from everstep.engine.state.saved_values import SavedValues
 from everstep.errors import (
     ConfigError,
     RecoveryFailed,
@@ -207,6 +208,8 @@ class LiveState:
         # such as a buffer that its first forward pass registers. Such values wait here, under the
         # module's registered name. They are loaded by the module's Reducer, not by `load_late`.
         self.late_entries: dict[str, LateEntries] = {}
+        # `check` tells this what the state holds.
+        self.on_checked: Callable[[SavedValues], None] = lambda _: None
 
     def register(self, part: Part, *, may_replace: bool) -> None:
         self.registry.add(part, may_replace=may_replace)
@@ -242,12 +245,18 @@ class LiveState:
         Without a Checkpointer it is only logged: the script can finish as long as no group fails.
         """
         try:
-            check_size(self.save_checked())
+            state = self.save_checked()
+            check_size(state)
         except Exception as error:
             # The script's own `state_dict` functions may raise anything.
             if self.has_checkpointer:
                 raise
             log.error("after a failure no group could come back: %s", _why_unsendable(error))
+            return
+        saved = SavedValues(state, self.registry)
+        del state
+        saved.state_dropped()
+        self.on_checked(saved)
 
     def serve(self, make: Callable[[dict[str, object]], Snapshot] = Snapshot.lend) -> Snapshot:
         """Return a snapshot of the state for joiners, or else a refusal that says why not.

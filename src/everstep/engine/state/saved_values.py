@@ -1,0 +1,72 @@
+"""Tells whether the saved state has a tensor, a scaler or an optimizer of the script's within it.
+
+A registered function may return anything, so only its result shows what it saves. Where that leaves
+a doubt, the answer is yes: a false alarm would teach people to ignore the true ones.
+"""
+
+import weakref
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+
+from everstep.engine.state.registry import Registry
+from everstep.recovery.sharded import local_of
+
+# Of a longer list only this many items are looked at. It holds data, and no model.
+ITEMS_MAX = 100_000
+
+
+class SavedValues:
+    """What one result of `LiveState.save` has held. It keeps no tensor alive."""
+
+    def __init__(self, state: Mapping[str, object], registry: Registry) -> None:
+        self._tensors: list[tuple[weakref.ref[Any], tuple[int, ...]]] = []
+        self._addresses: set[int] = set()
+        self._copied_shapes: set[tuple[int, ...]] = set()
+        # These two leave out the optimizers and scalers that are registered as such.
+        self.floats: set[float] = set()
+        self.has_unused_optimizer = False
+        for name, part in state.items():
+            owner = registry.parts[name].owner
+            may_hold_others = not isinstance(owner, torch.optim.Optimizer | torch.amp.GradScaler)
+            for value in _values_in(part):
+                if isinstance(value, torch.Tensor):
+                    self._tensors.append((weakref.ref(_storage_of(value)), tuple(value.shape)))
+                elif isinstance(shape := getattr(value, "shape", None), tuple) and shape:
+                    self._copied_shapes.add(shape)
+                elif may_hold_others and isinstance(value, float):
+                    self.floats.add(value)
+                elif may_hold_others and isinstance(value, Mapping) and "param_groups" in value:
+                    self.has_unused_optimizer |= not value.get("state")
+
+    def state_dropped(self) -> None:
+        """Tell the copies from the script's own tensors: only the copies have gone with the state."""
+        for reference, shape in self._tensors:
+            storage = reference()
+            if storage is None:
+                self._copied_shapes.add(shape)
+            else:
+                self._addresses.add(storage.data_ptr())
+
+    def may_hold(self, tensor: torch.Tensor) -> bool:
+        """Return whether the state had this tensor's memory, or a copy of something of its shape."""
+        is_copied = tuple(tensor.shape) in self._copied_shapes
+        return is_copied or _storage_of(tensor).data_ptr() in self._addresses
+
+
+def _storage_of(tensor: torch.Tensor) -> torch.UntypedStorage:
+    return local_of(tensor).untyped_storage()
+
+
+def _values_in(value: object) -> Iterator[object]:
+    """Yield the value, and all that is within it."""
+    yield value
+    if isinstance(value, Mapping):
+        items = list(value.values())
+    elif isinstance(value, list | tuple):
+        items = list(value[:ITEMS_MAX])
+    else:
+        return
+    for item in items:
+        yield from _values_in(item)
