@@ -277,8 +277,10 @@ def test_a_manager_that_is_not_started_says_how_to_start_it() -> None:
 
 
 def test_what_has_no_state_dict_is_refused_with_the_remedy() -> None:
-    best = {"accuracy": 0.5}
-    with pytest.raises(es.ConfigError, match=r"'best' is a dict.*register_state_dict_fn"):
+    best = 0.5
+    with pytest.raises(
+        es.ConfigError, match=r"'best' is a float.*in a dict.*register_state_dict_fn"
+    ):
         es.Manager().register("best", best)  # type: ignore[arg-type]
 
 

@@ -3,11 +3,12 @@
 This file holds the methods that users call, and their documentation. engine/ does the work.
 """
 
+import functools
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import torch
@@ -36,6 +37,11 @@ from everstep.train.positions import load_positions, save_positions
 from everstep.train.script_loop import IsMain, Iterations, Steps
 
 STEPS_MAX = 1 << 48
+
+
+def _replace_entries(own: dict[str, Any], loaded: Mapping[str, Any]) -> None:
+    own.clear()
+    own.update(loaded)
 
 
 def engine_of(manager: "Manager", call: str = "") -> Engine:
@@ -342,12 +348,14 @@ class Manager(FormerMethods):
 
     # ---- state
 
-    def register(self, name: str, stateful: Stateful) -> None:
+    def register(self, name: str, stateful: Stateful | dict[str, Any]) -> None:
         """Make this object's `state_dict()` a part of what joiners fetch and checkpoints hold.
 
         Every group registers the same names. The parameters of a module or an optimizer are
         compared between the groups from then on. Once training has begun, registering a name again
         replaces the earlier object. An optimizer's learning-rate schedulers are included.
+
+        A dict, as of counters, is its own state: the job's entries replace those in it.
         """
         if isinstance(stateful, DataLoader | IterableDataset):
             raise ConfigError(
@@ -356,12 +364,17 @@ class Manager(FormerMethods):
                 "keeps every group's position. An es.DistributedSampler keeps the positions by "
                 "itself (`everstep help reference/data`)"
             )
+        if isinstance(stateful, dict) and not hasattr(stateful, "load_state_dict"):
+            load = functools.partial(_replace_entries, stateful)
+            self.register_state_dict_fn(name, load, stateful.copy)
+            return
         if not hasattr(stateful, "load_state_dict"):
             raise ConfigError(
                 f"{name!r} is a {type(stateful).__name__}, which has no state_dict() and "
-                "load_state_dict(). For plain values call manager.register_state_dict_fn(name, "
-                "load, save) (`everstep help ema`)"
+                "load_state_dict(). Keep plain values in a dict and register that, or call "
+                "manager.register_state_dict_fn(name, load, save) (`everstep help ema`)"
             )
+        stateful = cast(Stateful, stateful)
         engine = self._engine
         if isinstance(stateful, torch.optim.Optimizer):
             register_optimizer(
