@@ -8,9 +8,10 @@ import signal
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+import msgspec
 import pytest
 
-from everstep.core.messages import Switch
+from everstep.core.messages import Heartbeat, Switch
 from everstep.core.rendezvous.node_messages import ExcludeNode, NodeSpec
 from everstep.lighthouse.app import Lighthouse
 from everstep.link.node import NodeClient
@@ -18,6 +19,7 @@ from everstep.link.operate import job_report, job_status
 from everstep.link.websocket.auth import Credentials, http_key
 from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.config import LighthouseSettings
+from tests.commands.test_loop_status import RESUMED, job_that_reports
 from tests.kit.agents import script, start_agent
 from tests.launcher.workers.plain_scripts import ONE_PROCESS, line_of
 from tests.lighthouse.test_app import expect, lighthouse
@@ -181,6 +183,28 @@ def test_the_page_shows_where_a_plain_script_hangs(tmp_path: Path, spawn: Spawne
 
         in_browser(tmp_path, look)
         assert agent.wait() == 0
+
+
+def test_the_page_shows_the_epoch_the_scripts_step_and_a_replay(tmp_path: Path) -> None:
+    loop = msgspec.structs.replace(RESUMED, steps_to_replay=40)
+    with job_that_reports(Heartbeat(step=43, last_step=3503, loop=loop)) as running:
+
+        async def look(page: Page) -> None:
+            await page.go(f"{running.url}/jobs/job")
+            text = await page.read_until(
+                "epoch 3 (last 9), batch 41 of 500",
+                "step 1,540 of 5,000",
+                "computes 40 steps again",
+                "manager.enumerate(loader)",
+                "this is step 43",
+            )
+            # The second one is in the group's row.
+            assert text.count("1,540") == 2
+            (tmp_path / "loop.png").write_bytes(await page.look())
+            await page.go(f"{running.url}/")
+            await page.read_until("1,540")
+
+        in_browser(tmp_path, look)
 
 
 def test_the_page_asks_for_a_key_and_shows_buttons_to_operators_alone(tmp_path: Path) -> None:

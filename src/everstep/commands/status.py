@@ -17,6 +17,7 @@ from everstep.core.status import explanation
 from everstep.core.status.advice import as_entries, how_to_start_again
 from everstep.core.status.chronicle import GroupState
 from everstep.core.status.explanation import headline, span
+from everstep.core.status.loop_position import as_script_counts
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 from everstep.errors import ConfigError, LighthouseUnreachable
 from everstep.link.operate import job_status
@@ -67,7 +68,7 @@ def groups_table(summary: Summary, width: int, rows_max: int | None = None) -> s
     rows: list[tuple[str, ...]] = [COLUMNS]
     colours = [""]
     for group in summary["groups"][:rows_max]:
-        rows.append(_cells_of(group, summary["at"]))
+        rows.append(_cells_of(group, summary))
         colours.append(_colour_of(group))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = []
@@ -81,12 +82,12 @@ def groups_table(summary: Summary, width: int, rows_max: int | None = None) -> s
     return "\n".join(lines)
 
 
-def _cells_of(group: Mapping[str, Any], at: float) -> tuple[str, ...]:
-    """Return the group's cells, in the order of COLUMNS. `at` is when the summary was made."""
+def _cells_of(group: Mapping[str, Any], summary: Summary) -> tuple[str, ...]:
+    """Return the group's cells, in the order of COLUMNS."""
     # In a job without replica groups, all workers form one group with an empty name.
     name = group["name"] or "all workers"
-    in_state_for = span(at - group["since"])
-    step = f"{group['step']:,}" if group["step"] is not None else ""
+    in_state_for = span(summary["at"] - group["since"])
+    step = f"{as_script_counts(summary, group['step']):,}" if group["step"] is not None else ""
     # Without a maximum, as with `--max-restarts auto`, the count stands alone and 0 is left blank.
     restarts = str(group["restarts"] or "")
     if group["restarts_max"]:
@@ -169,7 +170,7 @@ def jobs_table(summaries: Sequence[Summary], width: int) -> str:
                 summary["job"],
                 day_and_time(started_at) if started_at else "",
                 summary.get("headline") or summary["state"].upper(),
-                f"{summary['step']:,}" if has_steps else "",
+                f"{as_script_counts(summary, summary['step']):,}" if has_steps else "",
                 f"{100 * summary['goodput']:.1f}%" if has_goodput else "",
                 explanation.exact_span(summary["lost_s"]) if has_measured_time else "",
                 summary.get("script", ""),

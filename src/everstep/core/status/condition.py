@@ -11,6 +11,7 @@ from typing import Any
 
 from everstep.core.restarts.restart_events import CODE_DRAINED, CODE_OK
 from everstep.core.status.chronicle import GroupState
+from everstep.core.status.loop_position import as_script_counts
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 
 # A job that steps at less than this share of its usual speed is degraded.
@@ -27,7 +28,9 @@ Job = Mapping[str, Any]
 
 def condition(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str, object]:
     """Return the entries to add to the summary. `states` are those of the job's groups."""
-    last_step = max((row.get("last_step", 0) for row in job["members"]), default=0)
+    # The last step may be an estimate, which a process that is gone no longer corrects.
+    members = [row for row in job["members"] if row["connected"]] or job["members"]
+    last_step = max((row.get("last_step", 0) for row in members), default=0)
     agents = job.get("agents", {})
     ending = _ending(summary, job, states)
     is_stepping = summary["state"] in STEPPING_STATES and ending is None
@@ -52,6 +55,8 @@ def condition(summary: Job, job: Job, states: Collection[GroupState]) -> dict[st
         "is_degraded": bool(shortfalls),
         "speed_share": speed_share,
         "last_step": last_step if has_last_step else None,
+        "script_step": as_script_counts(summary, summary["step"]),
+        "script_last_step": as_script_counts(summary, last_step) if has_last_step else None,
         "done_in_s": done_in_s,
         "ending": ending,
     }

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from everstep.core.status.advice import command_for_group
+from everstep.core.status.loop_position import as_script_counts, epoch_and_batch
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 
 UNITS = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
@@ -52,16 +53,20 @@ def _failed_save(summary: Summary) -> str:
 
 
 def _progress(summary: Summary) -> list[str]:
-    """Return the parts of the first line: the state, groups, step, speed and time left."""
+    """Return the parts of the first line: the state, groups, epoch, step, speed and time left."""
     words = [summary.get("headline") or summary["state"].upper()]
     # If groups are missing, `summary["headline"]` already says how many train, as in
     # "DEGRADED: 3 of 4 groups".
     headline_counts_groups = summary.get("is_degraded") and summary["training"] < summary["wanted"]
     if summary["wanted"] and not headline_counts_groups and not summary.get("ending"):
         words.append(f"{summary['training']} of {summary['wanted']} groups")
+    if epoch := epoch_and_batch(summary):
+        words.append(epoch)
     if summary["step_s_ago"] is not None:
-        of_last_step = f" of {summary['last_step']:,}" if summary.get("last_step") else ""
-        words.append(f"step {summary['step']:,}{of_last_step}")
+        steps = f"step {as_script_counts(summary, summary['step']):,}"
+        if summary.get("last_step"):
+            steps += f" of {as_script_counts(summary, summary['last_step']):,}"
+        words.append(steps)
     if summary["state"] in STEPPING_STATES and summary["steps_per_s"] is not None:
         pace = f"{speed(summary['steps_per_s'])} steps/s"
         if summary["usual_steps_per_s"]:

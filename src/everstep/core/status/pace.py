@@ -18,6 +18,7 @@ from everstep.core.full_pace import FullPace
 from everstep.core.ledger import JobTime
 from everstep.core.messages import MODEL, Effect, Heartbeat
 from everstep.core.status.job_troubles import JobTroubles
+from everstep.core.status.loop_position import LoopPosition
 from everstep.core.status.saves import Saves
 from everstep.core.types import MemberId, Quorum
 
@@ -89,6 +90,7 @@ class Pace:
         self._full_pace = FullPace()
         self.saves = Saves()
         self.troubles = JobTroubles()
+        self._position = LoopPosition()
         self._loss: _Loss | None = None
         # These are the samples of the last RECENT_S.
         self._recent: collections.deque[_Sample] = collections.deque(
@@ -130,12 +132,18 @@ class Pace:
             self._first_step = beat.step
             self._recent.clear()
             self._points.clear()
+            self._position = LoopPosition()
+        if beat.step >= self._step:
+            self._position.heard(beat.loop, is_new_step=beat.step > self._step)
         if beat.step > self._step:
             # If `_first_step` is 100, the time until step 101 includes the job's start. So the
             # durations are recorded only from step 101 on.
             if self._step > self._first_step:
                 self._durations.append((now - self._stepped_at) / (beat.step - self._step))
             self._step = beat.step
+            self._stepped_at = now
+        if self._position.has_replay_advanced():
+            # A replay commits nothing, but a job that computes its steps has not stalled.
             self._stepped_at = now
         if beat.step == self._step:
             # The members' clocks may differ, or be set. The job's beginning must not move.
@@ -184,6 +192,7 @@ class Pace:
             "saves_to": self.saves.folder,
             "save_failure": self.saves.failure(now),
             **self.troubles.status(),
+            **self._position.status(),
             "time": msgspec.structs.asdict(self._job_time),
             "history": [
                 [round(now - point.at, 1), round(rate, 3), _json_loss(point.loss)]

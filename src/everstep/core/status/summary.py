@@ -29,6 +29,7 @@ from everstep.core.status.condition import condition
 from everstep.core.status.group_rows import after_the_end, group_row
 from everstep.core.status.group_states import failed_if_without_nodes, known_states
 from everstep.core.status.job_troubles import about_steps
+from everstep.core.status.loop_position import about_counts, about_replay
 from everstep.core.status.overall_state import OverallState
 from everstep.core.types import natural_key
 
@@ -96,7 +97,7 @@ def summary(
         "has_twin": job.get("has_twin", False),
         "resumed": msgspec.to_builtins(chronicle.resumed),
         **pace,
-        "about_steps": about_steps(pace),
+        "about_steps": [*about_counts(pace), *about_steps(pace)],
         "known": len(records),
         "excluded_nodes": job["excluded_nodes"],
         "groups": rows,
@@ -191,8 +192,11 @@ def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[Ove
         # The groups train on while the operator decides which of the rival weights to keep.
         return OverallState.TRAINING, job["choice"]
     if training:
+        replay = about_replay(job["pace"])
         if stall := stall_of_members(job):
-            return OverallState.STALLED, stall
+            return OverallState.STALLED, f"{stall}; {replay}" if replay else stall
+        if replay:
+            return OverallState.TRAINING, replay
         is_copying = any(record.state is GroupState.RECOVERING for record in records)
         if is_copying and job["pace"]["step"] == 0:
             return OverallState.STARTING, "the groups copy the initial state"

@@ -101,6 +101,15 @@ const reasonOf = (summary) => (summary.ending ? summary.ending.why : summary.why
 
 // ---- a job
 
+// The epoch has the script's own number, as in core/status/loop_position.py.
+function epochAndBatch({ loop }) {
+  if (!loop || loop.epoch >= loop.epochs) return null;
+  const batch = loop.batches ? Math.min(loop.batch + 1, loop.batches) : loop.batch + 1;
+  return h("span", {}, "epoch ", h("b", {}, formatCount(loop.epoch)), ` (last ${formatCount(loop.epochs - 1)})`,
+    (loop.batches > 0 || loop.batch > 0) && `, batch ${formatCount(batch)}`,
+    loop.batches > 0 && ` of ${formatCount(loop.batches)}`);
+}
+
 function headline(summary) {
   const rate = summary.steps_per_s;
   const usual = summary.usual_steps_per_s;
@@ -108,9 +117,10 @@ function headline(summary) {
     h("h1", { class: toneOfJob(summary) }, summary.headline),
     summary.wanted > 0 && !summary.ending && !(summary.is_degraded && summary.training < summary.wanted) &&
       h("span", {}, h("b", {}, `${summary.training} of ${summary.wanted}`), " groups train"),
+    epochAndBatch(summary),
     summary.step_s_ago !== null &&
-      h("span", {}, "step ", h("b", {}, formatCount(summary.step)),
-        summary.last_step && ` of ${formatCount(summary.last_step)}`),
+      h("span", {}, "step ", h("b", {}, formatCount(summary.script_step)),
+        summary.script_last_step && ` of ${formatCount(summary.script_last_step)}`),
     isStepping(summary) && rate !== null &&
       h("span", {}, h("b", {}, speed(rate)), usual ? h("span", { class: "dim" }, ` usually ${speed(usual)}`) : ""),
     summary.done_in_s !== null &&
@@ -161,7 +171,8 @@ function row(group, summary) {
     h("td", { "data-name": "on" }, group.host),
     h("td", { class: toneOf(group.state) }, group.state),
     h("td", { "data-name": "for" }, duration(summary.at - group.since)),
-    h("td", { "data-name": "step", class: "number" }, group.step === null ? "" : formatCount(group.step)),
+    h("td", { "data-name": "step", class: "number" },
+      group.step === null ? "" : formatCount(group.step + summary.uncounted_steps)),
     h("td", { "data-name": "restarts", class: "number" },
       group.restarts_max ? `${group.restarts}/${group.restarts_max}` : String(group.restarts || "")),
     h("td", { class: "failure" }, group.failure && `${clock(group.failed_at, summary.at)} ${group.failure} `,
@@ -286,7 +297,7 @@ function showJob(summary) {
     reasonOf(summary) && h("p", { class: isStepping(summary) ? "busy" : toneOfJob(summary) }, withCodeSpans(reasonOf(summary))),
     summary.save_failure && summary.state !== "finished" &&
       h("p", { class: "bad" }, `The latest checkpoint was not written: ${summary.save_failure}`),
-    ...(summary.about_steps || []).map((line) => h("p", { class: summary.diverged ? "bad" : "" }, line)),
+    ...(summary.about_steps || []).map((line) => h("p", { class: summary.diverged ? "bad" : "" }, withCodeSpans(line))),
     goodput(summary),
     summary.slow.slice(0, 5).map(({ group, why: how }) => h("p", { class: "busy" }, `Group ${group} is slow (a straggler): ${how}`)),
     summary.state !== "finished" && inTrouble.slice(0, 5).map((group) => trouble(group, summary)),
@@ -313,7 +324,7 @@ function showJobs({ jobs, count: total }) {
       h("td", { "data-name": "started" }, summary.started_at ? dayAndTime(summary.started_at) : ""),
       h("td", { class: toneOfJob(summary) }, summary.headline),
       h("td", { "data-name": "groups" }, summary.wanted && !summary.ending ? `${summary.training} of ${summary.wanted}` : ""),
-      h("td", { "data-name": "step" }, formatCount(summary.step)),
+      h("td", { "data-name": "step" }, formatCount(summary.script_step)),
       h("td", {}, isStepping(summary) && summary.steps_per_s !== null ? speed(summary.steps_per_s) : ""),
       h("td", { "data-name": "goodput" }, summary.goodput === null ? "" : percent(summary.goodput)),
       h("td", { "data-name": "lost" }, summary.goodput === null ? "" : exactDuration(summary.lost_s)),

@@ -1,0 +1,127 @@
+"""The status of a job that loops over epochs: its epoch, its true step, its end, and a replay."""
+
+import contextlib
+import json
+
+import msgspec
+import pytest
+
+from everstep import cli
+from everstep.commands.status import jobs_table, view
+from everstep.core.messages import Heartbeat, LoopProgress, Switch
+from everstep.core.status import explanation
+from everstep.core.status.pace import Pace
+from everstep.link.operate import job_status
+from everstep.link.websocket.auth import Credentials
+from everstep.link.websocket.dial import LinkTarget
+from tests.core.status.test_summary import job, member, seen
+from tests.lighthouse.test_app import expect, lighthouse
+from tests.link.parties import Party, hello
+from tests.support.waiting import wait_until
+
+RESUMED = LoopProgress(epoch=3, epochs=10, batch=40, batches=500, uncounted_steps=1497)
+MINUTE_S = 60.0
+
+
+@contextlib.contextmanager
+def job_that_reports(beat):
+    """Give a lighthouse whose one member has sent this heartbeat."""
+    with lighthouse(heartbeat_timeout_s=600.0) as running, Party(running.url) as party:
+        party.events.expect("open")
+        party.client.send(msgspec.structs.replace(hello("a"), expected_replicas=1))
+        expect(party, Switch)
+        party.client.send(beat)
+        target = LinkTarget(url=running.url, credentials=Credentials(job_id="job"))
+        wait_until(lambda: job_status(target)["summary"]["step"] == beat.step)
+        yield running
+
+
+def printed_status(running, capsys, *options):
+    with pytest.raises(SystemExit):
+        cli.main(["status", "--lighthouse", running.address, "--job", "job", *options])
+    return capsys.readouterr().out
+
+
+def summary_after(*beats, rows=None, silence_s=0.0):
+    """Return the summary of a job of two groups that has sent these heartbeats, one a minute."""
+    pace = Pace()
+    for minute, beat in enumerate(beats):
+        pace.heard(beat, minute * MINUTE_S)
+    rows = rows or [member(name) | {"last_step": beats[-1].last_step} for name in "01"]
+    return seen(job(*rows, pace=pace.status((len(beats) - 1) * MINUTE_S + silence_s)))
+
+
+def replaying(steps):
+    return Heartbeat(step=73, loop=LoopProgress(epochs=2, steps_to_replay=steps))
+
+
+def test_the_status_shows_the_epoch_and_the_scripts_step_and_keeps_the_jobs_for_programs(capsys):
+    with job_that_reports(Heartbeat(step=43, last_step=3503, loop=RESUMED)) as running:
+        text = printed_status(running, capsys)
+        summary = json.loads(printed_status(running, capsys, "--json"))["summary"]
+    assert "epoch 3 (last 9), batch 41 of 500  step 1,540 of 5,000" in text
+    assert "`everstep rollback` count without them: for those this is step 43" in text
+    assert [line for line in text.splitlines() if line.startswith("a ") and " 1,540" in line]
+    assert (summary["step"], summary["last_step"]) == (43, 3503)
+    assert (summary["script_step"], summary["script_last_step"]) == (1540, 5000)
+    assert summary["loop"] == {
+        "epoch": 3,
+        "epochs": 10,
+        "batch": 40,
+        "batches": 500,
+        "steps_to_replay": 0,
+    }
+
+
+def test_top_and_the_list_of_jobs_show_the_same_and_the_expected_end():
+    beats = [Heartbeat(step=step, last_step=163, loop=RESUMED) for step in range(40, 44)]
+    summary = summary_after(*beats)
+    first, *_ = view(summary, 200, 24)
+    assert "epoch 3 (last 9), batch 41 of 500  step 1,540 of 1,660" in first
+    assert first.endswith("done in 2 h")
+    assert "1,540" in jobs_table([summary], 200)
+
+
+@pytest.mark.parametrize(
+    ("loop", "words"),
+    [
+        (LoopProgress(epoch=1, epochs=6), "groups  epoch 1 (last 5)  step 7"),
+        (LoopProgress(epochs=1, batch=6), "groups  epoch 0 (last 0), batch 7  step 7"),
+        (None, "groups  step 7"),
+    ],
+)
+def test_only_what_is_known_of_the_loop_is_shown(loop, words):
+    text = explanation.of_job(summary_after(Heartbeat(step=7, loop=loop)), "")
+    assert words in text
+    assert "rollback" not in text
+    assert text.endswith("All is well, and there is nothing to do.")
+
+
+def test_a_member_that_lags_or_knows_no_epoch_yet_does_not_change_the_epoch():
+    behind = Heartbeat(step=6, loop=LoopProgress(epoch=2, epochs=10))
+    summary = summary_after(behind, Heartbeat(step=7, loop=RESUMED), behind, Heartbeat(step=7))
+    assert (summary["loop"]["epoch"], summary["script_step"]) == (3, 1504)
+
+
+def test_the_end_that_a_dead_group_has_estimated_does_not_count():
+    rows = [member("0") | {"last_step": 90}, member("1") | {"last_step": 500, "connected": False}]
+    assert summary_after(Heartbeat(step=7), rows=rows)["last_step"] == 90
+
+
+@pytest.mark.parametrize(
+    ("steps", "words", "has_remedy"), [(73, "73 steps", True), (1, "1 step", False)]
+)
+def test_a_replay_is_said_instead_of_all_is_well(steps, words, has_remedy):
+    text = explanation.of_job(summary_after(replaying(steps)), "")
+    assert f"computes {words} again" in text
+    assert ("manager.enumerate(loader)" in text) == has_remedy
+    assert "All is well" not in text
+    assert "All is well" in explanation.of_job(summary_after(replaying(steps), replaying(0)), "")
+
+
+def test_a_long_replay_is_no_stall_unless_it_stops():
+    assert summary_after(*map(replaying, range(73, 40, -1)))["state"] == "training"
+    # The two groups stand still, one step apart.
+    stopped = summary_after(*map(replaying, [41, 40] * 15))
+    assert stopped["state"] == "stalled"
+    assert "steps again" in stopped["why"]
