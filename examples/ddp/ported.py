@@ -37,31 +37,36 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.002 * world_size, momentum=
 optimizer = es.Optimizer(manager, optimizer)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.98)
 parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
+progress = {"steps": 0}
+manager.register("progress", progress)
 
 start_epoch = 0
 if args.checkpoint.exists():
     saved = torch.load(args.checkpoint, map_location=device)
     for name, part in parts.items():
         part.load_state_dict(saved[name])
+    progress.update(saved["progress"])
     start_epoch = saved["epoch"] + 1
 
 for epoch in manager.epochs(start_epoch, args.epochs):
     sampler.set_epoch(epoch)
-    total = torch.zeros((), device=device)
-    for x, y in loader:
+    losses = []
+    for _, (x, y) in manager.enumerate(loader):
         optimizer.zero_grad()
         loss = nn.functional.cross_entropy(model(x.to(device)), y.to(device))
         loss.backward()
         optimizer.step()
-        total += loss.detach()
+        losses.append(loss.detach())
+        progress["steps"] += 1
     scheduler.step()
+    total = torch.stack(losses).mean()
     dist.all_reduce(total)
     if rank == 0:
-        print(f"epoch {epoch}: loss {total / world_size / len(loader):.4f}", flush=True)
+        print(f"epoch {epoch}: loss {total / world_size:.4f}", flush=True)
         # With the rename, a crash or a reader never meets half a file.
         unfinished = args.checkpoint.with_suffix(".tmp")
         state = {name: part.state_dict() for name, part in parts.items()}
-        torch.save({"epoch": epoch, **state}, unfinished)
+        torch.save({"epoch": epoch, "progress": progress, **state}, unfinished)
         unfinished.replace(args.checkpoint)
 
 dist.destroy_process_group()

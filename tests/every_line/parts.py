@@ -1,4 +1,4 @@
-"""What the three scripts import: their model, its average, and their data. No fault strikes here.
+"""What the scripts import: their model, its average, and their data. No fault strikes here.
 
 Each of these counts its own updates, so a saved file shows how far it has really been trained.
 """

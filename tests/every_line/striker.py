@@ -15,7 +15,10 @@ import sys
 import threading
 from pathlib import Path
 
+from everstep.core.lighthouse.state.job_config import JobConfig
+
 STRUCK = Path("struck")
+BACK = Path("back")
 WITHIN_A_LINE = ("<lambda>", "<dictcomp>")
 
 
@@ -36,6 +39,18 @@ def main():
     group = int(os.environ["REPLICA_GROUP_ID"])
     own_rank = group * ranks + int(os.environ["LOCAL_RANK"]) % ranks
     visits = collections.Counter()
+    lines = Path(script).read_text().splitlines()
+    loop_lines = [n for n, text in enumerate(lines, 1) if " in manager." in text]
+    has_struck_before = STRUCK.exists()
+
+    def wait_for_return():
+        """Make the steps long, so that a group that was struck is back before the job's end."""
+        if "LONG_STEPS" not in os.environ or not STRUCK.exists():
+            return
+        if has_struck_before:
+            BACK.touch()
+        else:
+            threading.Event().wait(0.05 if BACK.exists() else 0.5)
 
     def on_line(frame, event, _):
         if event != "line":
@@ -45,12 +60,17 @@ def main():
         is_at_fault = bool(fault) and [own_rank, line] == [int(fault[1]), int(fault[2])]
         if is_at_fault and (visits[line] == int(fault[3]) or STRUCK.exists()):
             strike(fault[0])
+        if line in loop_lines:
+            wait_for_return()
         return on_line
 
     def on_call(frame, *_):
         code = frame.f_code
         return on_line if code.co_filename == script and code.co_name not in WITHIN_A_LINE else None
 
+    if has_struck_before and "SLOW_START" in os.environ and not BACK.exists():
+        BACK.touch()
+        threading.Event().wait(2 * JobConfig.join_timeout_s)
     sys.argv = [script, steps]
     sys.settrace(on_call)
     threading.settrace(on_call)

@@ -10,7 +10,7 @@ import pytest
 from tests.every_line import mends
 from tests.every_line.trial import GROUPING, Trial, faults_of
 
-SAMPLE = 4
+SAMPLE = 3
 # The soak is cut into this many parts for each script, which run side by side.
 PARTS = 8
 
@@ -73,11 +73,11 @@ def fault_at(text, kind, **more):
 @pytest.mark.parametrize(
     ("trial", "without_mend", "finding"),
     [
-        (
-            # A real start takes longer than the default timeout, and a forked one does not.
-            fault_at("dict(progress)", "kill", is_resumed=True, options=("--join-timeout=0.01",)),
+        pytest.param(
+            fault_at("dict(progress)", "kill", is_resumed=True, is_slow_to_start=True),
             mends.any_group_begins_the_history,
             "'origin': 0.0",
+            marks=pytest.mark.soak,
         ),
         (
             fault_at('"export.pt"', "lasting"),

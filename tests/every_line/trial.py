@@ -18,6 +18,7 @@ from tests.support.ports import reserved_port
 HERE = Path(__file__).parent
 GROUPING = {
     "by_epochs": "--job-ranks",
+    "by_batches": "--job-ranks",
     "by_steps": "--job-ranks",
     "native": "--replica-groups=auto",
 }
@@ -40,11 +41,16 @@ class Trial:
     line: int = 0
     # The fault strikes when the rank comes to the line for this time.
     visit: int = 1
-    options: tuple[str, ...] = ()
+    # Without this, the other group may well finish the job before the one that was struck is back.
+    has_long_steps: bool = False
+    # A restart takes longer than the join timeout, as a real one does.
+    is_slow_to_start: bool = False
 
     def __str__(self):
         run = "resumed" if self.is_resumed else "first"
-        return f"{self.script}:{self.line}.{self.visit}-{run}-{self.kind}-rank{self.rank}of{2 * self.ranks}"
+        steps = "-long" * self.has_long_steps
+        rank = f"rank{self.rank}of{2 * self.ranks}"
+        return f"{self.script}:{self.line}.{self.visit}-{run}-{self.kind}-{rank}{steps}"
 
     @property
     def path(self):
@@ -74,7 +80,11 @@ class Trial:
         fault = [self.kind, self.rank, self.line, self.visit] if self.kind else []
         command = list(map(str, [HERE / "striker.py", self.path, self.steps, *fault]))
         environment = {"TMPDIR": str(folder), "OMP_NUM_THREADS": "1"}
-        options = [GROUPING[self.script], "--nproc-per-node=2", *self.options]
+        if self.has_long_steps:
+            environment["LONG_STEPS"] = "1"
+        if self.is_slow_to_start:
+            environment["SLOW_START"] = "1"
+        options = [GROUPING[self.script], "--nproc-per-node=2"]
         with contextlib.ExitStack() as stack:
             if self.ranks > 1:
                 endpoint = f"--rdzv-endpoint=127.0.0.1:{stack.enter_context(reserved_port())}"
@@ -115,7 +125,11 @@ class Trial:
 def _counts_in(saved):
     """Return how many updates each object of a saved state has had."""
     scheduler = saved.get("scheduler") or saved["optimizer"]["schedulers"]["LambdaLR 0"]
+    progress = saved["progress"]
     return {
+        "epochs": progress["epochs"] * parts.STEPS_PER_EPOCH
+        if "epochs" in progress
+        else progress["steps"],
         "weights": saved["model"]["age"].item(),
         "average": saved["average"]["updates"].item(),
         "counter": saved["progress"]["steps"],
@@ -164,4 +178,5 @@ def faults_of(undisturbed, folder):
                 for visit in sorted(visits)
                 for kind in KINDS
             ]
-    return trials
+    in_loop = [it for it in trials if it.is_within_loop]
+    return trials + [dataclasses.replace(it, has_long_steps=True) for it in in_loop]

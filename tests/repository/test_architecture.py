@@ -23,6 +23,7 @@ SRC_RULES: list[Rule] = [
     rules.rooms_import_what_the_map_allows,
     rules.the_members_machine_has_one_door,
     rules.the_session_stays_in_the_engine,
+    rules.the_engine_is_told_and_not_written_to,
     rules.core_is_pure,
     rules.torch_stays_in_its_folders,
     rules.private_torch_is_in_one_folder,
@@ -101,6 +102,7 @@ CAUGHT: list[tuple[Rule, str, str]] = [
     (rules.introspection_stays_in_its_files, "train/a.py", "frame.f_locals"),
     (rules.introspection_stays_in_its_files, "train/optimizer.py", "import ast\nframe.f_code"),
     (rules.introspection_stays_in_its_files, "train/optimizer.py", ""),
+    (rules.the_engine_is_told_and_not_written_to, "train/a.py", "engine.loop.tops = 1"),
     (rules.the_session_stays_in_the_engine, "train/a.py", "engine.participant.session"),
     (rules.the_session_stays_in_the_engine, "engine/a.py", "stepper.along.mode = mode"),
     (rules.the_members_machine_has_one_door, "engine/step/voter.py", "runtime.replica.step"),
@@ -228,6 +230,7 @@ ALLOWED: list[tuple[Rule, str, str]] = [
     (rules.introspection_stays_in_its_files, "train/optimizer.py", "frame.f_code"),
     (rules.introspection_stays_in_its_files, "train/a.py", "from inspect import signature"),
     (rules.the_session_stays_in_the_engine, "engine/a.py", "session.stepper.begin()"),
+    (rules.the_engine_is_told_and_not_written_to, "train/a.py", "engine.loop.follows_job()"),
     (rules.the_members_machine_has_one_door, "engine/step/stepper.py", "runtime.replica.step"),
     (rules.the_members_machine_has_one_door, "engine/step/voter.py", "runtime.view().step"),
     (

@@ -228,6 +228,8 @@ class Script:
         self.optimizers = optimizers
         # If set, those turns are an epoch's steps, and the last is the empty attempt at a top.
         self.has_epochs = False
+        # A stop of the job waits for such a top.
+        self.stops_at_top = False
         self._faults = faults
         # by the norm over all ranks of its group, before the vote
         self.clips = self._rng.random() < 0.5

@@ -315,6 +315,7 @@ class Trainer(Party):
             shares=samples,
             ends_iteration=is_last_turn or script.has_epochs,
             holds_joiners=script.has_epochs and not is_last_turn,
+            holds_end=script.stops_at_top and not is_last_turn,
             stage=stage,
         )
 

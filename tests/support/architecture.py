@@ -5,6 +5,7 @@ together with the design; a rule is never worked around.
 """
 
 import ast
+import re
 import sys
 from collections.abc import Iterator
 
@@ -48,7 +49,7 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
 ROOMS: dict[str, dict[str, tuple[str, ...]]] = {
     "engine": {
         "suspects": ("step", "state", "divergence", "reductions", "member"),
-        "step": ("joining", "divergence", "reductions", "member"),
+        "step": ("joining", "loop", "divergence", "reductions", "member"),
         "joining": ("state", "divergence", "reductions", "member"),
         "evaluation": ("ranks", "state", "divergence", "reductions", "member"),
         "setup": ("ranks", "member"),
@@ -87,6 +88,7 @@ ALWAYS_IMPORTABLE = (
     f"{PACKAGE}.__version__",
     f"{PACKAGE}.compat.releases",
     f"{PACKAGE}.compat.former_methods",
+    f"{PACKAGE}.compat.guessed_loop",
 )
 
 TORCH_UNITS = frozenset(
@@ -263,7 +265,7 @@ INTROSPECTION_ALLOWED: dict[str, dict[str, str]] = {
         "collectives/torch_private/group_registry.py": "get_rank needs an answer of its own",
         "collectives/torch_private/loader_errors.py": "a DataLoader's errors have no class",
         "collectives/torch_private/script_stores.py": "finds the store that a call waits for",
-        "engine/loop/iteration_starts.py": "tells a loop's condition from other calls",
+        "compat/guessed_loop/iteration_starts.py": "tells a loop's condition from other calls",
         "inprocess/main_stack.py": "whether a call moves, and whether it may be interrupted",
         "launcher/unconverted.py": "torch has no hook for init_process_group",
         "train/optimizer.py": "tells the zero_grad() at the top of the loop from others",
@@ -357,6 +359,17 @@ def the_session_stays_in_the_engine(source: Source) -> Iterator[str]:
             )
         if isinstance(node.ctx, ast.Store) and "stepper" in ast.unparse(node.value):
             yield _at(source, node.lineno, "this assigns to the Stepper's field; give it a method")
+
+
+def the_engine_is_told_and_not_written_to(source: Source) -> Iterator[str]:
+    if source.unit not in ("train", "integrations"):
+        return
+    for node in source.nodes:
+        if not isinstance(node, ast.Attribute | ast.Subscript):
+            continue
+        is_through_engine = re.search(r"engine(_of\(.*\))?\.", ast.unparse(node))
+        if isinstance(node.ctx, ast.Store) and is_through_engine:
+            yield _at(source, node.lineno, "this assigns through the engine; give it a method")
 
 
 def core_is_pure(source: Source) -> Iterator[str]:

@@ -11,7 +11,7 @@ PLAIN = ROOT / "examples/ddp/plain.py"
 PORTED = ROOT / "examples/ddp/ported.py"
 
 
-def test_the_port_differs_in_five_lines_which_the_guide_shows():
+def test_the_port_differs_only_in_the_lines_that_the_guide_shows():
     lines = difflib.ndiff(PLAIN.read_text().splitlines(), PORTED.read_text().splitlines())
     changes = [line[0] + line[2:] for line in lines if line[0] in "+-" and line[2:]]
     assert [line for line in changes if line[0] == "+"] == [
@@ -19,9 +19,11 @@ def test_the_port_differs_in_five_lines_which_the_guide_shows():
         '+manager = es.init_process_group("nccl" if has_gpu else "gloo")',
         "+model = es.DistributedDataParallel(manager, model)",
         "+optimizer = es.Optimizer(manager, optimizer)",
+        '+manager.register("progress", progress)',
         "+for epoch in manager.epochs(start_epoch, args.epochs):",
+        "+    for _, (x, y) in manager.enumerate(loader):",
     ]
-    assert len(changes) == 5 + 3
+    assert len(changes) == 7 + 4
     assert set(changes) <= set((ROOT / "docs/convert.md").read_text().splitlines())
 
 

@@ -12,7 +12,7 @@ import torch
 
 from everstep.compat.releases import takes_before_step
 from everstep.engine.engine import Engine
-from everstep.engine.loop.optimizer_order import BY_SCRIPT
+from everstep.engine.loop.turns import BY_SCRIPT
 from everstep.engine.reductions.reduction_log import Reduction
 from everstep.engine.reductions.sample_sources import Samples
 from everstep.engine.reductions.step_result import StepResult
@@ -43,7 +43,7 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
         return self._engine.decide(objection, turn)
 
     def zero_gradients(self, place: tuple[CodeType, int]) -> None:
-        self._engine.loop.zero_gradients(place)
+        self._engine.loop.zero_grad(place)
 
     def ends_loop(self, is_over: bool) -> bool:
         return self._engine.loop.ends_loop(is_over)

@@ -20,7 +20,7 @@ MOVED = {
     "everstep.train.recovering": "everstep.engine.joining.recovering",
     "everstep.train.stepper": "everstep.engine.step.stepper",
     "everstep.train.transports": "everstep.recovery.transports",
-    "everstep.train.turns": "everstep.engine.loop.optimizer_order",
+    "everstep.train.turns": "everstep.compat.guessed_loop.optimizer_order",
     "everstep.train.watched": "everstep.engine.divergence.watched",
     "everstep.config": "everstep.settings.config",
     "everstep.rendezvous_conf": "everstep.settings.rendezvous_conf",

@@ -12,9 +12,7 @@ from everstep.monitor import agent_notes
 UNSAVED_AFTER_S = 60.0
 GROUPS_NAMED_MAX = 4
 
-_SHARE_IS_SKIPPED = (
-    "%s away, so %s of the data is skipped. A group returns at the top of the next %s"
-)
+_SHARE_IS_SKIPPED = "%s away, so %s of the data is skipped"
 _NO_RANK_ZERO = "nobody does rank 0's work, such as logging and saving, until it is back"
 _UNSAVED = (
     "rank 0 has been away for over a minute, and the script has no es.Checkpointer, so what rank 0 "
@@ -36,8 +34,7 @@ class Absence:
         self._present: Set[int] = frozenset(range(self._ranks.num_groups))
         self._rank_zero_left_at = 0.0
 
-    def step_committed(self, unit: str) -> None:
-        """`unit` is the word for one iteration of the script's loop."""
+    def step_committed(self) -> None:
         engine = self._engine
         session = engine.participant.session
         present = session.recovery.group_numbers
@@ -45,7 +42,7 @@ class Absence:
             # When the job is stopped, one group may leave a step before the others.
             if session.runtime.view().is_departing:
                 return
-            self._note_gone(sorted(self._present - present), len(present), unit)
+            self._note_gone(sorted(self._present - present), len(present))
             self._present = present
         is_unsaved = (
             0 not in present
@@ -57,11 +54,11 @@ class Absence:
             self._warn(_UNSAVED)
         status.why_nobody_saves = _UNSAVED if is_unsaved else ""
 
-    def _note_gone(self, gone: list[int], groups_left: int, unit: str) -> None:
+    def _note_gone(self, gone: list[int], groups_left: int) -> None:
         if not gone:
             return
         share = f"{100 * (1 - groups_left / self._ranks.num_groups):.3g} %"
-        self._warn(_SHARE_IS_SKIPPED, self._name(gone), share, unit)
+        self._warn(_SHARE_IS_SKIPPED, self._name(gone), share)
         if gone[0] == 0:
             self._rank_zero_left_at = time.monotonic()
             self._warn(_NO_RANK_ZERO)

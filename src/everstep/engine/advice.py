@@ -100,6 +100,7 @@ class Advice:
         self._is_resumed = is_resumed
         self._is_before_first_step = is_before_first_step
         self._last_abort_reason = ""
+        self._has_last_step_committed = False
         # The warning _GROUP_LOST_AFTER_COUNT is logged at most once.
         self.may_warn_of_counts = True
         # An integration adds the packages whose collectives it means for this group's ranks alone.
@@ -138,8 +139,19 @@ class Advice:
                 counts = decision.participants, decision.first_reduction_groups
                 self._warn(_GROUP_LOST_AFTER_COUNT, decision.step, *counts)
         # Members that could not commit, as they are fewer than `min_replicas`, wait in any mode.
-        if decision.lets_in and decision.committed and join is JoinMode.UNCHOSEN:
+        is_entry_vote = decision.why == SkipReason.BETWEEN_STEPS
+        has_trained = self._has_last_step_committed if is_entry_vote else decision.committed
+        if decision.lets_in and has_trained and join is JoinMode.UNCHOSEN:
             self._name_running_along()
+        self._has_last_step_committed = has_trained
+
+    def expect_scaled_counts(self) -> None:
+        """Note that a count of tokens stays right if a group is lost, so that needs no warning."""
+        self.may_warn_of_counts = False
+
+    def allow_within_group(self, *packages: str) -> None:
+        """Note that these packages use torch's default group for this group's ranks on purpose."""
+        self.packages_within_group.update(packages)
 
     def _name_running_along(self) -> None:
         """Warn on the main rank that the members pause only because no join mode was chosen."""

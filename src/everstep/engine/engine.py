@@ -12,28 +12,35 @@ The wrappers in train/ call these as the script reaches them. All calls belong t
 thread, except `drain` and `report_error`.
 """
 
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from everstep.collectives.torch_private.new_schedulers import NEW_SCHEDULERS
+from everstep.collectives.torch_private.optimizer_steps import before_optimizer_steps
 from everstep.collectives.torch_private.patches import Undo
 from everstep.core.batches.evidence import Objection
 from everstep.core.types import MemberId
 from everstep.engine.advice import Advice
+from everstep.engine.batch_loop import BatchLoop
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.evaluation.evaluator import Evaluator
 from everstep.engine.joining.recovering import Recovery
 from everstep.engine.joining.sliced_fetches import SlicedFetches
 from everstep.engine.last_checkpoint import LastCheckpoint
 from everstep.engine.last_lines import LastLines
-from everstep.engine.loop.optimizer_order import BY_SCRIPT, ONLY_REDUCTIONS
+from everstep.engine.loop.place import Tops
+from everstep.engine.loop.turns import BY_SCRIPT, ONLY_REDUCTIONS
 from everstep.engine.member.drain_on_sigterm import DrainOnSigterm
 from everstep.engine.member.job_ranks import JobRanks
 from everstep.engine.member.runtime import MemberRuntime
+from everstep.engine.member.script_status import ScriptStatus
 from everstep.engine.own_sigterm_handler import OwnSigtermHandler
 from everstep.engine.participant import Participant
+from everstep.engine.plain_steps import PlainSteps
 from everstep.engine.range_loop import RangeLoop
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.ranks.rank_layout import RankLayout
@@ -45,6 +52,7 @@ from everstep.engine.reductions.same_batches import SameBatches
 from everstep.engine.reductions.sample_sources import SampleSources
 from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.reductions.uneven_passes import Announcement, UnevenPasses
+from everstep.engine.rescue.committed_state import Rollback
 from everstep.engine.rescue.rescuing import Rescuing
 from everstep.engine.script_loop import ScriptLoop
 from everstep.engine.session import Session, connect
@@ -53,6 +61,7 @@ from everstep.engine.state.registry import Part, Registry, WrappedOptimizer
 from everstep.engine.state.wrapped_modules import WrappedModules
 from everstep.engine.step.script_reductions import AllReduce, checked_reduce_op
 from everstep.engine.step.stepper import Stepper
+from everstep.engine.step_so_far import StepSoFar
 from everstep.engine.suspects.divergence_watch import DivergenceWatch
 from everstep.engine.suspects.inquest import NO_COMPLAINT, Complaint, Inquest
 from everstep.engine.unregistered_state import UnregisteredState
@@ -98,6 +107,8 @@ class Engine:
         self._host = host
         self._sigterm = DrainOnSigterm(self._on_sigterm) if drain_on_sigterm else None
         self.participant = Participant(arguments)
+        self.numbers = self.participant.numbers
+        self.times = self.participant.times
         self._own_handler = OwnSigtermHandler(self.participant, may_warn=drain_on_sigterm)
         self._changes_to_torch: list[Callable[[], Undo]] = []
 
@@ -107,6 +118,7 @@ class Engine:
             self.registry, compare_within, levels_without_majority=on_difference == "level"
         )
         self.live_state = LiveState(self.registry)
+        self.positions = self.live_state.positions
         self._unregistered = UnregisteredState(self.live_state, self.participant)
         self.live_state.on_checked = self._unregistered.search
         self.modules = WrappedModules(self.registry)
@@ -123,15 +135,17 @@ class Engine:
             self.participant,
             self.live_state,
             self.modules,
-            self.rank_layout,
             self.rescuing,
             self.inquest,
             self.last_lines,
             join_mode=join_mode,
             decide=self.decide,
         )
-        self._gate = self.loop.gate
         self.ranges = RangeLoop(self.loop, self.participant, self.live_state, self.last_lines)
+        self.batches = BatchLoop(self.ranges, self.loop, self.participant, self.gather_bytes)
+        self._plain_steps = PlainSteps(
+            self.participant, self.registry, self.modules, self.rank_layout, self.loop.be_in_step
+        )
         # This is set while a wrapped optimizer updates the weights.
         self.is_updating = False
         self.advice = Advice(
@@ -178,7 +192,7 @@ class Engine:
             recovery,
             self._comparison,
             self._contribution,
-            self._gate,
+            self.loop,
             self.inquest,
         )
         divergence = DivergenceWatch(runtime, self._comparison, participant.is_main)
@@ -200,6 +214,8 @@ class Engine:
         self._open_checkpoints()
         # A Manager without a `with` block ends when its restartable function fails.
         at_early_end(self.end)
+        self.at_end(before_optimizer_steps(self._plain_steps.before_step))
+        self.at_end(NEW_SCHEDULERS.watch())
         self.loop.session_begins(session)
         self.last_lines.session_begins()
         for change in self._changes_to_torch:
@@ -223,6 +239,16 @@ class Engine:
     def job_ranks(self) -> JobRanks:
         """This process's numbers in the whole job. Raises ConfigError if they cannot be known."""
         return self.participant.numbers.job_ranks()
+
+    @property
+    def status(self) -> ScriptStatus:
+        """What the job's status shows of this script."""
+        return self.participant.status
+
+    @property
+    def step_so_far(self) -> StepSoFar:
+        """What the script has done since the last vote. Only the engine changes it."""
+        return self.loop.step_so_far
 
     def while_running(self, change: Callable[[], Undo]) -> None:
         """Make this change to torch whenever the Manager runs, and undo it at each end."""
@@ -250,7 +276,9 @@ class Engine:
             is_at_end = self.ranges.has_run_out or self.last_lines.has_run_out
             if not is_at_end and (error is None or not is_failure(error)):
                 self._own_handler.script_ends_early()
+            self.loop.script_ends(is_interrupted=error is not None)
             if error is None:
+                self.ranges.script_finishes()
                 session.divergence.judge_latest_step()
             self.last_lines.follows_job = self.loop.own_count.ends_with_job
             self.last_lines.manager_ends(
@@ -371,8 +399,33 @@ class Engine:
     def add_optimizer(self, name: str, optimizer: WrappedOptimizer) -> str:
         """Note a wrapped optimizer, and return the `turn` that identifies it to `decide`."""
         self.registry.wrapped_optimizers[name] = optimizer
-        self._gate.top.optimizer_order.add(name)
-        return self._gate.optimizer_order.add(name)
+        return self.loop.add_optimizer(name)
+
+    def skip_nonfinite_steps(self) -> None:
+        """Note that an optimizer refuses gradients that are not finite, so the probes are exact."""
+        self.inquest.probes.are_exact = True
+
+    def add_rollback(self, name: str, rollback: Rollback) -> None:
+        """Say what a step changes in this module before it commits (rescue/committed_state.py)."""
+        self.rescuing.state.rollbacks[name] = rollback
+
+    def note_own_checkpoint(self) -> None:
+        """Note that the script has just written or read a checkpoint of its own."""
+        self.live_state.checkpoints.saved_at = time.monotonic()
+
+    def resume_from_own_checkpoint(self, state: Mapping[str, Any]) -> None:
+        self.positions.step = state["step"]
+        self.participant.resume_at(state["step"])
+        self.participant.load_counts(state, is_from_checkpoint=True)
+        self.note_own_checkpoint()
+
+    @property
+    def has_script_resumed(self) -> bool:
+        """Whether the script has loaded a checkpoint of its own. Ask before the group joins."""
+        place = self.loop.cursor.place
+        has_later_start = bool(place.ranges and place.number)
+        has_loaded_counts = self.participant.batches_committed != 0
+        return has_loaded_counts or (has_later_start and not self.live_state.has_checkpointer)
 
     def set_checkpoints(self, checkpoints: Checkpoints) -> None:
         if self.live_state.has_checkpointer:
@@ -414,9 +467,9 @@ class Engine:
 
     def reduce(self, reduction: Reduction) -> None:
         """Add gradients to the step. `complete_reductions` waits for them."""
-        self.loop.handle_missing_start()
+        self.loop.before_reduction(is_of_backward=True)
         self.loop.step_so_far.has_gradients = True
-        if not self._gate.sits_out:
+        if not self.loop.gate.sits_out:
             self.participant.session.stepper.append(reduction)
 
     def reduce_of_backward(self, reduction: Reduction) -> None:
@@ -434,7 +487,7 @@ class Engine:
 
     def defer(self, reduction: Reduction) -> None:
         """Add a reduction that waits for earlier ones of its unit (`Stepper.defer`)."""
-        if not self._gate.sits_out:
+        if not self.loop.gate.sits_out:
             self.participant.session.stepper.defer(reduction)
 
     def issue_deferred(self) -> None:
@@ -442,8 +495,12 @@ class Engine:
 
     def complete_reductions(self) -> None:
         """Block until every reduction so far has its result, or the step is aborted."""
-        if not self._gate.sits_out:
+        loop = self.loop
+        if not loop.gate.sits_out:
             self.participant.session.stepper.complete()
+            if loop.cursor.replay is not None:
+                loop.cursor.check_replay()
+            loop.cursor.offset.reductions += 1
 
     def reduce_optional(self, reduction: Reduction) -> None:
         """Make a reduction that the step can do without, and wait for it.
@@ -452,7 +509,7 @@ class Engine:
         out or waits for an iteration start, and once optional reductions have been turned off.
         """
         stepper = self.participant.session.stepper
-        if not self._gate.holds_step_back and stepper.makes_optional:
+        if not self.loop.gate.holds_step_back and stepper.makes_optional:
             stepper.reduce_optional(reduction)
 
     def gather_bytes(self, own: bytes) -> dict[MemberId, bytes]:
@@ -462,8 +519,8 @@ class Engine:
         members that have delivered one, in the order of their ranks. An empty value is none, and
         neither is that of a group that runs along. If the step commits, all got the same result.
         """
-        self.loop.handle_missing_start()
-        if self._gate.sits_out:
+        self.loop.before_reduction()
+        if self.loop.gate.sits_out:
             return {}
         stepper = self.participant.session.stepper
 
@@ -477,8 +534,8 @@ class Engine:
 
     def _announce_pass(self, numbers: torch.Tensor, *, waits: bool) -> None:
         """Tell the other members of a backward pass (uneven_passes.py)."""
-        self.loop.handle_missing_start()
-        if self._gate.sits_out:
+        self.loop.before_reduction(is_of_backward=True)
+        if self.loop.gate.sits_out:
             return
         session = self.participant.session
         announcement = Announcement(numbers, lambda: session.runtime.process_group)
@@ -511,17 +568,17 @@ class Engine:
 
     def issue(self, reduction: Reduction) -> AllReduce:
         """Start one of the script's own reductions, and return a handle to wait for it."""
-        self.loop.handle_missing_start()
+        self.loop.before_reduction()
         self.loop.step_so_far.has_script_reduction = True
         # This is `saves.has_agent_signalled()`, without the cost of a call.
         if here.words[W_SIGNALLED]:
             self._own_handler.pass_notice_on()
-        if self._gate.sits_out:
+        if self.loop.gate.sits_out:
             return AllReduce(None, reduction)
         stepper = self.participant.session.stepper
         stepper.append(reduction, is_scripts_own=True)
         stepper.end_unit(is_awaited=False)
-        return AllReduce(stepper, reduction)
+        return AllReduce(stepper, reduction, self.loop.cursor.offset)
 
     # ---- a step is decided
 
@@ -543,18 +600,27 @@ class Engine:
 
         `turn` names the optimizer whose step it is, as `add_optimizer` has returned it.
         """
-        session = self.participant.session
-        if not objection and self.ranges.repeats_step():
-            objection = _IS_IN_CHECKPOINT
         if objection and self.loop.step_so_far.has_gradients:
             self.modules.restore_nonfinite_buffers()
         self._prepare_vote(turn)
-        if self._gate.sits_out:
-            decision = self._gate.sit_step_out(self.participant.known_step())
+        gate = self.loop.gate
+        replay = self.loop.cursor.replay
+        is_replayed = replay is not None and replay.repeats_steps and turn != ONLY_REDUCTIONS
+        if gate.sits_out:
+            decision = gate.sit_step_out(self.participant.known_step())
             self.inquest.probes.end_attempt()
         else:
-            decision = self._vote(session, objection)
-        self._gate.step_decided(decision, turn)
+            decision = self._vote(_IS_IN_CHECKPOINT if is_replayed else objection)
+        self._note_outcome(decision, turn)
+        # The script itself may skip an update, as a GradScaler does. The samplers then do not go
+        # back, and the modules keep their finite buffers as if the step had committed.
+        is_skipped = bool(objection) and not decision.is_left_out and not is_replayed
+        self._end_step(decision, turn, is_skipped=is_skipped)
+        return decision
+
+    def _note_outcome(self, decision: StepResult, turn: str) -> None:
+        """Note where the job and this group stand. Raises if the group cannot go on from there."""
+        self.loop.gate.step_decided(decision, turn)
         self.participant.step_decided(decision)
         if decision.committed:
             self._note_commit(decision)
@@ -564,36 +630,47 @@ class Engine:
         self.advice.step_decided(
             decision,
             has_script_reduction=self.loop.step_so_far.has_script_reduction,
-            join=session.stepper.along.mode,
+            join=self.participant.session.stepper.along.mode,
         )
 
-        # The script itself may skip an update, as a GradScaler does. The samplers then do not go
-        # back, and the modules keep their finite buffers as if the step had committed.
-        is_skipped = bool(objection) and not decision.is_left_out
+    def _end_step(self, decision: StepResult, turn: str, *, is_skipped: bool) -> None:
+        """Let each part keep or take back what it has done in the step."""
+        loop = self.loop
         # The script goes on to update its weights, or to its own code at the end of an iteration.
-        may_end_iteration = self._gate.needs_entry_vote() or self._gate.ends_iteration()
-        if decision.committed or (not is_skipped and may_end_iteration):
+        if decision.committed or (not is_skipped and loop.gate.may_end_iteration()):
             self.rescuing.state.forget()
+        # The loop asks what the samplers have drawn, so it comes before them.
+        loop.step_decided(
+            decision, turn, has_drawn=loop.tops is Tops.DRAWS and self.samples.have_drawn
+        )
         self.uneven_passes.step_decided(is_committed=decision.committed)
         self.modules.step_decided(keeps_buffers=decision.committed or is_skipped)
         self.samples.step_decided(decision, is_skipped=is_skipped)
         self.same_batches.step_decided(decision, self.participant.member)
-        self.loop.step_decided()
+        if loop.tops is Tops.RANGE:
+            self.ranges.step_decided(decision)
         # Compare the weights between this group's ranks. A group that runs along skips that, since
         # its ranks fetch the state at different speeds. `step_committed` numbers the steps from
         # 0, whereas `decision.step` is 1 after the first commit.
         if decision.committed and not decision.ran_along:
             self.rank_layout.step_committed(decision.step - 1)
-        return decision
+
+    def update(self, step: Callable[[], object]) -> None:
+        """Call a wrapped optimizer's own `step`, now that the step has committed."""
+        self.is_updating = True
+        try:
+            step()
+        finally:
+            self.is_updating = False
 
     def _prepare_vote(self, turn: str) -> None:
         """Finish the step's bookkeeping, and issue the reductions that are still outstanding."""
-        self.loop.handle_missing_start()
+        self.loop.before_reduction()
         runs_along = self.participant.runs_along_now
         # After a transfer, the received state is kept for parts that the script registers late.
         # Drop that state now. It is an error if the script has still not registered all its parts.
         # Exception: a group that runs along or sits out may register a part later.
-        self.live_state.drop_recovered(may_lack_parts=self._gate.sits_out or runs_along)
+        self.live_state.drop_recovered(may_lack_parts=self.loop.gate.sits_out or runs_along)
         self.loop.step_made(turn)
         # If other groups make more backward passes in this step, take part in their reductions.
         self.uneven_passes.close(holds_state=not runs_along)
@@ -602,8 +679,9 @@ class Engine:
         self.modules.flush()
         self.samples.before_vote()
 
-    def _vote(self, session: Session, objection: str) -> StepResult:
+    def _vote(self, objection: str) -> StepResult:
         """Have the step decided, and keep what tells who is to blame if it has gone wrong."""
+        session = self.participant.session
         complaint = NO_COMPLAINT
 
         def find_objection() -> str:
@@ -619,7 +697,7 @@ class Engine:
         decision, attempt = session.stepper.decide(find_objection)
         probes = self.inquest.probes.end_attempt()
         if decision.is_left_out:
-            self._gate.left_out_in_vote()
+            self.loop.gate.left_out_in_vote()
             return decision
         self.inquest.step_decided(decision, attempt, complaint, probes)
         if decision.committed and not decision.ran_along:
@@ -643,7 +721,6 @@ class Engine:
             checkpoints.saved_at, checkpoints.failed_save, checkpoints.expects_save_since
         )
         runtime.log_if_joined(decision.step, decision.contributions)
-        self.ranges.step_committed()
         if self.participant.commits >= self._unregistered.due_at:
             self._unregistered.look()
         if self._own_handler.may_warn:
@@ -663,7 +740,7 @@ class Engine:
         """
         if self.participant.runs_along_now:
             self.participant.session.stepper.along.step_aside(text)
-        elif not self._gate.holds_step_back:
+        elif not self.loop.gate.holds_step_back:
             raise ConfigError(text)
 
     def check_averaged(self, parameters: Iterable[torch.Tensor]) -> None:
@@ -716,7 +793,7 @@ class Engine:
         return self.evaluate([None], lambda _: compute(), runs_modules=False)
 
     def _settle(self) -> None:
-        if not self._gate.sits_out:
+        if not self.loop.gate.sits_out:
             self.participant.session.stepper.settle()
 
     @property
@@ -732,11 +809,9 @@ class Engine:
             "comparison": self._comparison.state_dict(),
             "since_checkpoint_s": self.live_state.checkpoints.since_due_s,
             "inquest": self.inquest.state(),
-            "turns": self._gate.optimizer_order.state_dict(),
-            "entrances": self._gate.iteration_starts.state_dict(),
             "positions": self.live_state.positions.unclaimed,
-            "loop_top": self._gate.top.state_dict(),
-            "range": self.ranges.place.state(),
+            **self.loop.state_dict(),
+            "progress": self.ranges.progress.state(),
             "time": self.participant.saved_time(),
             "announces_passes": self.uneven_passes.are_announced,
             "first_members": self.uneven_passes.first_members,
@@ -749,21 +824,18 @@ class Engine:
         self._comparison.load_state_dict(state["comparison"])
         self._comparison.ask_at_next_vote()
         self.rank_layout.state_replaced()
-        self.ranges.place.load_state(state.get("range"))
+        self.loop.load_state_dict(state)
+        self.ranges.progress.load_state(state, self.participant.known_step())
         self.inquest.load_state(state.get("inquest"))
         self.live_state.positions.unclaimed = state.get("positions", "")
-        self._gate.optimizer_order.load_state_dict(state["turns"])
         if self.live_state.is_from_checkpoint:
             # A checkpoint begins a new history, so two of the saved values are ignored:
             # - `first_members` describes the first step of the old history.
             # - `makes_optional` is False if the groups made different numbers of passes. But the
             #   script may have been fixed since.
             self.uneven_passes.first_members = []
-            self._gate.top.load_state_dict(None)
         else:
-            self._gate.top.load_state_dict(state.get("loop_top"))
             self.uneven_passes.first_members = state.get("first_members", [])
-            self._gate.iteration_starts.load_state_dict(state.get("entrances", {}))
             self.advice.has_named_running_along = state.get("has_named_running_along", False)
             self._unregistered.named = list(state.get("named_unregistered", ()))
             self.participant.session.stepper.allow_optional(state.get("makes_optional", True))

@@ -18,6 +18,7 @@ from everstep.core.restarts.script_note import Rerun
 from everstep.engine import final_state
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.joining.held_state import KeptStart
+from everstep.engine.loop.place import Place
 from everstep.engine.participant import Participant
 from everstep.engine.ranks.rank_layout import RankLayout
 from everstep.engine.rescue.committed_state import Fingerprint
@@ -74,7 +75,7 @@ class LastLines:
         self.is_after_loop = False
         self.has_run_out = False
         self._weights_after_loop: Fingerprint | None = None
-        self._place_after_loop: list[int] | None = None
+        self._place_after_loop: Place | None = None
         self._final_state = FinalState.NONE
         self._has_copied = False
 
@@ -119,18 +120,18 @@ class LastLines:
     def epoch_begins(self, loop: int, epoch: int) -> None:
         self._note(has_joined=True, place=(loop, epoch))
 
-    def loop_runs_out(self, place: list[int] | None = None) -> None:
-        """Note that a loop has come to its end. `place` is that end, if it is a range loop's."""
+    def loop_runs_out(self) -> None:
+        """Note that a loop has come to its end."""
         if not self._participant.is_running or self.has_run_out:
             return
-        self.loop_is_left(place)
+        self.loop_is_left(None)
         self.has_run_out = True
         self._loops_ended += 1
         if self._loops_ended == 1:
             self._copy_if_keeper()
         self._note_end(has_run_out=True)
 
-    def loop_is_left(self, place: list[int] | None) -> None:
+    def loop_is_left(self, place: Place | None) -> None:
         """Note the weights with which a range loop ends, by `break` or by an exception."""
         if self.is_after_loop:
             return
@@ -234,7 +235,7 @@ class LastLines:
         if self._place_after_loop is not None:
             engines_part = state["everstep"]
             assert isinstance(engines_part, dict)
-            engines_part["range"] = self._place_after_loop
+            engines_part["place"] = self._place_after_loop.state()
         writers = self._participant.ranks_per_group
         if self._rank_layout.copies_of_all() is not None:
             writers = 1

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from everstep.core.ledger import Spent
+from everstep.core.messages import LoopProgress
 from everstep.core.types import MemberId, Quorum
 from everstep.engine.member.job_ranks import OwnNumbers
 from everstep.engine.member.job_time import JobTimes
@@ -105,6 +106,10 @@ class Participant:
         return self._latest is not None and self._latest.stepper.has_ever_begun
 
     @property
+    def finds_itself_left_out(self) -> bool:
+        return self.has_ever_begun and self.session.finds_itself_left_out
+
+    @property
     def runs_along_now(self) -> bool:
         """Whether this group runs along in the current step."""
         return self._latest is not None and self._latest.stepper.along.is_learner
@@ -177,6 +182,13 @@ class Participant:
             session.runtime.has_lighthouse
             and session.recovery.catch_up.first_weights.is_job_running()
         )
+
+    def ask_for_progress(self, *, of_all_ranks: bool = False) -> LoopProgress | None:
+        """Ask the lighthouse where a running job is in its epochs, before this group joins."""
+        session = self.session
+        if not session.runtime.has_lighthouse:
+            return None
+        return session.recovery.catch_up.first_weights.ask_for_progress(of_all_ranks=of_all_ranks)
 
     def is_first_in(self, quorum: Quorum) -> bool:
         """Return whether this group ranks lowest of the members that made the most recent step."""

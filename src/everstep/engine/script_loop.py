@@ -1,49 +1,48 @@
 """The places in a script's loop at which Everstep is called, and what each means for the step.
 
-A joiner's script starts at the top of its loop, so the state should be transferred where an
-iteration starts. The gate (loop/step_gate.py) holds a step back until then, if need be.
+A step of the native loop comes here in this order:
+
+    reach_top               the loop yields: waiting groups are let in (loop/gate.py)
+    start_step              the step begins: a checkpoint is written, or the state is transferred
+    zero_grad, begin_step_for_forward, before_reduction
+                            these begin a step that does not follow a top, as PPO's second one
+    step_made, step_decided before and after the vote
+
+Outside of Everstep's loops there are no tops. compat/guessed_loop/ then stands in for the gate.
 """
 
 import contextlib
-import dataclasses
 from collections.abc import Callable, Iterator
 from types import CodeType
-
-import torch
+from typing import Any
 
 from everstep.collectives.torch_private.backward import backward_pass_id
-from everstep.collectives.torch_private.new_schedulers import NEW_SCHEDULERS
-from everstep.collectives.torch_private.optimizer_steps import before_optimizer_steps
 from everstep.collectives.torch_private.tracing import untraced
 from everstep.core.member.learners import Setback
+from everstep.core.member.proposals import JOINER_WAIT_STEPS_MAX
 from everstep.engine.advice import SkipReason
-from everstep.engine.divergence.optimizer_settings import has_zero_rate
+from everstep.engine.guesses import Guesses
 from everstep.engine.last_lines import LastLines
-from everstep.engine.loop.loop_top import Start
-from everstep.engine.loop.optimizer_order import ANY_OPTIMIZER, ONLY_REDUCTIONS
+from everstep.engine.loop.cursor import Cursor
+from everstep.engine.loop.gate import Gate
+from everstep.engine.loop.guessing import GuessingGate
 from everstep.engine.loop.own_count import OwnCount
-from everstep.engine.loop.own_loaders import OwnLoaders
+from everstep.engine.loop.own_data import warn_of_unknown_position
+from everstep.engine.loop.place import Offset, Tops, place_in
 from everstep.engine.loop.stale_gradients import StaleGradients
-from everstep.engine.loop.step_gate import StepGate
+from everstep.engine.loop.turns import ANY_OPTIMIZER, FIRST_OPTIMIZER, ONLY_REDUCTIONS
 from everstep.engine.participant import Participant
-from everstep.engine.ranks.rank_layout import RankLayout
 from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.rescue.rescuing import Rescuing
 from everstep.engine.session import Session
 from everstep.engine.state.live_state import LiveState
 from everstep.engine.state.wrapped_modules import WrappedModules
 from everstep.engine.step.stepper import Stepper
-from everstep.engine.suspects.inquest import NO_COMPLAINT, Complaint, Inquest
+from everstep.engine.step_so_far import StepSoFar
+from everstep.engine.suspects.inquest import Inquest
 from everstep.errors import ConfigError, GroupFailed
-from everstep.monitor.script_line import script_line
 from everstep.settings.config import JoinMode
 
-_AVERAGED_INNER_STEP = (
-    "%s: this %s is not wrapped, and steps on gradients that were averaged over all replica "
-    "groups. The script has called the inner module, for which torch's DDP averages nothing. For "
-    "local inner steps, as in Reptile, put their backward() into `with model.no_sync():`. To "
-    "average them without this warning, call the wrapped model"
-)
 _LET_IN_MID_ITERATION = "the others have let it in before the end of an iteration"
 _NEEDS_RANGE_LOOP = (
     "after es.init_process_group(), train within `for epoch in manager.epochs(start, stop):` or "
@@ -56,34 +55,6 @@ _HAS_LOST_PLACE = (
 )
 
 
-@dataclasses.dataclass
-class StepSoFar:
-    """What the script has done since the last vote."""
-
-    # A wrapped module has begun a forward pass with gradients.
-    has_forward: bool = False
-    # A wrapped module has reduced gradients.
-    has_gradients: bool = False
-    # The script has reduced a tensor of its own.
-    has_script_reduction: bool = False
-    # The number and the size of its collectives after `es.init_process_group()`.
-    collectives: int = 0
-    collective_bytes: int = 0
-    # No member can have made a backward pass in this step, so its vote needs no gradients.
-    is_between_iterations: bool = False
-    # The first error that the script has reported. This group then votes no.
-    error: Exception | None = None
-    complaint: Complaint = NO_COMPLAINT
-    # How many batches `sampler.steps()` has handed out in this step, and whether more follow.
-    batches_handed_out: int = 0
-    has_more_batches: bool = False
-
-    @property
-    def current_batch(self) -> tuple[int, ...]:
-        """The index of the batch that the script is busy with. After the last it may mean all."""
-        return (self.batches_handed_out - 1,) if self.has_more_batches else ()
-
-
 class ScriptLoop:
     """Follows one script's loop, for as long as its Manager lives, on the training thread."""
 
@@ -92,7 +63,6 @@ class ScriptLoop:
         participant: Participant,
         live_state: LiveState,
         modules: WrappedModules,
-        rank_layout: RankLayout,
         rescuing: Rescuing,
         inquest: Inquest,
         last_lines: LastLines,
@@ -105,25 +75,42 @@ class ScriptLoop:
         self._live_state = live_state
         self._registry = live_state.registry
         self._modules = modules
-        self._rank_layout = rank_layout
         self._rescuing = rescuing
         self._inquest = inquest
         self._last_lines = last_lines
         self._join_mode = join_mode
         self._decide = decide
         self.step_so_far = StepSoFar()
-        self.gate = StepGate()
         self.own_count = OwnCount()
-        self.own_loaders = OwnLoaders(live_state.positions)
-        self._has_warned_of_inner_steps = False
         self.stale_gradients = StaleGradients(live_state)
+        # The script's loader has a position that a restarted process lacks, and nobody has said so.
+        self.may_warn_of_position = True
+
+        # Everstep's loops that the script is within, and the one of them that marks the tops.
+        self._open_loops: list[Tops] = []
+        self.tops = Tops.NONE
+        self._own_gate = Gate()
+        self.gate = self._own_gate
+        # A top comes every few steps at most, so a checkpoint or a stop can wait for one.
+        self.has_frequent_tops = False
+        # The script's first step has had a `zero_grad()` before its forward pass.
+        self._clears_first: bool | None = None
+        # A checkpoint is due, and waits for the next top or forward pass.
+        self._saves_at_top = False
+        # The latest entry vote has let joiners in.
+        self._has_let_in = False
+        # `LiveState.loads` when this group entered the job in a range loop, or None before that.
+        self.loads_at_entry: int | None = None
+
+        self.cursor = Cursor(live_state, self._unchanged_parts)
+        self._guesses = Guesses(self, participant, live_state)
+        self._are_draws_tops = True
+        self._commits_since_top = 0
 
     def session_begins(self, session: Session) -> None:
-        self.gate.manager_starts()
-        session.at_end.callback(before_optimizer_steps(self._before_any_optimizer_steps))
-        session.at_end.callback(NEW_SCHEDULERS.watch())
-        self.own_loaders.watch()
-        session.at_end.callback(self.own_loaders.stop_watching)
+        self._own_gate.is_entry_vote_due = False
+        if self._guesses.gate is not None:
+            self._guesses.gate.manager_starts()
         if session.can_run_along and self._join_mode is not JoinMode.WAIT:
             # If the job is running already, the first forward pass fetches the job's weights.
             session.recovery.catch_up.first_weights.watch_forward_passes()
@@ -137,50 +124,155 @@ class ScriptLoop:
             if self._participant.is_running and self._participant.has_ever_begun:
                 self._participant.session.stepper.along.allow_after_joining()
 
+    def belongs_to_trainer(self) -> None:
+        """Note that the loop is a trainer's, whose integration knows that a step may not count."""
+        self.prefer_running_along()
+        self._last_lines.is_of_trainer = True
+
+    def follows_job(self) -> None:
+        """Note that the script's loop ends where the job does."""
+        self.own_count.follows_job()
+
+    def note_count_is_read(self) -> None:
+        """Note that the script has asked for the job's step or epoch."""
+        self.own_count.has_asked = True
+
+    def may_break_by_own_count(self) -> None:
+        self.own_count.may_break = True
+
     def forbid_running_along(self) -> None:
         """Make the members wait for each joiner. Call this before the first step."""
         self._join_mode = JoinMode.WAIT
+
+    # ---- which loop marks the tops
+
+    @contextlib.contextmanager
+    def within(self, tops: Tops) -> Iterator[None]:
+        """Mark the life of one of Everstep's loops."""
+        self.open_loop(tops)
+        try:
+            yield
+        finally:
+            self._open_loops.remove(tops)
+            self._choose_tops()
+
+    def open_loop(self, tops: Tops) -> None:
+        self._open_loops.append(tops)
+        self._choose_tops()
+
+    def _choose_tops(self) -> None:
+        tops = max(self._open_loops, key=list(Tops).index, default=Tops.NONE)
+        if tops is Tops.DRAWS and not self._are_draws_tops:
+            tops = Tops.NONE
+        if tops is self.tops:
+            return
+        self.tops = tops
+        self.has_frequent_tops = tops in (Tops.DRAWS, Tops.STEPS)
+        self.gate = self._own_gate
+        if tops is Tops.NONE and self._guesses.gate is not None:
+            self.gate = self._guesses.gate
+        self.gate.is_entry_vote_due = False
+        self.gate.stops_at_top = False
+
+    def _guess(self) -> GuessingGate:
+        """Return the gate for a script outside of Everstep's loops, and make it first if need be."""
+        gate = self.gate = self._guesses.make_gate()
+        return gate
+
+    def add_optimizer(self, name: str) -> str:
+        """Note a wrapped optimizer that has been registered, and return the letter of its turns."""
+        self._guesses.add_optimizer(name)
+        return chr(ord(FIRST_OPTIMIZER) + list(self._registry.wrapped_optimizers).index(name))
+
+    # ---- a top
+
+    def take_top(self) -> bool:
+        """Return whether this beginning of an iteration is a top. Call this once at each."""
+        gate = self._own_gate
+        is_first_since_step = gate.has_stepped
+        gate.has_stepped = False
+        if self.step_so_far.has_gradients:
+            return False
+        replay = self.cursor.replay
+        if replay is not None and replay.repeats_steps and self.tops is Tops.RANGE:
+            return False
+        return is_first_since_step or not self._modules.are_used
+
+    def reach_top(self, *, must_vote: bool = False) -> None:
+        """Let waiting groups in. The caller has updated `place`, and then calls `start_step`."""
+        gate = self._own_gate
+        so_far = self.step_so_far
+        admits_joiners = True
+        if self._guesses.rhythm is not None and self.cursor.offset.steps:
+            has_all_turns = self.tops is Tops.STEPS and self.cursor.offset.steps > 1
+            admits_joiners = self._guesses.rhythm.admits_joiners() or has_all_turns
+        self.cursor.pass_top(self.tops)
+        self._commits_since_top = 0
+        gate.arrive(admits_joiners=admits_joiners)
+        so_far.is_between_iterations |= so_far.has_script_reduction and self.tops is not Tops.RANGE
+        gate.is_entry_vote_due |= must_vote
+        if self._saves_at_top:
+            self._save_postponed()
+        has_voted = gate.is_entry_vote_due and self.hold_entry_vote()
+        # In a range loop, the script's reductions wait for the vote on its next step.
+        if not has_voted and so_far.has_script_reduction and self.tops is not Tops.RANGE:
+            self.skip_open_step()
+        gate.leave()
+        if has_voted and self._has_let_in:
+            # The state is served when a step begins, and none may follow a loop's last top.
+            self.be_in_step()
+
+    def hold_entry_vote(self) -> bool:
+        """Hold the vote, and return True. If this group joins again here instead, none is due."""
+        self.save_after_epoch()
+        self.get_ready()
+        if not self.gate.is_entry_vote_due:
+            return False
+        self.step_so_far.is_between_iterations = True
+        turn = ANY_OPTIMIZER if self.step_so_far.has_gradients else ONLY_REDUCTIONS
+        self._has_let_in = self._decide(SkipReason.BETWEEN_STEPS.value, turn).lets_in
+        return True
+
+    def reach_draw(self) -> None:
+        """Note that a sampler or loader of ours is about to hand out a step's first batch."""
+        if self.tops is Tops.NONE:
+            self._guess().at_draw()
+        elif self.tops is Tops.DRAWS:
+            is_same_top = self.gate.is_near_top and not self.step_so_far.has_script_reduction
+            if not is_same_top and self.take_top():
+                self.reach_top()
+        elif self.step_so_far.has_script_reduction and not self.step_so_far.has_gradients:
+            self.step_so_far.is_between_iterations |= self.tops is Tops.STEPS
+
+    # ---- the loop's part of the state
+
+    def state_dict(self) -> dict[str, object]:
+        return {**self._guesses.state_dict(), "place": self.cursor.place.state()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        # A group that takes the state over has been let in, so the others have held that vote.
+        self._own_gate.is_entry_vote_due = False
+        self._guesses.load_state_dict(state)
+        place = place_in(state)
+        place.is_manned &= not self._live_state.is_from_checkpoint
+        # The state of a script without a range loop does not move this one's.
+        if place.ranges or self.tops is not Tops.RANGE:
+            self.cursor.move_to(place)
+
+    def _unchanged_parts(self) -> set[str]:
+        return {"everstep", *self._modules.names, *self._live_state.positions.sources}
+
+    def script_ends(self, *, is_interrupted: bool) -> None:
+        """Settle what the last checkpoint holds."""
+        if self.cursor.replay is not None:
+            self.cursor.end_replay()
+        elif not is_interrupted and self.tops is not Tops.RANGE:
+            self.cursor.pass_top(self.tops)
 
     # ---- a step begins
     #
     # `be_in_step` is the method that begins a step. The others here stand for places in the
     # script's loop, and call `be_in_step` if the step should begin at that place.
-
-    def reach_start(self, start: Start) -> None:
-        """Let waiting joiners in, if this call is the top of the loop (loop/loop_top.py)."""
-        if self.gate.range_place.is_used:
-            return
-        so_far = self.step_so_far
-        top = self.gate.top
-        # A step with gradients stays open: the script may accumulate.
-        if so_far.has_gradients:
-            return
-        has_reduced = so_far.has_script_reduction
-        is_top = top.arrive(start, has_reduced=has_reduced, has_forward=so_far.has_forward)
-        # Elsewhere this group may have skipped a backward pass that the others make.
-        if has_reduced and (start is Start.DRAW or (is_top and start is Start.STEPS)):
-            so_far.is_between_iterations = True
-        if not is_top:
-            return
-        if top.is_entry_vote_due:
-            self.save_after_epoch()
-            # If this group turns out to be left out, it joins again here, and no vote is due.
-            self.get_ready()
-        if top.is_entry_vote_due:
-            so_far.is_between_iterations = True
-            self._decide(objection=SkipReason.BETWEEN_STEPS.value, turn=ONLY_REDUCTIONS)
-        elif start in (Start.STEPS, Start.DRAW) or self.gate.sits_out:
-            self.skip_open_step()
-        self.gate.leave_top()
-
-    def hold_entry_vote(self) -> None:
-        """Vote at the top of a range loop, and serve the state to the groups that this lets in."""
-        self.save_after_epoch()
-        self.get_ready()
-        self.step_so_far.is_between_iterations = True
-        turn = ANY_OPTIMIZER if self.step_so_far.has_gradients else ONLY_REDUCTIONS
-        if self._decide(objection=SkipReason.BETWEEN_STEPS.value, turn=turn).lets_in:
-            self.be_in_step()
 
     def resume_script_at(self, step: int) -> None:
         """Note that the script has loaded the state of this step itself. Call this before joining."""
@@ -191,20 +283,30 @@ class ScriptLoop:
 
     def check_keeps_place(self, *, is_left_out: bool = False) -> None:
         """Raise GroupFailed if this group has lost the job's state within a range loop."""
-        loads_at_entry = self.gate.range_place.loads_at_entry
+        loads_at_entry = self.loads_at_entry
         if loads_at_entry is None:
             return
         has_lost_state = is_left_out or self._participant.session.stepper.has_no_lineage
         if has_lost_state or self._live_state.loads != loads_at_entry:
             raise GroupFailed(_HAS_LOST_PLACE)
 
+    def mark_start(self) -> None:
+        """The script calls `manager.start_step()`."""
+        if self.tops is Tops.NONE:
+            self._guess().at_start_step()
+        self.start_step()
+
     def start_step(self) -> None:
-        """Begin a step at an iteration start, such as a draw from the sampler."""
-        if not self._participant.has_open_step:
-            self.gate.iteration_starts.note_start()
-        self.save_after_epoch()
+        """Begin a step at a top, or at another place where the script's state is complete."""
+        session = self._participant.session
+        if self.tops is Tops.NONE and not self._participant.has_open_step:
+            self._guess().note_start()
+        if session.stepper.postpones_checkpoint and not self._saves_at_top:
+            session.stepper.save_postponed_checkpoint()
         self.get_ready()
         self._rescuing.give_way()
+        if self.cursor.is_place_new and self.cursor.place.tops is self.tops is not Tops.RANGE:
+            self.cursor.take_up(self.tops)
 
     def get_ready(self) -> None:
         """Begin a step, and hold its inquiry if one is due."""
@@ -219,108 +321,65 @@ class ScriptLoop:
             self.be_in_step()
         return self._participant.known_step()
 
-    def current_step_as_iteration_start(self) -> int:
-        """Return `current_step()` to the script, and note whether the call is an iteration start.
-
-        It is an iteration start if it is a loop's condition, as in `while manager.current_step() <
-        1000`.
-        """
+    def ask_current_step(self) -> int:
+        """The script calls `manager.current_step()`."""
         self.own_count.has_asked = True
-        is_top_ahead = self.gate.top.is_ahead
-        may_be_start = is_top_ahead or not self._participant.has_open_step
-        is_condition = (
-            self._participant.is_running
-            and may_be_start
-            and self.gate.iteration_starts.is_condition(is_top_ahead=is_top_ahead)
-        )
-        if is_condition:
-            self.reach_start(Start.CONDITION)
-        if is_condition and not self._participant.has_open_step:
-            self.gate.iteration_starts.note_start()
-            # Only a transfer needs the step to begin right here. Otherwise it may begin later.
-            if self._is_transfer_due:
-                self.be_in_step()
+        if self.tops is Tops.NONE and self._participant.is_running:
+            self._guess().at_current_step()
         return self.current_step()
 
     def begin_step_for_forward(self) -> None:
         """Begin the step for a forward pass with gradients, unless the gate holds the step back."""
-        self._begin_unless_start_follows()
-        self.stale_gradients.forward_begins()
-        if not self.gate.awaits_iteration_start and not self.gate.awaits_range_loop:
-            self.gate.iteration_starts.note_forward()
-            self.step_so_far.has_forward = True
-
-    def zero_gradients(self, place: tuple[CodeType, int]) -> None:
-        """Begin a step if `place`, the line that calls `zero_grad()`, is at the top of the loop."""
-        is_top_of_loop = self.gate.note_zero_grad(place)
-        if is_top_of_loop:
-            self._begin_unless_start_follows()
-
-    def _before_any_optimizer_steps(self, optimizer: torch.optim.Optimizer) -> None:
-        """Raise ConfigError if the optimizer would change wrapped weights before the vote.
-
-        torch calls this hook before the step of every optimizer in the process, wrapped or not.
-        In a script that wraps nothing, the hook also joins the job before the first update of a
-        registered module.
-        """
-        is_within_backward = backward_pass_id() >= 0
-        if self._participant.has_open_step or is_within_backward:
-            self._modules.refuse_early_step(optimizer)
-            self._warn_of_averaged_inner_step(optimizer)
-        elif not self._participant.has_ever_begun and self._is_first_local_step(optimizer):
-            # Join now. Joining later would overwrite this update with the first group's weights.
-            self.be_in_step()
-
-    def _warn_of_averaged_inner_step(self, optimizer: torch.optim.Optimizer) -> None:
-        if self._has_warned_of_inner_steps or not self._participant.is_main():
-            return
-        if self._modules.has_averaged_unlike_ddp(optimizer):
-            self._has_warned_of_inner_steps = True
-            line = script_line() or "the training loop"
-            log = self._participant.session.runtime.log
-            log.warning(_AVERAGED_INNER_STEP, line, type(optimizer).__name__)
-
-    def _is_first_local_step(self, optimizer: torch.optim.Optimizer) -> bool:
-        """Return whether a script that wraps nothing is about to train a registered module."""
-        if self._registry.wrapped_optimizers or self._rank_layout.has_wrapped_modules:
-            return False
-        # torch.distributed.checkpoint steps with a learning rate of 0, only to create the
-        # optimizer's state. That is no training, so such parameter groups are left out.
-        groups = [group for group in optimizer.param_groups if not has_zero_rate(group)]
-        stepped = {id(parameter) for group in groups for parameter in group["params"]}
-        modules = self._registry.modules.values()
-        return any(id(weight) in stepped for module in modules for weight in module.parameters())
-
-    def _begin_unless_start_follows(self) -> None:
-        """Begin the step, unless a transfer of state is due and an iteration start is ahead.
-
-        Before that iteration start the model may hold temporary weights, which a joiner must not
-        get. A script may swap in an average of the weights to draw a picture, for example.
-        """
-        if self.gate.iteration_starts.is_start_ahead and self._is_transfer_due:
-            self.gate.await_iteration_start()
+        if self.tops is Tops.NONE:
+            gate = self._guess()
+            gate.at_forward()
+            is_in_step = not gate.awaits_iteration_start
         else:
-            self.be_in_step()
+            is_in_step = not self.gate.awaits_range_loop
+            self._clears_first = bool(self._clears_first) if is_in_step else None
+            self._begin_within_iteration()
+        self.stale_gradients.forward_begins()
+        if is_in_step:
+            self.step_so_far.has_forward = True
+            if self.cursor.is_with_script:
+                self.cursor.place.is_amid_step = True
 
-    @property
-    def _is_transfer_due(self) -> bool:
-        """Whether the next step begins with a transfer of state, from or to this group."""
-        if self.gate.does_transfer_follow_vote:
-            return True
-        return self._participant.has_ever_begun and self._participant.session.finds_itself_left_out
+    def zero_grad(self, line: tuple[CodeType, int]) -> None:
+        """End a step that `step()` has not ended, and perhaps begin one. `line` has the call."""
+        so_far = self.step_so_far
+        # In a range loop, the script's reductions wait for the vote on its next step.
+        if so_far.has_gradients or (so_far.has_script_reduction and self.tops is not Tops.RANGE):
+            self.skip_open_step()
+        if self.tops is Tops.NONE:
+            self._guess().at_zero_grad(line)
+        elif self._clears_first is not False and not self.gate.awaits_range_loop:
+            # A script that clears after `step()` may update its average only then.
+            self._clears_first = True
+            self._begin_within_iteration()
 
-    def handle_missing_start(self) -> None:
-        """Stop waiting for an iteration start, because the script is about to reduce or vote.
+    def _begin_within_iteration(self) -> None:
+        if self._saves_at_top:
+            self._save_postponed()
+        self.be_in_step()
 
-        This matters only if the step was put off until an iteration start that has not come. The
-        gate then decides whether this group begins the step now, or sits it out.
-        """
+    def _save_postponed(self) -> None:
+        self._saves_at_top = False
+        self.save_after_epoch()
+
+    def before_reduction(self, *, is_of_backward: bool = False) -> None:
+        """The script is about to reduce or vote."""
+        # Within a backward pass nothing may be loaded.
+        if self.cursor.replay is not None and not is_of_backward:
+            self.cursor.check_replay()
+        if self.tops is Tops.NONE:
+            if self._guess().give_up_iteration_start():
+                self.be_in_step()
+            return
         if self.gate.awaits_range_loop:
             raise ConfigError(_NEEDS_RANGE_LOOP)
-        if self.gate.range_place.is_used and self._participant.is_between_steps:
-            self.be_in_step()
-        must_begin = self.gate.give_up_iteration_start()
-        if must_begin:
+        if self.cursor.offset.steps and self.has_frequent_tops and not self.gate.is_at_top:
+            self.gate.stops_at_top = self._live_state.has_checkpointer
+        if not self._participant.session.stepper.is_in_step:
             self.be_in_step()
 
     def be_in_step(self) -> None:
@@ -331,17 +390,26 @@ class ScriptLoop:
         """
         session = self._participant.session
         stepper = session.stepper
-        if self.gate.awaits_range_loop:
+        gate = self.gate
+        if gate.awaits_range_loop or gate.is_behind:
             return
-        self.gate.stop_awaiting_iteration_start()
+        replay = self.cursor.replay
+        if replay is not None and not replay.goal.is_amid_step and backward_pass_id() < 0:
+            self.cursor.check_replay()
+        guessed = self._guesses.gate if self.tops is Tops.NONE else None
+        if guessed is not None:
+            guessed.awaits_iteration_start = False
         is_new_step = not stepper.is_in_step
         if is_new_step:
             self._prepare_step(session)
-        if self.gate.sits_out:
+        if gate.sits_out:
             return
-        self.gate.step_begins()
+        if guessed is not None:
+            guessed.step_begins()
         if is_new_step:
             self._begin_step(session)
+            if guessed is not None and guessed.declines_entry() and stepper.along.is_learner:
+                stepper.along.step_aside(_LET_IN_MID_ITERATION, Setback.LATE)
         self._live_state.load_late()
         self._note_state_between_steps(stepper)
 
@@ -367,14 +435,13 @@ class ScriptLoop:
         stepper.begin()
         self.check_keeps_place()
         self._participant.main_rank.step_begun(session.runtime, stepper.current_beginning())
-        # A joiner's script starts at the top of its loop. If the members have let this group join
-        # in the middle of their iteration, the scripts would stay at different places. In that case
-        # this group leaves the quorum again, and enters at a later step.
-        if self.gate.iteration_starts.declines_entry() and stepper.along.is_learner:
-            stepper.along.step_aside(_LET_IN_MID_ITERATION, Setback.LATE)
+
+    def note_state(self) -> None:
+        """Note that the script's weights are those of the last step, before it may swap others in."""
+        self._note_state_between_steps(self._participant.session.stepper)
 
     def _note_state_between_steps(self, stepper: Stepper) -> None:
-        if not stepper.postpones_checkpoint:
+        if self._saves_at_top or not stepper.postpones_checkpoint:
             self._rescuing.between_steps()
 
     # ---- a step ends
@@ -384,17 +451,16 @@ class ScriptLoop:
         """Whether a module was trained, or something was reduced, since the last vote."""
         return self._participant.has_open_step or self._modules.are_used
 
+    def hand_out_batch(self, number: int, *, are_more_to_come: bool) -> None:
+        """Note the number of a batch within its step. While more come, `backward()` accumulates."""
+        self.step_so_far.batches_handed_out = number
+        self.step_so_far.has_more_batches = are_more_to_come
+
     def end_batches(self) -> None:
         """Average the accumulated gradients now, in case the last batch had no backward pass."""
         # A script may iterate over the batches without training on any, as `list(batches)` does.
         if self.has_begun_batch:
             self._modules.average_gradients()
-
-    def drop_gradients(self) -> None:
-        """End the open step, since the script calls `zero_grad()`."""
-        # In a range loop no group enters here, so other reductions can wait for the next vote.
-        if self.step_so_far.has_gradients or not self.gate.range_place.is_used:
-            self.skip_open_step()
 
     def skip_open_step(self) -> None:
         """Vote no on a step that has reductions but no vote yet, so that a new step can begin.
@@ -412,22 +478,50 @@ class ScriptLoop:
             self._decide(objection=SkipReason.SKIPPED.value, turn=ANY_OPTIMIZER)
         else:
             # In a range loop all ranks make the same passes, as they must under torch's DDP.
-            so_far.is_between_iterations |= self.gate.range_place.is_used
+            so_far.is_between_iterations |= self.tops is Tops.RANGE
             self._decide(objection=SkipReason.BETWEEN_STEPS.value, turn=ONLY_REDUCTIONS)
 
     def step_made(self, turn: str) -> None:
         """Count the step that is about to be decided. `turn` says which optimizer's it is."""
         self.gate.step_made(turn)
         participant = self._participant
-        if not self.own_loaders.is_done and turn != ONLY_REDUCTIONS:
-            self.own_loaders.first_step_made(participant.known_step(), participant.session.runtime)
+        if turn != ONLY_REDUCTIONS:
+            has_several = len(self._registry.wrapped_optimizers) > 1
+            if has_several and self.tops in (Tops.DRAWS, Tops.STEPS):
+                self._guesses.follow_rhythm(turn)
+            if self.may_warn_of_position:
+                self.may_warn_of_position = False
+                session = participant.session
+                steps = (participant.known_step(), session.recovery.held.scripts_step)
+                warn_of_unknown_position(*steps, self._live_state.positions, session.runtime)
         if not self.own_count.is_done:
             self.own_count.step_made(participant.known_step(), participant.session.runtime)
 
-    def step_decided(self) -> None:
+    def step_decided(self, decision: StepResult, turn: str, *, has_drawn: bool) -> None:
         """Forget the step, now that every part of the script has been told of its outcome."""
         self.stale_gradients.step_decided()
         self.step_so_far = StepSoFar()
+        if self.gate.is_behind or self.gate.is_at_top:
+            return
+        if self.cursor.is_place_new:
+            self.cursor.take_up(self.tops)
+        if self.tops is Tops.NONE:
+            self.cursor.place.tops = Tops.NONE
+        elif turn != ONLY_REDUCTIONS:
+            self.cursor.pass_step()
+        if self.tops is Tops.DRAWS and decision.committed:
+            self._check_draws(has_drawn=has_drawn)
+        if decision.saves and self.has_frequent_tops:
+            # The script's reductions for its log would begin the next step before the top.
+            self._saves_at_top = True
+            self._participant.session.stepper.postpone_checkpoint()
+
+    def _check_draws(self, *, has_drawn: bool) -> None:
+        """Leave the tops to the guesses if the script draws ahead, or has gone on without draws."""
+        self._commits_since_top += 1
+        if self._commits_since_top > (1 if has_drawn else JOINER_WAIT_STEPS_MAX):
+            self._are_draws_tops = False
+            self._choose_tops()
 
     # ---- a loop goes on, or ends
 
@@ -436,18 +530,29 @@ class ScriptLoop:
 
         `manager.steps(count)` calls this before each iteration.
         """
-        if self._participant.known_step() < count:
-            self.reach_start(Start.STEPS)
-        if not self.step_so_far.has_gradients:
+        step = self._participant.known_step()
+        if step < count and self.tops is Tops.STEPS and self.take_top():
+            self.reach_top()
+            if self.cursor.is_with_script:
+                self.cursor.place.number = step
+        elif not self.step_so_far.has_gradients:
             # If the script has reduced something for its log after `step()`, that has opened a
             # step, which ends here. A step with gradients stays open: the script may accumulate.
             self.skip_open_step()
-        if not self.ends_loop(self._participant.known_step() >= count):
-            self.start_step()
-            if self._participant.known_step() >= count:
-                # This group has just got the state of a job that has no step left.
-                self._last_lines.loop_runs_out()
-        return self._participant.known_step()
+        if step >= count and self.ends_loop(is_over=True):
+            return step
+        self.start_step()
+        if (
+            self.cursor.replay is not None
+            and self.cursor.replay.offset == Offset()
+            and self.cursor.place.number < count
+        ):
+            return self.cursor.place.number
+        step = self._participant.known_step()
+        if step >= count:
+            # This group has just got the state of a job that has no step left.
+            self.note_end_of_loop()
+        return step
 
     def ends_loop(self, is_over: bool) -> bool:
         """Return whether the script's loop ends here.
@@ -462,18 +567,21 @@ class ScriptLoop:
         if not is_over or not self._participant.did_last_step_commit:
             return False
         # A checkpoint that is due is normally written when the next step begins, but none follows.
+        self.cursor.pass_top(self.tops)
+        self._saves_at_top = False
         self._participant.session.recovery.save_if_due()
         self.note_end_of_loop()
         return True
 
-    def note_end_of_loop(self, place: list[int] | None = None) -> None:
-        """Note that the script's loop has run out. `place` is its end, if it is a range loop."""
+    def note_end_of_loop(self) -> None:
+        """Note that the script's loop has run out."""
+        self.cursor.pass_top(self.tops)
         # Note which schedulers the script has dropped, so that the last checkpoint lacks them.
         # Later that cannot be told, since a function that returns drops all of its schedulers.
         for part in self._registry.parts.values():
             if part.look_for_more is not None:
                 part.look_for_more()
-        self._last_lines.loop_runs_out(place)
+        self._last_lines.loop_runs_out()
 
     def try_end_epoch(self, is_over: bool) -> bool:
         """Return whether an epoch's loop ends here, as `ends_loop` does, but write no checkpoint.
@@ -484,6 +592,10 @@ class ScriptLoop:
         """
         if not is_over or not self._participant.did_last_step_commit:
             return False
+        if self.tops is Tops.DRAWS:
+            # A resume begins with the next epoch.
+            self.cursor.pass_top(Tops.NONE)
+        self._saves_at_top = False
         self._participant.session.stepper.postpone_checkpoint()
         self._rescuing.state.forget()
         return True
@@ -507,7 +619,7 @@ class ScriptLoop:
         session = self._participant.session
         self._note_state_between_steps(session.stepper)
         try:
-            with session.runtime.timekeeper.loading(), self.own_loaders.drawing():
+            with session.runtime.timekeeper.loading():
                 yield
         except Exception as error:
             self._rescuing.error_of_draw = error

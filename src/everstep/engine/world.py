@@ -13,7 +13,6 @@ from everstep.collectives.process_group import ReduceOp
 from everstep.core.restarts.script_note import Rerun
 from everstep.engine.absence import Absence
 from everstep.engine.engine import Engine
-from everstep.engine.loop.range_place import Stage
 from everstep.engine.range_loop import Unit
 from everstep.engine.reductions.reduction_log import TensorReduction
 from everstep.engine.setup.record import END
@@ -53,7 +52,6 @@ class World:
         )
         self._absence = Absence(engine)
         self._streams = RandomStreams(engine.job_ranks.rank)
-        self._unit = Unit.STEP
         # The digest of the setup of the group whose state this one has fetched, if it has.
         self._donors_digest = ""
         self._explained: set[str] = set()
@@ -66,7 +64,7 @@ class World:
         engine.ranges.require(self)
         engine.last_lines.world_begins()
         # A sum is scaled to the world's size, so a count of tokens stays right through a failure.
-        engine.advice.may_warn_of_counts = False
+        engine.advice.expect_scaled_counts()
         engine.register(Part("world", self._state_dict, self._load_state_dict))
         self._setup.start(self._session.at_end)
 
@@ -79,7 +77,7 @@ class World:
         """
         engine = self.engine
         reduce_op = checked_reduce_op(tensor, op)
-        is_in_setup = engine.ranges.place.stage is Stage.BEFORE
+        is_in_setup = engine.loop.gate.awaits_range_loop
         if not is_in_setup:
             # This must precede the collective within the group (see `Engine.allreduce`).
             engine.loop.get_ready()
@@ -90,7 +88,7 @@ class World:
             reduced = copies.reduce(tensor, reduce_op)
         if is_in_setup:
             groups = self._setup.reduce(reduced, "sum" if op == "avg" else op, name)
-        elif engine.ranges.is_behind:
+        elif engine.loop.gate.is_behind:
             groups = 1
         else:
             groups = self._reduce_across_groups(reduced, reduce_op)
@@ -130,7 +128,7 @@ class World:
         )
         if is_large and not so_far.has_gradients and not engine.modules.are_used:
             engine.loop.skip_open_step()
-        elif engine.ranges.place.stage is Stage.AFTER:
+        elif engine.ranges.unit is None:
             # No group may exit before all have the result, which one more reduction proves. A vote
             # would also compare the weights, and rank 0 may have loaded its best ones by now.
             self._reduce_in_step(torch.zeros(1, device="cpu"), ReduceOp.SUM)
@@ -150,10 +148,9 @@ class World:
         # (`SetupCollectives.note_entered`). It must not wait for rank 0 to find that out.
         return self.engine.job_ranks.group_number > 0 and not self._setup.is_job_running
 
-    def setup_ends(self, unit: Unit) -> None:
+    def setup_ends(self) -> None:
         if not self.engine.registry.modules:
             raise ConfigError(_NO_STATE)
-        self._unit = unit
         # An equal start does not mean equal weights, since rank 0 may have read them alone.
         has_checkpoint = self.engine.live_state.checkpoints.newest() is not None
         is_rerun = self.engine.last_lines.rerun is not Rerun.NO
@@ -161,25 +158,22 @@ class World:
         # This reduction also makes the groups wait for each other, so that they begin together.
         extremes, _ = self.reduce(self._streams.digests(), END.op, END.name)
         self._streams.note_extremes(extremes)
-        if self._setup.is_job_running and unit is Unit.EPOCH:
-            announce(self._session.runtime.log, "this group joins at the top of the next epoch")
 
-    def group_has_entered(self) -> None:
+    def group_has_entered(self, unit: Unit) -> None:
         engine = self.engine
-        start = engine.ranges.place.number
+        start = engine.loop.cursor.place.number
         is_scripts_start = not (
             self._setup.is_job_running
             or engine.live_state.has_checkpointer
             or engine.last_lines.rerun is not Rerun.NO
         )
         if start > 0 and is_scripts_start and engine.participant.is_first_rank_present():
-            announce(self._session.runtime.log, _SCRIPTS_START, self._unit.value, start)
+            announce(self._session.runtime.log, _SCRIPTS_START, unit.value, start)
         lineage = self._session.runtime.view().lineage
         if lineage is not None:
             self._setup.note_entered(lineage.history, self._donors_digest or self._setup.digest)
 
-    def loop_begins(self, unit: Unit) -> None:
-        self._unit = unit
+    def loop_begins(self) -> None:
         self._session.runtime.note_patience(self._timeout_s)
 
     def loop_ends(self) -> None:
@@ -187,7 +181,7 @@ class World:
         self._has_loop_lacked_rank_zero = self._absence.has_rank_zero_missed_last_step
 
     def step_committed(self) -> None:
-        self._absence.step_committed(self._unit.value)
+        self._absence.step_committed()
 
     def script_ends(self) -> None:
         """Keep the state if the job ends here, and rank 0 cannot have saved it."""

@@ -185,7 +185,7 @@ class _ReplicaGroup(Accelerated):
         )
         # accelerate's scripts end by `if completed_steps >= max_train_steps: break`. A returned
         # group then waits in one more step, while an older one saves the final model.
-        engine_of(manager).loop.own_count.may_break = True
+        engine_of(manager).loop.may_break_by_own_count()
         accelerator.register_load_state_pre_hook(self._load_position)
         manager.register_state_dict_fn(
             "saves", self._load_save_count, lambda: {"saves": self._project.iteration}

@@ -292,7 +292,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         # the loss may be scaled wrongly. That is a problem for a sum over the groups, but this
         # count is an average. The warning also asks for a change to the code around the allreduce,
         # which is not the user's code. So turn the warning off.
-        engine_of(self.manager).advice.may_warn_of_counts = False
+        engine_of(self.manager).advice.expect_scaled_counts()
         self.manager.allreduce(weighted).wait()
         tokens, weight = weighted
         return torch.where(weight > 0, tokens / weight, count)
@@ -413,7 +413,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         state.stateful_callbacks[POSITION_KEY] = self._loader.position()
         state.max_steps = self._max_steps()
         # Heartbeats carry this to the lighthouse, which displays at which step the job will end.
-        engine_of(self.manager).participant.status.note_final_step(state.max_steps)
+        engine_of(self.manager).status.note_final_step(state.max_steps)
         # The engine updates `is_main` at each commit. If it has changed, tell the trainer.
         if self.is_main != state.is_world_process_zero:
             self._set_trainer_main(self.is_main)

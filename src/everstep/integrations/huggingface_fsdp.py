@@ -79,7 +79,7 @@ class ShardedRanks:
         self._trainer_state = object.__new__(type(self._real_state))
         vars(self._trainer_state).update(vars(self._real_state))
         trainer.args.distributed_state = self._trainer_state
-        engine_of(group.manager).advice.packages_within_group |= {"accelerate", "transformers"}
+        engine_of(group.manager).advice.allow_within_group("accelerate", "transformers")
         override_methods(trainer.accelerator, self._prepare_fsdp2, self.no_sync)
         override_methods(
             trainer,

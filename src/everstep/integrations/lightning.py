@@ -264,7 +264,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             reducer_of(self._module).before_wrapper_is_called()
         # The lighthouse displays `last_step` as the step at which the job will end. 0 means that
         # it is unknown: `max_steps` is -1 if only a number of epochs limits the run.
-        engine_of(self._manager).participant.status.note_final_step(max(0, self._trainer.max_steps))
+        engine_of(self._manager).status.note_final_step(max(0, self._trainer.max_steps))
         output = super().training_step(*args, **kwargs)
         loss = output.get("loss") if isinstance(output, Mapping) else output
         if loss is not None and self._manager.current_step() % self._trainer.log_every_n_steps == 0:

@@ -39,7 +39,7 @@ class ShardedData(ShardedLoader[int]):
         # A ShardedLoader usually divides a shard's batches among the group's ranks. `share_batches`
         # turns that off, normally for tensor parallel ranks, which need the same batches. Here we
         # set it because torchtitan has divided the data among the ranks already.
-        engine_of(manager).modules.share_batches = True
+        engine_of(manager).modules.require_same_batches()
         self._key = f"rank {dp_rank}"
         self._groups = groups
         super().__init__(manager, range(groups), open_part)

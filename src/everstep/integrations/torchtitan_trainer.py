@@ -71,9 +71,8 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
             )
         backend = "nccl" if torch.cuda.is_available() else "gloo"
         self._manager = manager = Manager(min_replicas=config.min_replicas, backend=backend)
-        engine_of(manager).loop.prefer_running_along()
-        engine_of(manager).last_lines.is_of_trainer = True
-        engine_of(manager).loop.own_count.follows_job()
+        engine_of(manager).loop.belongs_to_trainer()
+        engine_of(manager).loop.follows_job()
         # This is the number of replica groups that the job has when all are there.
         groups = engine_of(manager).participant.announced_groups
         global_batch_size = config.training.global_batch_size

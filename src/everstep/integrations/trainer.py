@@ -67,9 +67,7 @@ def make_manager(
         start_again_as_groups()
     default_backend = "nccl" if device.type == "cuda" else "gloo"
     manager = Manager(**{"backend": default_backend, **arguments})
-    # The loop is the trainer's, and the integrations know that a step may not count.
-    engine_of(manager).loop.prefer_running_along()
-    engine_of(manager).last_lines.is_of_trainer = True
+    engine_of(manager).loop.belongs_to_trainer()
     return manager
 
 

@@ -40,7 +40,7 @@ def add_source(
     engine.register(Part(name, source.state_dict, source.load_state_dict))
     engine.samples.add(name, source)
     position = Position(source.state_dict, resume or source.load_state_dict)
-    add_position(engine.live_state.positions, name, position)
+    add_position(engine.positions, name, position)
     return name
 
 
@@ -72,11 +72,9 @@ def _one_step(
     engine: Engine, batches: Iterator[Any], wants_more: Callable[[int], bool]
 ) -> Iterator[Any]:
     for number, batch in enumerate(batches, start=1):
-        engine.loop.step_so_far.batches_handed_out = number
-        # While this is True, `backward()` only accumulates gradients, as within `no_sync()`.
-        engine.loop.step_so_far.has_more_batches = wants_more(number)
+        engine.loop.hand_out_batch(number, are_more_to_come=wants_more(number))
         yield batch
-        if not engine.loop.step_so_far.has_more_batches:
+        if not engine.step_so_far.has_more_batches:
             engine.loop.end_batches()
             return
 

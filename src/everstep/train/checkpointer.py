@@ -184,7 +184,7 @@ class Checkpointer(Checkpoints):
         if has_probe and rank == 0:
             delete_probe(self._storage, start_id)
         self.saves_to = self._storage.url
-        self._engine.participant.status.note_folder(_LOGIN.sub("", self.saves_to))
+        self._engine.status.note_folder(_LOGIN.sub("", self.saves_to))
 
     def newest(self) -> int | None:
         return resuming.newest_step(self._storage)
@@ -239,7 +239,7 @@ class Checkpointer(Checkpoints):
             detail = f"; saved {format_time(proof.saved_at)}"
         self._last_save_begun_step = resumed.step
         self.saved_at = time.monotonic()
-        self._engine.participant.status.note_saved(self.saved_at)
+        self._engine.status.note_saved(self.saved_at)
         self._announce_on_rank_0(
             "the job resumes at step %d, from %s (read in %.1f s%s)",
             resumed.step,
@@ -251,7 +251,7 @@ class Checkpointer(Checkpoints):
         rollback = resumed.checkpoint.rollback
         self._skip_steps = 0 if rollback is None else rollback.skip_steps
         if rollback is not None:
-            self._engine.participant.status.note_rollback()
+            self._engine.status.note_rollback()
         return resumed.step, resumed.state
 
     def checkpoint_loaded(self) -> None:

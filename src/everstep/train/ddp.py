@@ -113,7 +113,8 @@ class DistributedDataParallel(torch.nn.Module):
             engine.register(Part(f"{name}.{suffix}", part.state_dict, part.load_state_dict))
         engine.modules.add(name, self._reducer)
         # With tensor parallelism, all ranks of the group must get the same samples.
-        engine.modules.share_batches |= is_tensor_parallel(module)
+        if is_tensor_parallel(module):
+            engine.modules.require_same_batches()
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         self._reducer.was_wrapper_called = torch.is_grad_enabled()

@@ -118,7 +118,7 @@ class DiLoCo:
             parameter.detach().clone() for parameter in self._local
         )
         # The local weights move on with each inner step. A rescue saves the agreed ones instead.
-        engine.rescuing.state.rollbacks[name] = lambda: zip(self._local, self._agreed, strict=True)
+        engine.add_rollback(name, lambda: zip(self._local, self._agreed, strict=True))
         self._local_buckets = make_buckets(self._local)
         self.outer_optimizer = outer_optimizer([*self._agreed])
         self._fragments = [

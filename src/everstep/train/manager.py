@@ -4,11 +4,10 @@ This file holds the methods that users call, and their documentation. engine/ do
 """
 
 import functools
-import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import msgspec
 import torch
@@ -18,7 +17,6 @@ from everstep.compat.former_methods import FormerMethods
 from everstep.core.batches.evidence import Objection
 from everstep.engine.divergence.comparison import WITHIN_STEPS
 from everstep.engine.engine import Engine
-from everstep.engine.loop.loop_top import Start
 from everstep.engine.range_loop import Unit
 from everstep.engine.reductions.step_result import StepResult as StepResult
 from everstep.engine.script_exit import leave_at_exit
@@ -34,9 +32,11 @@ from everstep.train.members_group import MembersGroup
 from everstep.train.object_collectives import keep_object_collectives_whole
 from everstep.train.optim.registered_optimizer import register_optimizer
 from everstep.train.positions import load_positions, save_positions
-from everstep.train.script_loop import IsMain, Iterations, Steps
+from everstep.train.script_loop import Batches, IsMain, Iterations, Steps
 
 STEPS_MAX = 1 << 48
+
+T = TypeVar("T")
 
 
 def _replace_entries(own: dict[str, Any], loaded: Mapping[str, Any]) -> None:
@@ -225,7 +225,7 @@ class Manager(FormerMethods):
 
     # ---- the loop
 
-    def steps(self, count: int, stop: int | None = None) -> Steps | Iterations:
+    def steps(self, count: int, stop: int | None = None, *, name: str = "") -> Steps | Iterations:
         """Iterate until the job has made `count` steps: `for step in manager.steps(1000):`.
 
         `step` is the number of steps that the job has committed, so an undisturbed job counts as
@@ -237,23 +237,23 @@ class Manager(FormerMethods):
 
         As with `range`, two arguments are a start and a stop. A script that has loaded a checkpoint
         of its own passes that step as the start. After `es.init_process_group()` the loop counts
-        its iterations, as `epochs` does, whether their steps commit or not.
+        its iterations, as `epochs` does, whether their steps commit or not. `name` is as there.
         """
         numbers = _checked_range("steps", count, stop)
         if self._engine.ranges.world is not None:
-            self._engine.participant.status.note_final_step(numbers.stop)
-            return Iterations(self._engine.ranges, numbers, Unit.STEP)
+            self._engine.status.note_final_step(numbers.stop)
+            return Iterations(self._engine.ranges, numbers, Unit.STEP, name)
         count = numbers.stop
         if numbers.start > 0:
             self._resume_at(numbers.start)
         # Turn off the warning about a script that counts its steps by itself, as with `range`.
-        self._engine.loop.own_count.follows_job()
+        self._engine.loop.follows_job()
         self._engine.loop.prefer_running_along()
         if self._engine.participant.is_running:
             # The lighthouse is told where the loop ends, only to show it in the job's status.
-            self._engine.participant.status.note_final_step(count)
+            self._engine.status.note_final_step(count)
             self._engine.prove_last_checkpoint(count)
-        return Steps(count, self._engine.loop.begin_step_below, self._engine.loop.current_step)
+        return Steps(count, self._engine.loop)
 
     def _resume_at(self, start: int) -> None:
         participant = self._engine.participant
@@ -266,14 +266,34 @@ class Manager(FormerMethods):
                 "forward pass or current_step()"
             )
 
-    def epochs(self, start: int, stop: int | None = None) -> Iterations:
+    def epochs(self, start: int, stop: int | None = None, *, name: str = "") -> Iterations:
         """Iterate over epochs as `range` does: `for epoch in manager.epochs(start_epoch, 90):`.
 
         This is for a script with a sampler of its own. An epoch keeps its length through a failure,
-        and the absent group's share of the data is skipped. A group that returns waits for the top
-        of the next epoch, copies the state there, and begins with that epoch's number.
+        and the absent group's share of the data is skipped. A group that returns begins with the
+        job's epoch: at the next step with `enumerate`, and else at the top of the next epoch.
+
+        If the script has several such loops that end at the same number, give each a `name`.
         """
-        return Iterations(self._engine.ranges, _checked_range("epochs", start, stop), Unit.EPOCH)
+        numbers = _checked_range("epochs", start, stop)
+        return Iterations(self._engine.ranges, numbers, Unit.EPOCH, name)
+
+    def enumerate(self, loader: Iterable[T], start: int = 0) -> Batches[T]:
+        """Iterate as `enumerate` does: `for i, batch in manager.enumerate(loader):`.
+
+        Write this within `epochs`, or as the script's only loop. A group that returns, and a job
+        that resumes from an `es.Checkpointer`, begin at the first batch of a step, with its true `i`.
+
+        To get there, a DataLoader's sampler is advanced without reading a sample. A loader with
+        `state_dict()` is loaded. Any other iterable is read forward. So the loader must give the
+        same batches in the same epoch, as a DistributedSampler does after `set_epoch`. `len()` is
+        the loader's.
+        """
+        if not hasattr(loader, "__iter__") and not hasattr(loader, "__getitem__"):
+            raise ConfigError(
+                f"manager.enumerate() takes a loader, and got a {type(loader).__name__}"
+            )
+        return Batches(self._engine, loader, start)
 
     def start_step(self) -> None:
         """Begin a step: join the job, fetch its state and wait for other groups, as needed.
@@ -281,8 +301,7 @@ class Manager(FormerMethods):
         The sampler, `zero_grad()` and the forward pass do this, too. If a step has begun already,
         it returns at once. Called at the top of the loop, it marks where joining groups enter.
         """
-        self._engine.loop.reach_start(Start.START_STEP)
-        self._engine.loop.start_step()
+        self._engine.loop.mark_start()
 
     def allreduce(self, tensor: torch.Tensor, op: str = "avg") -> AllReduce:
         """Reduce a tensor of the script's own over the replica groups, in place, within the step.
@@ -315,7 +334,7 @@ class Manager(FormerMethods):
 
     def errored(self) -> Exception | None:
         """Return the first error that `report_error` was given in the current step, or None."""
-        return self._engine.loop.step_so_far.error
+        return self._engine.step_so_far.error
 
     def should_commit(self) -> bool:
         """Vote on the step, in a loop without `es.Optimizer`. Update the weights only on True."""
@@ -410,12 +429,12 @@ class Manager(FormerMethods):
         the newest checkpoint's age.
         """
         engine = self._engine
-        engine.live_state.checkpoints.saved_at = time.monotonic()
+        engine.note_own_checkpoint()
         state = {
             "step": engine.participant.known_step(),
             "batches_committed": engine.participant.batches_committed,
             "time": engine.participant.saved_time(),
-            "positions": save_positions(engine.live_state.positions),
+            "positions": save_positions(engine.positions),
         }
         return formats.MANAGER.write(state)
 
@@ -429,11 +448,8 @@ class Manager(FormerMethods):
             )
         state = formats.MANAGER.read(state_dict)
         check_count("step", state["step"], 0, STEPS_MAX)
-        load_positions(engine.live_state.positions, state["positions"])
-        engine.live_state.positions.step = state["step"]
-        engine.participant.resume_at(state["step"])
-        engine.participant.load_counts(state, is_from_checkpoint=True)
-        engine.live_state.checkpoints.saved_at = time.monotonic()
+        load_positions(engine.positions, state["positions"])
+        engine.resume_from_own_checkpoint(state)
 
     # ---- questions
 
@@ -447,7 +463,7 @@ class Manager(FormerMethods):
         If the groups are not named 0, 1, 2 and so on, the first read waits until the lighthouse has
         numbered them. Raises ConfigError if other living groups hold all ranks of the job.
         """
-        return self._engine.participant.numbers.rank()
+        return self._engine.numbers.rank()
 
     @property
     def world_size(self) -> int:
@@ -457,7 +473,7 @@ class Manager(FormerMethods):
         In a job that may grow, it is the largest size: that of `--nnodes MIN:MAX`, or of
         EVERSTEP_MAX_REPLICA_GROUPS. Raises ConfigError if no group was told the job's size.
         """
-        return self._engine.participant.numbers.world_size()
+        return self._engine.numbers.world_size()
 
     @property
     def is_main(self) -> IsMain:
@@ -481,11 +497,11 @@ class Manager(FormerMethods):
         gets the step of the others. In the condition of the training loop, as in
         `while manager.current_step() < n:`, it also marks where joining groups enter.
         """
-        return self._engine.loop.current_step_as_iteration_start()
+        return self._engine.loop.ask_current_step()
 
     def batches_committed(self) -> int:
         """Return the number of participating groups, summed over all committed steps."""
-        self._engine.loop.own_count.has_asked = True
+        self._engine.loop.note_count_is_read()
         return self._engine.participant.batches_committed
 
     def num_participants(self) -> int:
@@ -528,9 +544,9 @@ class Manager(FormerMethods):
         if loss is not None:
             metrics["loss"] = float(loss.item() if isinstance(loss, torch.Tensor) else loss)
             step = engine.loop.current_step()
-            engine.participant.status.note_loss(step, metrics["loss"])
-        metrics["everstep/goodput"] = engine.participant.times.goodput()
-        metrics["everstep/steps_per_s"] = engine.participant.times.steps_per_s()
+            engine.status.note_loss(step, metrics["loss"])
+        metrics["everstep/goodput"] = engine.times.goodput()
+        metrics["everstep/steps_per_s"] = engine.times.steps_per_s()
         spent = engine.participant.spent()
         for name, milliseconds in msgspec.structs.asdict(spent).items():
             metrics[f"everstep/seconds_{name.removesuffix('_ms')}"] = milliseconds / 1e3

@@ -96,7 +96,8 @@ class Optimizer(torch.optim.Optimizer):
         self._scheduler_states = SchedulerStates(engine, lambda: self._updates, optimizer, self)
         self._script_schedulers = ScriptSchedulers(optimizer, self._scheduler_states)
         self._skip_nonfinite = skip_nonfinite
-        engine.inquest.probes.are_exact |= skip_nonfinite
+        if skip_nonfinite:
+            engine.skip_nonfinite_steps()
         self._name = name
         # How many modules es.DistributedDataParallel had wrapped when `_check_averaged` last ran.
         self._modules_at_last_check = 0
@@ -166,11 +167,7 @@ class Optimizer(torch.optim.Optimizer):
         self._script_schedulers.before_step()
         decision = self._engine.decide(turn=self._turn)
         if decision.committed:
-            self._engine.is_updating = True
-            try:
-                self._optimizer.step()
-            finally:
-                self._engine.is_updating = False
+            self._engine.update(self._optimizer.step)
             self._updates += 1
             for scheduler in self._schedulers:
                 scheduler.step()  # type: ignore[attr-defined]
@@ -251,12 +248,9 @@ class Optimizer(torch.optim.Optimizer):
         return [getattr(scheduler, "last_epoch", 0) for scheduler in self._schedulers]
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        # Abort the previous step if its gradients were reduced, but `step()` was never called.
-        self._engine.loop.drop_gradients()
-        # A `zero_grad()` at the top of the loop begins a step, and one right after `step()` must
-        # not. The engine tells them apart by the script's line that makes the call.
+        # Outside of Everstep's loops, the line that makes the call tells whether it begins a step.
         caller = sys._getframe(1)
-        self._engine.loop.zero_gradients((caller.f_code, caller.f_lineno))
+        self._engine.loop.zero_grad((caller.f_code, caller.f_lineno))
         self._optimizer.zero_grad(set_to_none=set_to_none)
 
     def _prepare(self) -> None:
@@ -266,14 +260,8 @@ class Optimizer(torch.optim.Optimizer):
         the group joins the job, so that no other group has to wait for the search.
         """
         schedulers = self._scheduler_states.required()
-        # The group has not joined yet, so `batches_committed` is normally 0. Any other value means
-        # that the script has loaded a checkpoint itself. Settings such as `lr` then come from that
-        # checkpoint, and must not be recorded as the script's.
-        has_script_loaded_checkpoint = self._engine.participant.batches_committed != 0
-        # A script with checkpoints of its own tells that by the start of its range loop.
-        if self._engine.ranges.place.number > 0 and not self._engine.live_state.has_checkpointer:
-            has_script_loaded_checkpoint = True
-        if not has_script_loaded_checkpoint:
+        # Settings such as `lr` that come from the script's own checkpoint are not the script's.
+        if not self._engine.has_script_resumed:
             self._edited_settings.record_script(settings_of(self._optimizer, schedulers))
 
     def _state_for_joiners(self) -> dict[str, Any]:

@@ -12,7 +12,7 @@ import msgspec
 
 from everstep.engine.state.saved_positions import Position, SavedPositions
 from everstep.errors import ConfigError, EverstepError
-from everstep.train.data.open_shard import pack, unpack
+from everstep.recovery.packing import pack, unpack
 
 log = logging.getLogger("everstep")
 

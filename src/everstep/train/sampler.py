@@ -21,7 +21,7 @@ from typing import Any
 
 import torch
 
-from everstep.engine.loop.loop_top import Start
+from everstep.engine.loop.place import Tops
 from everstep.engine.reductions.header import Contribution, Contributions
 from everstep.engine.reductions.sample_sources import LeftOut
 from everstep.engine.reductions.step_result import StepResult
@@ -184,7 +184,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         rest of that epoch's samples. Every group must then break after the same step.
         """
         check_count("epochs", count, 0, EPOCHS_MAX)
-        self._engine.loop.own_count.follows_job()
+        with self._engine.loop.within(Tops.DRAWS):
+            yield from self._epochs(count)
+
+    def _epochs(self, count: int) -> Iterator[int]:
+        self._engine.loop.follows_job()
         self._engine.loop.start_step()
         self._blocks.update_slot()
         epoch = self._progress.epoch
@@ -232,7 +236,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 "with global_batch_size a step has several batches: iterate over "
                 "sampler.steps(loader)"
             )
-        return self._endless_batches(loader) if endless else self._batches(loader)
+        return self._endless_batches(loader) if endless else self._batches_of_epoch(loader)
 
     def steps(self, loader: Any, *, endless: bool = False) -> Iterator[Iterator[Any]]:
         """For each step, yield an iterator over this rank's batches, until the epoch ends.
@@ -241,7 +245,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         the gradients over the step's batches in all groups. `endless` is as for `batches`.
         """
         self._check_global_batch_size()
-        batches = self._endless_batches(loader) if endless else self._batches(loader)
+        batches = self._endless_batches(loader) if endless else self._batches_of_epoch(loader)
         # `local_blocks` is the number of blocks that this rank takes in the step at hand.
         return in_steps(
             self._engine, batches, wants_more=lambda taken: taken < self._blocks.local_blocks
@@ -260,7 +264,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     @property
     def epoch(self) -> int:
         """The number of epochs that the job has completed."""
-        self._engine.loop.own_count.has_asked = True
+        self._engine.loop.note_count_is_read()
         return self._progress.epoch
 
     @property
@@ -291,15 +295,19 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._loop_epoch = self._progress.epoch
             self._epoch_count = 0
 
+    def _batches_of_epoch(self, loader: Any) -> Generator[Any, None, None]:
+        with self._engine.loop.within(Tops.DRAWS):
+            yield from self._batches(loader)
+
     def _batches(self, loader: Any) -> Generator[Any, None, None]:
         if getattr(loader, "batch_sampler", None) is not self:
             raise ConfigError("the sampler takes a DataLoader made with batch_sampler=this sampler")
         check_not_replaced(self._engine, self, self._name)
-        positions = self._engine.live_state.positions
+        positions = self._engine.positions
         check_position(positions, self._name, is_used_up=self._progress.epoch > self._loop_epoch)
         if not self._is_endless:
             # Even a `range` of epochs follows the job, since a completed epoch has no batches.
-            self._engine.loop.own_count.follows_job()
+            self._engine.loop.follows_job()
         self._is_iterating = True
         self._blocks.begin_loop()
         handed_out = 0
@@ -381,7 +389,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def _reach_start(self, epoch: int) -> None:
         """Tell the engine that an iteration starts, unless the end of `epoch` comes first."""
         if not self._engine.samples.have_drawn and self._progress.epoch <= epoch:
-            self._engine.loop.reach_start(Start.DRAW)
+            self._engine.loop.reach_draw()
 
     def _warn_of_validation_loop(self) -> None:
         """Warn once that this sampler seems to be used for validation."""
@@ -472,12 +480,12 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self.load_state_dict(state | {"contributors": []})
         else:
             # This is no error, since a script may shuffle anew for each of its starts.
-            self._engine.live_state.positions.has_warned = True
+            self._engine.positions.note_warning()
             log.warning(_OTHER_SEED_WARNING, self._seed, state["seed"])
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         state = formats.of_sampler(state).read(state)
-        self._engine.live_state.positions.is_any_loaded = True
+        self._engine.positions.note_loaded()
         if state["seed"] != self._seed:
             raise ConfigError(
                 f"this sampler has seed={self._seed}, but the state was made with "

@@ -1,10 +1,18 @@
-"""The objects that `manager.steps()`, `manager.epochs()` and `manager.is_main` return."""
+"""The objects that `manager.steps()`, `epochs()`, `enumerate()` and `is_main` return."""
 
 import logging
-from collections.abc import Callable, Iterator
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from typing import Generic, TypeVar
 
+from everstep.engine.engine import Engine
+from everstep.engine.loop.place import Tops
 from everstep.engine.range_loop import RangeLoop, Unit
+from everstep.engine.script_loop import ScriptLoop
 from everstep.errors import ConfigError
+from everstep.train.data.own_loader import OwnLoader
+
+T = TypeVar("T")
 
 # An iteration may end without a committed step: it accumulates gradients, or its step aborts. This
 # many such iterations in a row mean a mistake in the script.
@@ -16,20 +24,21 @@ log = logging.getLogger("everstep")
 class Steps:
     """The steps that the job has still to make, as `manager.steps(count)` returns them."""
 
-    def __init__(
-        self, count: int, begin_step_below: Callable[[int], int], current_step: Callable[[], int]
-    ) -> None:
+    def __init__(self, count: int, loop: ScriptLoop) -> None:
         self._count = count
-        self._begin_step_below = begin_step_below
-        self._current_step = current_step
+        self._loop = loop
 
     def __len__(self) -> int:
-        return max(0, self._count - self._current_step())
+        return max(0, self._count - self._loop.current_step())
 
     def __iter__(self) -> Iterator[int]:
-        # `_begin_step_below` begins a step, unless the job has made `count` steps already. In both
+        with self._loop.within(Tops.STEPS):
+            yield from self._steps()
+
+    def _steps(self) -> Iterator[int]:
+        # `begin_step_below` begins a step, unless the job has made `count` steps already. In both
         # cases it returns the job's step.
-        step = self._begin_step_below(self._count)
+        step = self._loop.begin_step_below(self._count)
         if step >= self._count > 0:
             log.warning(
                 "nothing is left of manager.steps(%d): the job is at step %d", self._count, step
@@ -37,7 +46,7 @@ class Steps:
         repeats = 0
         while step < self._count:
             yield step
-            previous_step, step = step, self._begin_step_below(self._count)
+            previous_step, step = step, self._loop.begin_step_below(self._count)
             repeats = repeats + 1 if step == previous_step else 0
             if repeats == ITERATIONS_WITHOUT_STEP_MAX:
                 raise ConfigError(
@@ -50,7 +59,8 @@ class Steps:
 class Iterations:
     """A range of epochs or steps, which a group that returns enters where the job is."""
 
-    def __init__(self, loop: RangeLoop, numbers: range, unit: Unit) -> None:
+    def __init__(self, loop: RangeLoop, numbers: range, unit: Unit, name: str) -> None:
+        self._name = name
         self._loop = loop
         self._numbers = numbers
         self._unit = unit
@@ -59,7 +69,25 @@ class Iterations:
         return len(self._numbers)
 
     def __iter__(self) -> Iterator[int]:
-        return self._loop.iterate(self._numbers, self._unit)
+        return self._loop.iterate(self._numbers, self._unit, self._name)
+
+
+class Batches(Generic[T]):
+    """A loader's batches with their indices, from the job's current one on."""
+
+    def __init__(self, engine: Engine, loader: Iterable[T], start: int) -> None:
+        self._engine = engine
+        self._loader = loader
+        self._start = start
+        self._thread = threading.current_thread()
+
+    def __len__(self) -> int:
+        return len(self._loader)  # type: ignore[arg-type]
+
+    def __iter__(self) -> Iterator[tuple[int, T]]:
+        reader = OwnLoader(self._loader)
+        for index, batch in self._engine.batches.iterate(reader, self._thread):
+            yield self._start + index, batch
 
 
 class IsMain:

@@ -15,7 +15,7 @@ import operator
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
-from everstep.engine.loop.loop_top import Start
+from everstep.engine.loop.place import Tops
 from everstep.engine.reductions.header import Contribution
 from everstep.engine.reductions.sample_sources import LeftOut
 from everstep.engine.reductions.step_result import StepResult
@@ -175,7 +175,7 @@ class ShardedLoader(Generic[Shard]):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         state = formats.SHARDED_LOADER.read(state)
-        self._engine.live_state.positions.is_any_loaded = True
+        self._engine.positions.note_loaded()
         self._recent_sizes = collections.deque(state["recent_sizes"], RECENT_STEPS)
         self._queue.next = state["next"]
         self._queue.begun = dict(state["begun"])
@@ -192,10 +192,14 @@ class ShardedLoader(Generic[Shard]):
     # ---- drawing
 
     def _batches(self) -> Generator[Any, None, None]:
+        with self._engine.loop.within(Tops.DRAWS):
+            yield from self._draws()
+
+    def _draws(self) -> Generator[Any, None, None]:
         check_not_replaced(self._engine, self, self._name)
-        positions = self._engine.live_state.positions
+        positions = self._engine.positions
         check_position(positions, self._name, is_used_up=self._queue.has_ended)
-        self._engine.loop.own_count.follows_job()
+        self._engine.loop.follows_job()
         # The script may have drawn a batch in an earlier loop, and left that loop by `break`. If it
         # has not begun to train on the batch, rewind, so that this loop draws the batch again.
         if not self._engine.loop.has_begun_batch:
@@ -204,7 +208,7 @@ class ShardedLoader(Generic[Shard]):
             if self._path is None:
                 if not self._engine.samples.have_drawn:
                     if not self._queue.has_ended:
-                        self._engine.loop.reach_start(Start.DRAW)
+                        self._engine.loop.reach_draw()
                     # No sampler or loader has drawn a batch since the last step. If the script has
                     # reduced a tensor since then, such as a loss for its log, that has opened a
                     # step. Abort that step, so that the next batch begins a new one.
@@ -388,7 +392,7 @@ class ShardedLoader(Generic[Shard]):
             draws=draws,
             # `steps()` counts the step's batches in `batches_handed_out`. A plain loop over the
             # loader leaves that count at 0, and gets the weight 1.
-            weight=max(1, self._engine.loop.step_so_far.batches_handed_out) if draws else 0,
+            weight=max(1, self._engine.step_so_far.batches_handed_out) if draws else 0,
             ended=ended,
             further=self._drawn[1],
         )
@@ -400,7 +404,7 @@ class ShardedLoader(Generic[Shard]):
         """Every STATE_EVERY steps, share the loader's state, for whoever takes this shard over."""
         self._loader_states.forget_gathered()
         if self._engine.loop.current_step() % self.STATE_EVERY == 0:
-            self._loader_states.gather(self._state_to_share(), slot=self._slot, slots=self._slots)
+            self._loader_states.gather(self._state_to_share())
 
     def _state_to_share(self) -> tuple[int, LoaderState] | None:
         """Return this group's newest loader state, together with its shard's index, or None.

@@ -1,6 +1,7 @@
 """What a ported script does otherwise than its author expects is named in the log."""
 
 import contextlib
+import logging
 
 import pytest
 import torch
@@ -35,7 +36,7 @@ def our_loader(manager):
 @pytest.mark.parametrize(
     ("read", "words"),
     [
-        (own_loader, ["the DataLoader over a TensorDataset starts over"]),
+        (own_loader, ["manager.enumerate(loader)"]),
         (own_generator, ["reads its data by itself"]),
         (our_sampler, []),
         (our_loader, []),
@@ -44,16 +45,13 @@ def our_loader(manager):
 def test_only_a_loader_that_starts_over_in_a_returned_group_is_named(read, words, caplog):
     def script(manager, group, crash):
         model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
-        with torch.no_grad():
-            list(DataLoader(range(2)))
         batches = read(manager)
         for step in manager.steps(6):
             crash((group, step) == (1, 3))
             make_step(model, optimizer, *next(batches))
 
-    caplog.set_level("INFO")
     run_groups(2, script, crash_once(), min_replicas=2)
-    for line, expected in zip(said(caplog, "starts over"), words, strict=True):
+    for line, expected in zip(said(caplog, "starts over", logging.WARNING), words, strict=True):
         assert expected in line
 
 
@@ -65,7 +63,7 @@ def test_so_is_one_that_starts_over_after_a_resume(tmp_path, caplog):
             for _, (x,) in zip(manager.steps(count), DataLoader(DATA), strict=False):
                 make_step(model, optimizer, x)
     (line,) = said(caplog, "starts over")
-    assert "the job is at step 2" in line
+    assert "begins at step 2" in line
 
 
 @pytest.mark.parametrize("way", ["inner module", "no_sync", "wrapper"])

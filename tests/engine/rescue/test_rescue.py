@@ -154,7 +154,8 @@ def test_a_job_that_is_stopped_between_the_two_passes_of_sam_saves_the_real_weig
         model, optimizer = wrap(manager, net)
         es.Checkpointer(manager, tmp_path)
         with contextlib.suppress(es.GroupDrained):
-            for step in manager.steps(100):
+            # In one of Everstep's loops, the stop would wait for the next top.
+            for step in range(100):
                 weight = net[0].weight.detach().clone()
                 if step == 5:
                     manager.drain()

@@ -115,6 +115,7 @@ def random_schedule(seed):
         seed, groups=3, steps=12, optimizers=5, ranks=1 + seed % 2, runs_along=seed % 4 >= 2
     )
     world.script.has_epochs = True
+    world.script.stops_at_top = seed % 3 == 0
     return world.run()
 
 
@@ -171,6 +172,34 @@ def test_a_stop_ends_the_job_within_a_step_and_lets_no_held_joiner_in():
     assert job.reaches(lambda: all(it.departure.has_left for it in members), 2 * STEP_S)
     assert job["g2"].lineage is None
     assert job["g0"].lineage == job["g1"].lineage
+
+
+class StopsAnywhere(Patient):
+    """T4e dropped."""
+
+    def cast_vote(self, ballot):
+        return super().cast_vote(msgspec.structs.replace(ballot, holds_end=False))
+
+
+def step_of_stop(job):
+    job.world.script.stops_at_top = True
+    for group in job.world.lighthouse.machine.members():
+        job.world.lighthouse.ask(DrainGroup(group, is_stop=True))
+    members = [job[group] for group in ("g0", "g1", "g2")]
+    assert job.reaches(lambda: all(it.departure.has_left for it in members))
+    return min(it.step for it in members)
+
+
+def test_a_stop_waits_for_the_top_if_the_script_asks_for_that():
+    assert step_of_stop(Job(epoch=4)) == 12
+    assert step_of_stop(Job(StopsAnywhere, epoch=4)) == 11
+
+
+def test_a_drain_of_one_group_does_not():
+    job = Job()
+    job.world.script.stops_at_top = True
+    job.world.lighthouse.ask(DrainGroup("g1"))
+    assert job.reaches(lambda: job["g1"].departure.has_left, 2 * STEP_S)
 
 
 def test_too_few_members_commit_nothing_up_to_the_top_and_go_on_with_the_joiner():

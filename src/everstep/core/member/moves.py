@@ -116,6 +116,8 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=
     is_asked: bool = False
     # The script names the places where others may join, and none follows this step (T4d).
     holds_joiners: bool = False
+    # The script's iteration goes on after this step, and the job should not end before it (T4e).
+    holds_end: bool = False
 
 
 class VoteCast(msgspec.Struct, frozen=True):

@@ -49,19 +49,19 @@ class Proposals:
     def have_joiners_waited_too_long(self) -> bool:
         return self.joiners_waited_steps >= JOINER_WAIT_STEPS_MAX
 
-    def awaits_iteration_end(self, quorum: Quorum) -> bool:
-        """Return whether joiners wait, whom only a vote at an iteration's end would let in."""
+    def awaits_top(self, quorum: Quorum) -> bool:
+        """Return whether a proposal waits that a vote within an iteration may put off."""
         newest = self.newest
         if newest is None or self.have_joiners_waited_too_long:
             return False
-        return has_joiners(newest, quorum)
+        return not newest.members or has_joiners(newest, quorum)
 
     def choose(self, quorum: Quorum, learners: dict[int, CatchUpStage], ballot: Ballot) -> QuorumId:
         """Return the quorum to vote for: the newest proposal, or else the current quorum.
 
         `quorum` is the current one, and `learners` has the quorum ranks of its learners.
 
-        The member puts a proposal off, by voting for the current quorum, in three cases:
+        The member puts a proposal off, by voting for the current quorum, in four cases:
 
         - The proposal keeps only learners, so nobody would hold the state. The proposal
           waits until one of them has become a full member (P4).
@@ -70,6 +70,8 @@ class Proposals:
           proposal waits for the iteration's end, or for JOINER_WAIT_STEPS_MAX steps (T4b).
         - The proposal has joiners, and the ballot holds them, as in the middle of an epoch of
           `manager.epochs()`. This wait has no limit (T4d).
+        - The proposal ends the job, and the ballot holds that until the iteration is over. The
+          members' grace for leaving limits this wait (T4e).
         """
         if ballot.holds_joiners:
             self.may_hold_joiners = True
@@ -78,6 +80,8 @@ class Proposals:
             return newest
         proposal = self._by_id[newest]
         if learners and not _keeps_a_full_member(proposal, full_members=quorum.without(learners)):
+            return quorum.id
+        if ballot.holds_end and not proposal.members:
             return quorum.id
         if ballot.holds_joiners:
             return quorum.id if has_joiners(proposal, quorum) else newest

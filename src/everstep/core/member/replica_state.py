@@ -251,8 +251,8 @@ class ReplicaState:
         return self._proposals.newest
 
     @property
-    def do_joiners_await_iteration_end(self) -> bool:
-        return self.quorum is not None and self._proposals.awaits_iteration_end(self.quorum)
+    def does_proposal_await_top(self) -> bool:
+        return self.quorum is not None and self._proposals.awaits_top(self.quorum)
 
     @property
     def has_current_news(self) -> bool:

@@ -37,4 +37,7 @@ def indices_of(loader: Any) -> list[list[int]] | None:
 def loader_like(loader: Any, batches: Iterable[list[int]]) -> DataLoader[Any]:
     """Return a DataLoader like this one, for these batches of indices into its dataset."""
     settings = {name: getattr(loader, name) for name in _COPIED_SETTINGS}
+    if loader.batch_sampler is None:
+        # Each of its indices stands for a whole batch.
+        return DataLoader(loader.dataset, batch_size=None, sampler=batches, **settings)
     return DataLoader(loader.dataset, batch_sampler=batches, **settings)

@@ -19,13 +19,14 @@ import threading
 import time
 from collections.abc import Callable
 
+import msgspec
 import torch
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from everstep.collectives.torch_private.tracing import untraced
 from everstep.core.member.replica_events import LookForDonor
-from everstep.core.messages import Activity, Donor
+from everstep.core.messages import Activity, Donor, LoopProgress
 from everstep.engine.joining.background_fetch import BackgroundFetch
 from everstep.engine.joining.serving import pre_join_key, roles_of
 from everstep.engine.joining.sliced_fetches import SlicedFetches
@@ -112,19 +113,31 @@ class FirstWeights:
         donor = self._wait_for_answer()
         return self._is_true_on_any_rank(donor.exists or donor.has_holders, "job running")
 
+    def ask_for_progress(self, *, of_all_ranks: bool) -> LoopProgress | None:
+        """Return where a running job is in its epochs. `of_all_ranks` gives rank 0's answer."""
+        loop = self._ask_for_donor().loop
+        if not of_all_ranks:
+            return loop
+        answer = self._of_all_ranks(msgspec.msgpack.encode(loop), "progress")[0]
+        agreed: LoopProgress | None = msgspec.msgpack.decode(answer, type=LoopProgress | None)
+        return agreed
+
     def _is_true_on_any_rank(self, condition: bool, name: str) -> bool:
+        return bytes([True]) in self._of_all_ranks(bytes([condition]), name)
+
+    def _of_all_ranks(self, value: bytes, name: str) -> list[bytes]:
         siblings = self._runtime.siblings
         if siblings is None:
-            return condition
+            return [value]
 
         def end_if_drained() -> None:
             if self._runtime.view().has_left:
                 raise GroupDrained
 
-        answers = siblings.gather(bytes([condition]), end_if_drained, name=name)
+        answers = siblings.gather(value, end_if_drained, name=name)
         # `gather` leaves this rank marked as COMPUTING, but it has not joined yet.
         self._runtime.timekeeper.mark(Activity.STARTING)
-        return bytes([True]) in answers
+        return answers
 
     @untraced
     def _before_forward(self, module: torch.nn.Module, _: object) -> None:

@@ -1,4 +1,7 @@
-"""Finds out where the iterations of the script's loop begin, so that joiners enter only there.
+"""Knows where the script is in its loop.
 
-Begin with step_gate.py, which decides where a step may begin.
+A *top* is the beginning of an iteration, where no gradients have been accumulated. Everstep's own
+loops say when the script is at one. Groups enter only there (gate.py). A state belongs to a
+*place*: a top, and how far the script had come since (place.py). A script that gets the state of a
+later place than its own runs up to that place without effect, which is a *replay* (replay.py).
 """

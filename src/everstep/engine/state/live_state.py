@@ -11,6 +11,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager
 from typing import Protocol
 
+import torch
+
 from everstep.core.types import Lineage, OrderedSet
 from everstep.engine.member.rank_exchange import RankExchange
 from everstep.engine.state.late_entries import LateEntries
@@ -189,7 +191,7 @@ class LiveState:
         self._parts = registry.parts
         # The *recovered* state, which has come from another group or from a checkpoint. `load` puts
         # it here, and it is kept for late loads until the next vote.
-        self._recovered: dict[str, object] = {}
+        self.recovered: dict[str, object] = {}
         # How often `load` has been called.
         self.loads = 0
         # The parts that have yet to load their recovered state. `load_late` loads them.
@@ -220,7 +222,7 @@ class LiveState:
     @property
     def expects_more_parts(self) -> bool:
         """Whether the state that was fetched has parts that the script has not made yet."""
-        return any(name not in self._parts for name in self._recovered)
+        return any(name not in self._parts for name in self.recovered)
 
     def save(self) -> dict[str, object]:
         return {name: dict(part.save()) for name, part in self._parts.items()}
@@ -280,7 +282,7 @@ class LiveState:
         """Load `state` into the registered parts. The caller has verified all its bytes."""
         self.loads += 1
         self.is_from_checkpoint = is_from_checkpoint
-        self._recovered = state
+        self.recovered = state
         self.new_parts.clear()
         # `state` has every registered part, since recovery/fit.py refuses a state that lacks any.
         self._pending_loads = OrderedSet(self._parts)
@@ -301,6 +303,10 @@ class LiveState:
             if name in self._parts and isinstance(part, dict):
                 self._parts[name].load(part)
 
+    def keep_late_entries(self, name: str, module: torch.nn.Module) -> LateEntries:
+        self.late_entries[name] = LateEntries(module)
+        return self.late_entries[name]
+
     def lacking_modules(self) -> list[str]:
         """Return the state's keys for submodules that other groups have, and this group lacks."""
         return [
@@ -315,7 +321,7 @@ class LiveState:
         A part may need to load twice. For example, the other groups' optimizers have two parameter
         groups, and a joiner's script calls `add_param_group` only after the first load.
         """
-        if name in self._recovered:
+        if name in self.recovered:
             self._pending_loads.add(name)
 
     def load_late(self) -> None:
@@ -330,7 +336,7 @@ class LiveState:
         """Give this part its recovered state, if it has not loaded that yet."""
         if name in self._pending_loads:
             del self._pending_loads[name]
-            part = self._recovered[name]
+            part = self.recovered[name]
             assert isinstance(part, dict)
             self._parts[name].load(part)
 
@@ -345,8 +351,8 @@ class LiveState:
         group, at a later vote (`CatchUp.check`).
         """
         self.load_late()
-        unknown = [name for name in self._recovered if name not in self._parts]
-        self._recovered = {}
+        unknown = [name for name in self.recovered if name not in self._parts]
+        self.recovered = {}
         self.is_from_checkpoint = False
         if unknown and not may_lack_parts:
             raise ConfigError(

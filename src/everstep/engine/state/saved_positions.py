@@ -28,3 +28,9 @@ class SavedPositions:
     # Whether any source has got a position: from here, from the script, or from another group.
     is_any_loaded: bool = False
     has_warned: bool = False
+
+    def note_loaded(self) -> None:
+        self.is_any_loaded = True
+
+    def note_warning(self) -> None:
+        self.has_warned = True

@@ -57,6 +57,9 @@ class WrappedModules:
         # True if all ranks of the group must get the same samples, as with tensor parallelism.
         self.share_batches = False
 
+    def require_same_batches(self) -> None:
+        self.share_batches = True
+
     def add(self, name: str, reducer: Reducer) -> None:
         """Add a module's reducer. It replaces an earlier one of the same name."""
         if name in self._reducers:
@@ -73,6 +76,10 @@ class WrappedModules:
     def is_within_sharded_pass(self) -> bool:
         """Whether `state_dict()` would make FSDP free weights that a backward pass still needs."""
         return any(reducer.is_within_sharded_pass for reducer in self._reducers.values())
+
+    @property
+    def names(self) -> Iterable[str]:
+        return self._reducers.keys()
 
     @property
     def is_only_one(self) -> bool:

@@ -403,9 +403,9 @@ class Stepper:
         if extra_reduction is not None:
             self._reduction_log.append(extra_reduction)
         header = StepHeader(contribution, is_of_backward=is_of_backward)
-        if self._loop.needs_entry_vote():
+        if self._loop.gate.needs_entry_vote():
             with self._runtime.changed:
-                if self._replica.do_joiners_await_iteration_end:
+                if self._replica.does_proposal_await_top:
                     header.ask_for_entry_vote()
         self._attempt.headers.append(header)
         return header
@@ -640,6 +640,8 @@ class Stepper:
             # If the vote has let joiners in, they wait until this member settles in the new quorum.
             lets_in = replica.lets_in and not replica.is_settled
             is_state_requested = replica.joining.is_state_requested
+            # Nothing commits until joiners have come, so no further batch is spent on asking.
+            lacks_members = len(self._attempt.headers[-1].contributions) < replica.min_replicas
             members = () if replica.quorum is None else replica.quorum.members
         is_committed = not is_evicted and step == attempt_id.step + 1
         why = "" if is_committed else self._abort_reason(is_evicted)
@@ -652,7 +654,8 @@ class Stepper:
             lets_in=lets_in,
             is_asked=is_state_requested,
             has_returned_members=any(member.has_returned for member in members),
-            is_entry_vote_due=self._attempt.headers[-1].do_all_ask_for_entry,
+            is_entry_vote_due=self._attempt.headers[-1].do_all_ask_for_entry
+            or (lacks_members and self._loop.gate.needs_entry_vote()),
         )
         # In a group of several ranks, every rank takes the leader's outcome.
         outcome = self._runtime.agree_on_outcome(own_outcome)

@@ -16,6 +16,7 @@ from everstep.core.member.moves import Ballot, VoteCast
 from everstep.core.types import Quorum, QuorumId
 from everstep.engine.divergence.comparison import NOTHING, Comparison, unequal_digest
 from everstep.engine.joining.recovering import Recovery
+from everstep.engine.loop.gate import Gate
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.reductions.header import StepHeader, merge_headers
 from everstep.engine.reductions.reduction_log import ReductionLog
@@ -42,13 +43,9 @@ class AttemptRecord:
 
 
 class LoopPlace(Protocol):
-    """What the script's place in its loop means for joiners (loop/step_gate.py)."""
+    """The script's loop. Its gate says what the script's place means for joiners."""
 
-    def ends_iteration(self) -> bool: ...
-
-    def needs_entry_vote(self) -> bool: ...
-
-    def holds_joiners(self) -> bool: ...
+    gate: Gate
 
 
 class Voter:
@@ -141,6 +138,7 @@ class Voter:
         samples_digest = reduction_log.made_by()
         for header in attempt.headers:
             samples_digest = header.digest(samples_digest)
+        stance = self._loop.gate.stance()
         return Ballot(
             objection=objection,
             reduced_in=first_unit.issued_in,
@@ -149,8 +147,9 @@ class Voter:
             weights=attempt.weights or self.weights_digest(begun),
             # A digest of how much each member has drawn. The ranks of a group must agree on it.
             shares=contributions.shares() if self._runtime.group_size > 1 else b"",
-            ends_iteration=self._loop.ends_iteration(),
-            holds_joiners=self._loop.holds_joiners(),
+            ends_iteration=stance.ends_iteration,
+            holds_joiners=stance.holds_joiners,
+            holds_end=stance.holds_end,
             stage=stage,
             is_asked=self._recovery.server.is_state_requested,
         )

@@ -8,7 +8,8 @@ group dies, another group can continue its shard from the last state that was sh
 from collections.abc import Container
 
 from everstep.engine.engine import Engine
-from everstep.train.data.open_shard import LoaderState, pack, unpack
+from everstep.recovery.packing import pack, unpack
+from everstep.train.data.open_shard import LoaderState
 
 
 class LoaderStates:
@@ -25,11 +26,10 @@ class LoaderStates:
         """Forget what an earlier step has gathered, so that `commit` does not store it."""
         self._gathered = []
 
-    def gather(self, own: tuple[int, LoaderState] | None, *, slot: int, slots: int) -> None:  # noqa: ARG002
+    def gather(self, own: tuple[int, LoaderState] | None) -> None:
         """Exchange the states with all members. They are stored only if the step commits.
 
         `own` is this group's shard and its loader's state, or None if it has no state to share.
-        `slot` and `slots` are not used.
         """
         packed = b""
         if own is not None:

@@ -17,12 +17,11 @@ from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-import msgspec
 import xxhash
 
 from everstep.engine.evaluation.loader_batches import indices_of, loader_like
 from everstep.errors import ConfigError
-from everstep.recovery import Arrival, Snapshot
+from everstep.recovery.packing import pack, unpack
 from everstep.train.data.shard_queue import batch_after
 from everstep.train.data.skipped import SkippedBatch
 
@@ -226,26 +225,3 @@ def digest_of(batches: list[Any]) -> int:
         return xxhash.xxh3_64_intdigest(pack(batches))
     except ConfigError:
         return 0
-
-
-def pack(state: object) -> bytes:
-    """Return a loader's state as bytes. Raises ConfigError for a value that cannot be sent."""
-    # This is the format in which a joiner gets the training state: a manifest that describes the
-    # structure, and the tensors' bytes in chunks. A Snapshot writes it, and an Arrival reads it.
-    snapshot = Snapshot.lend({"loader": state})
-    pieces = (piece for index in range(snapshot.chunk_count) for piece in snapshot.chunk(index))
-    return msgspec.msgpack.encode((snapshot.manifest_bytes, b"".join(pieces)))
-
-
-def unpack(content: bytes) -> Any:
-    """Return what `pack` has packed."""
-    manifest, payload = msgspec.msgpack.decode(content)
-    arrival = Arrival()
-    arrival.begin(manifest)
-    offset = 0
-    for index in range(arrival.chunk_count):
-        for piece in arrival.chunk(index):
-            piece[:] = payload[offset : offset + len(piece)]
-            offset += len(piece)
-        arrival.verified(index)
-    return arrival.state()["loader"]

@@ -286,7 +286,7 @@ class RankBlocks:
             draws=len(self.used),
             batch_size=self._progress.batch_size,
             # `sampler.steps()` sets `batches_handed_out`. In `sampler.batches()` it stays 0.
-            weight=max(1, self._engine.loop.step_so_far.batches_handed_out),
+            weight=max(1, self._engine.step_so_far.batches_handed_out),
         )
 
     def step_decided(self, epoch: int, *, is_left_out: bool) -> None:

@@ -38,7 +38,6 @@ from everstep.engine.reductions.module_buffers import (
     buffers_of,
     parameters_of,
 )
-from everstep.engine.state.late_entries import LateEntries
 from everstep.errors import ConfigError
 from everstep.recovery.sharded import is_sharded
 from everstep.train.gradients.backward_pass import BackwardPass, PassEndWatcher
@@ -74,7 +73,7 @@ class Reducer:
         self._is_sharded = any(map(is_sharded, self._parameters))
         self._fsdp2_module_count = count_fsdp2_modules(module)
         self.buffers = SharedBuffers(engine, module)
-        engine.rescuing.state.rollbacks[name] = self.buffers.before_this_step
+        engine.add_rollback(name, self.buffers.before_this_step)
         self._stand_ins = StandIns(module)
         self._trained = TrainedParameters(self._parameters, self._weak_gradient_hook())
         self._trained.reduce_as(fsdp2_reduce_dtypes(module))
@@ -93,7 +92,7 @@ class Reducer:
         self.differing: list[str] = []
         # A joiner may receive values for buffers and submodules that its script has not created
         # yet. These *late entries* wait here until the script creates them.
-        self.late_entries = engine.live_state.late_entries[name] = LateEntries(module)
+        self.late_entries = engine.live_state.keep_late_entries(name, module)
         # Normally True. A module that is wrapped with `init_sync` after the first step has begun
         # needs the first member's weights. The flag is then False until the module's first forward
         # pass broadcasts those weights.
@@ -299,7 +298,7 @@ class Reducer:
         Gradients only accumulate within `no_sync()`, and while `sampler.steps()` has more batches
         for this step.
         """
-        return self.is_syncing and not self._engine.loop.step_so_far.has_more_batches
+        return self.is_syncing and not self._engine.step_so_far.has_more_batches
 
     def _find_copies(self) -> None:
         """Find out whether the other ranks of this group hold copies of the module."""
@@ -443,7 +442,7 @@ class Reducer:
         """Reduce the remaining buckets, so that `backward()` returns with the averages."""
         # With `sampler.steps()`, a step reduces only one backward pass: that of its final batch.
         # A second pass for that batch is an error.
-        uses_sampler_steps = self._engine.loop.step_so_far.batches_handed_out > 0
+        uses_sampler_steps = self._engine.step_so_far.batches_handed_out > 0
         if uses_sampler_steps and self.passes > 0:
             raise ConfigError(
                 "the gradients of this step are averaged already: with steps(), call backward() "

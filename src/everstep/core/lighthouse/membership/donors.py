@@ -12,6 +12,8 @@ import hashlib
 import itertools
 from typing import NamedTuple
 
+import msgspec
+
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.messages import AskDonor, Donor
@@ -42,6 +44,13 @@ class Donors:
 
         An answer without addresses means that there is none.
         """
+        answer = self._name_donor(request, now)
+        holder = next(iter(self._state.connected_holders()), None)
+        if holder is None or holder.heartbeat.loop is None:
+            return answer
+        return msgspec.structs.replace(answer, loop=holder.heartbeat.loop)
+
+    def _name_donor(self, request: AskDonor, now: float) -> Donor:
         donor = self._kept_donor(request, now)
         self._readers.pop(request.replica_id, None)
         if donor is None:

@@ -3,34 +3,25 @@
 A joiner's script starts at the beginning of an iteration. So the members admit a joiner only when
 their own scripts are about to begin an iteration too (rule T4b in docs/protocol.md).
 
-Each step is noted as one letter, which says whose turn it is. The first optimizer has "A", the
-second "B", and three more letters stand for steps without a known optimizer. An iteration is the
-shortest sequence of letters that repeats:
+Each step is noted as one letter, which says whose turn it is (engine/loop/turns.py). An iteration
+is the shortest sequence of letters that repeats:
 
     AAAAABAAAAAB    a GAN's critic makes five steps, and then its generator makes one
     AAA-AAA-        the script reduces a loss for its log after every third step
-
-The letters are sent to joiners and stored in checkpoints, so do not change which letter means what.
 """
 
 from typing import Any
+
+from everstep.engine.loop.turns import ANY_OPTIMIZER as ANY_OPTIMIZER
+from everstep.engine.loop.turns import BY_SCRIPT as BY_SCRIPT
+from everstep.engine.loop.turns import FIRST_OPTIMIZER as FIRST_OPTIMIZER
+from everstep.engine.loop.turns import ONLY_REDUCTIONS as ONLY_REDUCTIONS
 
 # The letters of this many steps are kept. An iteration can be at most half as long.
 STEPS_KEPT = 512
 # If the kept letters do not repeat, the script may have changed its order. Then only this many of
 # the latest are searched.
 STEPS_RECENT = 64
-
-# The first optimizer has this letter, and the others have the letters that follow it.
-FIRST_OPTIMIZER = "A"
-# The script has reduced tensors of its own between two optimizer steps. Those reductions count as a
-# separate step, with this letter.
-ONLY_REDUCTIONS = "-"
-# The script has asked for the vote directly, as with `Manager.should_commit`. It steps an optimizer
-# that the Manager does not know.
-BY_SCRIPT = "!"
-# A GradScaler has skipped the step, so nobody knows whose turn it was. This matches any letter.
-ANY_OPTIMIZER = "?"
 
 
 class OptimizerOrder:

@@ -3,24 +3,19 @@
 Joiners are let in by a vote. But at the vote in `optimizer.step()` nobody knows whether the script
 goes on to reduce a loss for its log, which a joiner at the top of its loop would not do. So once a
 script has reduced between two steps, only a vote at the top of its loop lets joiners in.
-
-All members must hold that *entry vote*, or none, and they hear of a joiner at different times. So
-each asks for it in the step's header (reductions/header.py), which all read alike whatever fails.
-The vote is held if all have asked. It commits nothing, and costs nothing while nobody waits.
+That is the entry vote of engine/loop/gate.py.
 """
 
 import enum
 from typing import Any
 
+from everstep.compat.guessed_loop.optimizer_order import ONLY_REDUCTIONS, OptimizerOrder
 from everstep.core.member.proposals import JOINER_WAIT_STEPS_MAX
-from everstep.engine.loop.optimizer_order import ONLY_REDUCTIONS, OptimizerOrder
 
 
 class Start(enum.Enum):
     """The calls with which a script may start an iteration."""
 
-    # The loop over `manager.steps()` goes on. Other calls in such a loop are not its top.
-    STEPS = enum.auto()
     START_STEP = enum.auto()
     # `current_step()` is called in the loop's condition.
     CONDITION = enum.auto()
@@ -48,7 +43,6 @@ class LoopTop:
         # The order of the optimizers, without the reductions between their steps. A GAN may draw a
         # batch for each optimizer, and only this order tells which draw begins the iteration.
         self.optimizer_order = OptimizerOrder()
-        self.is_entry_vote_due = False
         # The starts that a new process passes before it reduces anything.
         self._starts: set[Start] = set()
         self._has_voted = False
@@ -84,38 +78,28 @@ class LoopTop:
         """Whether this group may join again here, if it is left out."""
         return self._begins_iteration and self._place in (_Place.AT_TOP, _Place.AFTER_TOP)
 
-    def arrive(self, start: Start, *, has_reduced: bool, has_forward: bool) -> bool:
+    def arrive(self, start: Start, *, has_reduced: bool, may_prefetch: bool) -> bool:
         """Return whether this start is the top of the loop. If it is, `leave` must follow.
 
         The two flags say what the script has done since the last vote.
         """
-        if start is Start.STEPS:
-            self._starts = {start}
-        elif not self._has_voted and not has_reduced and Start.STEPS not in self._starts:
+        if not self._has_voted and not has_reduced:
             self._starts.add(start)
-        if start not in self._starts or self._place is not _Place.BEFORE_TOP:
-            return False
-        # After a forward pass the script may be prefetching. But a single group may make a pass of
-        # its own, and must still hold the vote that the others hold.
-        if has_forward and start is not Start.STEPS and not self.is_entry_vote_due:
+        if start not in self._starts or self._place is not _Place.BEFORE_TOP or may_prefetch:
             return False
         self._place = _Place.AT_TOP
         self._latest_start = start
         self._reduces_between_steps |= has_reduced
-        has_all_turns = start is Start.STEPS and self._steps_since_top > 1
-        self._begins_iteration = has_all_turns or self.optimizer_order.ends_iteration()
+        self._begins_iteration = self.optimizer_order.ends_iteration()
         self._most_steps_between_tops = max(self._most_steps_between_tops, self._steps_since_top)
         self._steps_since_top = 0
         return True
 
     def leave(self) -> None:
         self._place = _Place.AFTER_TOP
-        self.is_entry_vote_due = False
 
-    def step_decided(self, turn: str, *, have_all_asked: bool) -> None:
-        """Note a vote. `have_all_asked` says that all members have asked for an entry vote."""
+    def step_decided(self, turn: str) -> None:
         self._has_voted = True
-        self.is_entry_vote_due = have_all_asked
         if turn != ONLY_REDUCTIONS:
             self.optimizer_order.take(turn)
             self._steps_since_top += 1
@@ -137,8 +121,6 @@ class LoopTop:
 
     def load_state_dict(self, state: dict[str, Any] | None) -> None:
         """Load what a donor knows of the loop. `state` is None when a history begins."""
-        # A group that takes the state over has been let in, so the others have held that vote.
-        self.is_entry_vote_due = False
         if state is not None:
             self.optimizer_order.load_state_dict(state["turns"])
             self._reduces_between_steps = state["reduces"]

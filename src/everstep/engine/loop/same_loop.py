@@ -1,0 +1,67 @@
+"""Finds out which of the job's range loops the script has come to.
+
+Counting would not do. A script that has resumed by itself may leave out a loop that it finds
+finished, such as a warm-up. So loops are known by their `stop` and their `name`. Their `start`
+depends on the script's checkpoint.
+"""
+
+from everstep.engine.loop.place import Place, Range
+from everstep.errors import ConfigError, GroupFailed
+
+_NAME_THEM = 'Give each loop a name, as in manager.epochs(start, stop, name="warm-up")'
+_UNKNOWN = (
+    "this script has come to a loop over {own}, but the other groups are in one over {job}. It "
+    "ends, so that it does not take one loop for another. Let all nodes run the same script, and "
+    "read the same checkpoint"
+)
+_SEVERAL = (
+    "this script has come to a loop over {own}, and the job has had several that end there. It may "
+    f"have left one out, so it cannot tell which this is. {_NAME_THEM}"
+)
+_LEFT_OUT = (
+    "this script has come to a loop over {own}, where the checkpoint has one over {job}, and a "
+    "later one that fits. Let the script pass through all its loops, since those that the "
+    f"checkpoint has finished are skipped. If you have changed their lengths: {_NAME_THEM}"
+)
+
+
+def index_among(own: Range, job: Place, passed: int, *, may_be_edited: bool) -> int:
+    """Return the index of the script's loop in `job.ranges`, of which it has `passed` some.
+
+    The result is their number for a loop that the job has yet to begin. Raises ConfigError or
+    GroupFailed if the loop may be another than it seems. `may_be_edited` says that `job` is from a
+    checkpoint, which another version of the script may have written.
+    """
+    ahead = range(passed, len(job.ranges))
+    if not ahead or not job.ranges[passed].unit:
+        return passed
+    expected = job.ranges[passed]
+    words = {"own": _describe(own), "job": _describe(job.ranges[-1])}
+    fitting = [index for index in ahead if _fits(own, job.ranges[index])]
+    if len(fitting) > 1 and own.start != job.ranges[fitting[0]].start:
+        raise ConfigError(_SEVERAL.format(**words))
+    if not job.is_manned:
+        if may_be_edited and fitting and fitting[0] != passed and not own.name:
+            raise ConfigError(_LEFT_OUT.format(own=_describe(own), job=_describe(expected)))
+        # The user may have changed the loop's length since.
+        return fitting[0] if fitting else passed
+    if fitting:
+        return fitting[0]
+    # The stop may depend on the start, as in `epochs(start, start + 10)`.
+    is_alike = (own.unit, own.name) == (expected.unit, expected.name)
+    is_within_both = own.start < expected.stop and job.number < min(own.stop, expected.stop)
+    if len(ahead) == 1 and is_alike and is_within_both:
+        return passed
+    # The job may be just about to begin this loop, so another attempt can succeed.
+    raise GroupFailed(_UNKNOWN.format(**words))
+
+
+def _fits(own: Range, other: Range) -> bool:
+    if own.name or other.name:
+        return own.name == other.name
+    return (own.unit, own.stop) == (other.unit, other.stop)
+
+
+def _describe(loop: Range) -> str:
+    name = f", name={loop.name!r}" if loop.name else ""
+    return f"{loop.unit}s({loop.start}, {loop.stop}{name})"
