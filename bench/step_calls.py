@@ -18,10 +18,11 @@ ROOT = Path(__file__).parents[1]
 WORKER = ROOT / "bench/workers/counted_worker.py"
 
 
-def counts_of(source: Path) -> dict[str, int]:
+def counts_of(source: Path, loop: str = "native") -> dict[str, int]:
+    run = [sys.executable, "-m", "everstep.cli", "run", "--replica-groups", "2"]
     with tempfile.TemporaryDirectory() as folder:
         job = subprocess.run(
-            [sys.executable, "-m", "everstep.cli", "run", "--replica-groups", "2", WORKER, folder],
+            [*run, WORKER, loop, folder],
             env={**os.environ, "PYTHONPATH": str(source)},
             capture_output=True,
             text=True,
@@ -44,7 +45,10 @@ def main() -> None:
     parser.add_argument("--against", metavar="REVISION", help="also count for this commit")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
-    results = {"this tree": counts_of(ROOT / "src")}
+    results = {
+        "this tree": counts_of(ROOT / "src"),
+        "this tree, a converted script": counts_of(ROOT / "src", "converted"),
+    }
     if args.against:
         results[args.against] = counts_at(args.against)
     if args.json:

@@ -5,7 +5,9 @@ import json
 
 import msgspec
 import pytest
+import torch
 
+import everstep as es
 from everstep import cli
 from everstep.commands.status import jobs_table, view
 from everstep.core.messages import Heartbeat, LoopProgress, Switch
@@ -95,6 +97,28 @@ def test_only_what_is_known_of_the_loop_is_shown(loop, words):
     assert words in text
     assert "rollback" not in text
     assert text.endswith("All is well, and there is nothing to do.")
+
+
+@pytest.mark.parametrize(("start", "uncounted"), [(0, 0), (1, 0), (2, 2 * 3)])
+def test_a_script_that_counts_its_epochs_from_1_is_not_shown_as_resumed(start, uncounted):
+    with es.Lighthouse.in_thread(es.LighthouseSettings(port=0)) as running:
+        place = {"lighthouse": running.address, "replica_group_id": 0, "replica_groups": 1}
+        with es.Manager(job_id="job", **place) as manager:
+            model = es.DistributedDataParallel(manager, torch.nn.Linear(2, 1))
+            optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters()))
+            for epoch in manager.epochs(start, 4):
+                for _, x in manager.enumerate(torch.ones(4, 2)):
+                    optimizer.zero_grad()
+                    model(x).backward()
+                    optimizer.step()
+                if epoch == 3:
+                    assert summary_in_epoch_3(running)["uncounted_steps"] == uncounted
+
+
+def summary_in_epoch_3(running):
+    target = LinkTarget(url=running.url, credentials=Credentials(job_id="job"))
+    wait_until(lambda: (job_status(target)["summary"]["loop"] or {}).get("epoch") == 3)
+    return job_status(target)["summary"]
 
 
 def test_a_member_that_lags_or_knows_no_epoch_yet_does_not_change_the_epoch():

@@ -250,9 +250,10 @@ def test_probes_times_the_watch_for_nan_within_real_steps(run: Run) -> None:
 
 
 @pytest.mark.soak
-def test_a_steady_step_makes_at_most_15_percent_more_calls_than_in_0_3_0(run: Run) -> None:
+def test_a_steady_step_makes_no_more_calls_than_in_0_3_0(run: Run) -> None:
     found = run("bench/step_calls.py", "--against", "a7400edd")
-    assert 0 < found["this tree"]["calls"] <= 1.15 * found["a7400edd"]["calls"]
+    assert 0 < found["this tree"]["calls"] <= found["a7400edd"]["calls"]
+    assert 0 < found["this tree, a converted script"]["calls"] <= found["a7400edd"]["calls"]
 
 
 @pytest.mark.soak

@@ -192,7 +192,9 @@ class RangeLoop:
             # The group that has resumed furthest begins the history. How many steps the earlier
             # epochs had is not known, so each counts as one.
             loop.resume_script_at(own.start)
-            self.progress.resumed_epochs = own.start if own.unit == Unit.EPOCH else 0
+            # Many scripts count their epochs from 1, so that start is no sign of a resume.
+            has_resumed = own.unit == Unit.EPOCH and own.start > 1
+            self.progress.resumed_epochs = own.start if has_resumed else 0
             self.progress.epoch_begins(own.start, has_one_ended=False)
 
     def _slow_job(self, own: Range) -> LoopProgress | None:

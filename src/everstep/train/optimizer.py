@@ -111,6 +111,7 @@ class Optimizer(torch.optim.Optimizer):
         self._job_kind = ""
         self._has_refused_job_state = False
         self._edited_settings = EditedSettings()
+        self._has_script_loaded_state = False
         self._tensor_settings = TensorSettings(optimizer.param_groups)
         # This watches the backward passes, to find the parameters whose gradients the script sets.
         self._fed = FedParameters()
@@ -261,7 +262,7 @@ class Optimizer(torch.optim.Optimizer):
         """
         schedulers = self._scheduler_states.required()
         # Settings such as `lr` that come from the script's own checkpoint are not the script's.
-        if not self._engine.has_script_resumed:
+        if not self._has_script_loaded_state and not self._engine.has_script_resumed:
             self._edited_settings.record_script(settings_of(self._optimizer, schedulers))
 
     def _state_for_joiners(self) -> dict[str, Any]:
@@ -416,6 +417,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self._optimizer.load_state_dict(state_dict)
+        self._has_script_loaded_state = True
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         """A copy, or what comes out of a pickle, is a plain optimizer outside of the job."""

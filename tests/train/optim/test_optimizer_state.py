@@ -107,6 +107,16 @@ def test_a_learning_rate_that_is_set_as_the_log_says_is_used(tmp_path, caplog):
     assert "not used" not in caplog.text
 
 
+def test_a_learning_rate_from_the_scripts_own_checkpoint_is_not_mentioned(tmp_path, caplog):
+    start(tmp_path, 2)
+    with es.Manager() as manager:
+        model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
+        optimizer.load_state_dict(torch.optim.SGD(model.parameters(), lr=0.05).state_dict())
+        es.Checkpointer(manager, tmp_path)
+        assert manager.current_step() == 2
+    assert "not used" not in caplog.text
+
+
 def test_an_edited_schedule_is_mentioned(tmp_path, caplog):
     start(tmp_path, 2, schedule=lambda sgd: CosineAnnealingLR(sgd, T_max=10))
     start(tmp_path, 3, lr=0.2, schedule=lambda sgd: CosineAnnealingLR(sgd, T_max=20))

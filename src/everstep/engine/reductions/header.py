@@ -156,13 +156,13 @@ class Contributions(Mapping[MemberId, Contribution]):
         if first.slot >= drawing_ranks:
             return None
         # Each group must have `drawing_ranks` slots.
-        if first.slots != drawing_ranks * len(self):
+        if first.slots != drawing_ranks * len(self._members):
             return None
         # `expected` gets only the lowest limb of each slot, so every slot must fit into one limb.
         if first.slots > _LIMB_MASK:
             return None
         # Repeat the first row for every member. The slot rises by `drawing_ranks` with each row.
-        expected = row * len(self)
+        expected = row * len(self._members)
         expected[_SLOT * _LIMBS :: ROW_NUMBERS] = array.array(
             code, range(first.slot, first.slots, drawing_ranks)
         )
@@ -184,9 +184,9 @@ class Contributions(Mapping[MemberId, Contribution]):
         numbers = memoryview(self._content).cast(_TYPE_CODES[self._dtype])  # type: ignore[call-overload]
         # Sum the members' weights. A weight is small, so only its lowest limb is read.
         total = sum(numbers[_WEIGHT * _LIMBS :: ROW_NUMBERS])
-        if not 0 <= total <= _LIMB_MASK * len(self):
+        if not 0 <= total <= _LIMB_MASK * len(self._members):
             raise RemoteProtocolError(_INVALID_SUM)
-        return len(self) / total if total else 1.0
+        return len(self._members) / total if total else 1.0
 
     def with_lost_members(self, earlier: "Contributions") -> "Contributions":
         """Return these contributions, and those of members that have died since `earlier`.
@@ -208,12 +208,8 @@ class Contributions(Mapping[MemberId, Contribution]):
 
 
 def _contribution(columns: list[list[int]]) -> Contribution:
-    return Contribution(*map(_from_limbs, columns))
-
-
-def _from_limbs(limbs: list[int]) -> int:
-    low, middle, high = limbs
-    return low + (middle << LIMB_BITS) + (high << 2 * LIMB_BITS)
+    numbers = [low + (mid << LIMB_BITS) + (high << 2 * LIMB_BITS) for low, mid, high in columns]
+    return Contribution(*numbers)
 
 
 class StepHeader:

@@ -54,6 +54,8 @@ class EditedSettings:
             if is_edited and is_overridden:
                 unused.append(f"{name}={value} (the job has {current[name]})")
         if unused:
+            # The state may be loaded again, and one warning is enough.
+            self._script_settings = {}
             hidden = len(unused) - SETTINGS_SHOWN_MAX
             more = f" and {hidden} more" if hidden > 0 else ""
             log.warning(
