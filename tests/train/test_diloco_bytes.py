@@ -94,23 +94,6 @@ def test_shards_learn_what_the_whole_model_learns(should_quantize):
     run_groups(2, sharded_and_whole, should_quantize, on=Processes(ranks=2, has_process_group=True))
 
 
-@pytest.mark.parametrize("value", [torch.nan, torch.inf, -torch.inf])
-def test_one_number_that_is_not_finite_shows_in_all_groups_and_its_group_is_named(value, caplog):
-    def script(manager, group):
-        known = KnownChanges(manager, group, [torch.zeros(9000)], should_quantize=True)
-
-        def spoil(step):
-            if group == 1 and step == 1:
-                known.net[0].data[301] = value
-
-        known.average(spoil)
-        return known.weights()[0]
-
-    for weight in run_groups(2, script):
-        assert weight.isnan().nonzero().flatten().tolist() == list(range(256, 512))
-    assert "the gradients of group 1 were not finite" in caplog.text
-
-
 @pytest.mark.parametrize("size", [0.0, 1e-30, 1.0, 1e37])
 def test_a_block_is_rounded_by_its_own_largest_number(size):
     numbers = torch.linspace(-1.0, 0.5, eight_bits.BLOCK_NUMBERS) * torch.tensor([[size], [1e3]])

@@ -12,6 +12,7 @@ The wrappers in train/ call these as the script reaches them. All calls belong t
 thread, except `drain` and `report_error`.
 """
 
+import dataclasses
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -485,6 +486,10 @@ class Engine:
         if self.live_state.is_from_checkpoint or not is_first_step:
             self.report_error(RuntimeError(_STALE_GRADIENTS))
 
+    def count_for_nothing(self) -> None:
+        """Give this group no weight in the rest of the step. Its batches still count as used."""
+        self.loop.step_so_far.is_weightless = True
+
     def defer(self, reduction: Reduction) -> None:
         """Add a reduction that waits for earlier ones of its unit (`Stepper.defer`)."""
         if not self.loop.gate.sits_out:
@@ -759,6 +764,8 @@ class Engine:
         """
         drawn, source_headers = self.samples.contribution(is_of_backward=is_of_backward)
         drawn = self.same_batches.with_fingerprint(drawn)
+        if self.loop.step_so_far.is_weightless:
+            drawn = dataclasses.replace(drawn, weight=0)
         return self.uneven_passes.with_current_weight(drawn), source_headers
 
     # ---- between steps

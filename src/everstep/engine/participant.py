@@ -218,6 +218,11 @@ class Participant:
         runtime = self.session.runtime
         return runtime.group_rank, runtime.group_size
 
+    def gather_in_group(self, own: bytes) -> list[bytes]:
+        """Return the value of each rank of this group. All call this at the same place."""
+        siblings = self.session.runtime.siblings
+        return [own] if siblings is None else siblings.gather(own)
+
     def lineage(self) -> str:
         """Return history, step and digest. They are equal on members with equal weights."""
         return str(self.session.runtime.view().lineage)

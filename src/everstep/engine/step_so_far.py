@@ -20,6 +20,8 @@ class StepSoFar:
     collective_bytes: int = 0
     # No member can have made a backward pass in this step, so its vote needs no gradients.
     is_between_iterations: bool = False
+    # What this group sends from now on counts for nothing, although its batches count as used.
+    is_weightless: bool = False
     # The first error that the script has reported. This group then votes no.
     error: Exception | None = None
     complaint: Complaint = NO_COMPLAINT

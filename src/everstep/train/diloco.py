@@ -22,6 +22,7 @@ from everstep.engine.state.registry import Part
 from everstep.errors import ConfigError
 from everstep.settings.checks import check_count
 from everstep.train.ddp import DistributedDataParallel
+from everstep.train.diloco_finite import FiniteWeights
 from everstep.train.diloco_fragment import Fragment, Weight
 from everstep.train.gradients.reducer import BeforeForward
 from everstep.train.manager import Manager, engine_of
@@ -59,6 +60,8 @@ class DiLoCo:
     - `should_quantize`: send 8 bits for each weight, with a scale for each block of 256.
     - `ranks`: as for DistributedDataParallel. Ranks that hold copies average their gradients within
       the group in `step()`.
+
+    A group whose weights are not finite is left out of the average, and takes the others' weights.
 
     Pass torch's own module and optimizer, without Everstep's wrappers. Each group keeps its own
     buffers. A joiner fetches everything from one group, also the schedulers of both optimizers.
@@ -125,6 +128,8 @@ class DiLoCo:
             Fragment(weights, should_quantize=should_quantize)
             for weights in _split(self._local, [*self._agreed], fragments)
         ]
+        weights = [Weight(*pair) for pair in zip(self._local, self._agreed, strict=True)]
+        self._finite = FiniteWeights(engine, module, optimizer, weights)
         # The first forward pass joins the job, and fetches the job's state.
         start_step_hook = BeforeForward(weakref.ref(engine), self._before_forward, module)
         module.register_forward_pre_hook(start_step_hook, prepend=True)
@@ -184,6 +189,7 @@ class DiLoCo:
         if self._has_looked_for_copies:
             return
         self._has_looked_for_copies = True
+        self._finite.keep_buffers()
         copies = self._engine.rank_layout.begin_training(self._name)
         if copies is not None:
             # Each rank of this group holds a copy of the module. All take rank 0's agreed weights.
@@ -200,6 +206,7 @@ class DiLoCo:
         # in the background, and is applied after inner step 100.
         is_send_due = self.inner_steps == self.interval - self._delay
         if is_send_due:
+            self._finite.before_sending()
             fragment.send(self._engine, self._siblings_with_copies(), trains_on=self._delay > 0)
         # An average in 8 bits has two halves, and each gets half of the delay.
         if self.inner_steps == self.interval - self._delay // 2:
@@ -212,6 +219,10 @@ class DiLoCo:
         if decision.committed:
             fragment.apply(self.outer_optimizer, self._alpha)
         fragment.discard()
+        if self._delay:
+            # The steps since the sending may have spoilt what a checkpoint or a joiner gets now.
+            self._finite.fall_back_if_spoilt()
+        self._finite.average_decided(decision)
         return decision
 
     def _init_agreed(self) -> None:
