@@ -71,6 +71,21 @@ def test_what_the_joiner_holds_already_is_not_sent() -> None:
     assert proxy.passed < to_send + frozen["3.weight"].nbytes + 4096
 
 
+def test_what_the_joiner_holds_already_is_not_copied_when_its_tensors_must_not_change() -> None:
+    state = {"model": {name: torch.rand(512, 512) for name in ("frozen", "trained", "partly")}}
+    own = {"model": {name: value.clone() for name, value in state["model"].items()}}
+    own["model"]["trained"].zero_()
+    own["model"]["partly"][-1] = 0
+    before = {"model": {name: value.clone() for name, value in own["model"].items()}}
+    with serving(Snapshot.lend(state, 256 << 10)) as (_, url):
+        fetch = fetching(url, expected=own)
+        fetched: Any = fetch.run()
+    assert_same(fetched, state)
+    assert_same(own, before)
+    assert fetched["model"]["frozen"].data_ptr() == own["model"]["frozen"].data_ptr()
+    assert fetch.report.bytes_from == {url: (1024 + 256) << 10}
+
+
 def test_a_state_without_payload_and_one_of_many_tiny_tensors_arrive() -> None:
     for state in ({"step": 3}, {"model": {str(i): torch.full((), i) for i in range(3000)}}):
         with serving(Snapshot.lend(state)) as (_, url):

@@ -5,7 +5,7 @@ digest.
 """
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 import torch
@@ -72,6 +72,9 @@ class Arrival:
     has arrived, those tensors hold neither the old state nor the new one, so nobody may train with
     them or serve them. `_allocate_regions` says where all other tensors go.
 
+    Without `in_place`, the joiner's tensors are not written to. But those that equal the peer's,
+    such as frozen weights, are *kept*: the state has these very tensors, and no copy is made.
+
     The memory that the arrival allocates is entered in `allocations`. If the fetch is interrupted,
     pass them to the next arrival. It `may_have` the chunks that had landed, and checks them again.
     """
@@ -115,6 +118,8 @@ class Arrival:
         self._staging_buffers: dict[int, list[torch.Tensor]] = {}
         # The bytes of these chunks are in `_regions` already.
         self._written_chunks: set[int] = set()
+        # The bytes of these chunks are in `_local_regions`, and have not been copied to `_regions`.
+        self._kept_chunks: set[int] = set()
         # For each of the peer's regions, this has our own region with the same layout, or None.
         self._local_regions: list[torch.Tensor | None] = []
         # These chunks have not been verified against the current manifest's donor.
@@ -163,9 +168,16 @@ class Arrival:
         path, begin, _ = name[0]
         return path, begin // (RUN_CHUNKS_MAX * self._manifest.chunk_bytes)
 
-    def destination(self) -> tuple[Sequence[torch.Tensor], Staging | None]:
-        """Return the memory of each region, and what reads those on a GPU. Call `begin` first."""
-        return self._regions, self._staging
+    def destination(self) -> tuple[Callable[[int], Sequence[torch.Tensor]], Staging | None]:
+        """Return what gives the regions that hold a verified chunk, and what reads those on a GPU.
+
+        Call `begin` first. Both stay valid after `discard`.
+        """
+        regions = self._regions
+        kept_chunks = self._kept_chunks
+        pairs = zip(regions, self._local_regions, strict=True)
+        own_regions = [region if local is None else local for region, local in pairs]
+        return lambda index: own_regions if index in kept_chunks else regions, self._staging
 
     def adopt(self, manifest: Manifest) -> None:
         """Switch to another donor's manifest. Every chunk must then be verified against that donor.
@@ -180,6 +192,8 @@ class Arrival:
 
         They are valid until the caller calls `filled()`, `landed()` or `verified()` for the chunk.
         """
+        if index in self._kept_chunks:
+            self._copy_own_bytes(index, self._local_regions)
         if self._memory is not None:
             pieces = self.chunks.pieces(index)
             return [self._memory[region][low:high] for region, low, high in pieces]
@@ -217,21 +231,26 @@ class Arrival:
         return head is not None and sample_of(self._in_host_memory(head)) == sample
 
     def own_digest(self, index: int) -> bytes:
-        """Copy the joiner's own bytes into a chunk that it `may_have`, and return their digest.
+        """Take the joiner's own bytes for a chunk that it `may_have`, and return their digest.
 
         If the donor has the same digest, the chunk need not be fetched.
         """
+        is_fetched = self._seems_fetched(index)
+        local_parts = self._parts_in(self._local_regions, index, self.chunks.size(index))
+        if local_parts is not None and not is_fetched and not self._in_place:
+            self._kept_chunks.add(index)
+            return digest_of(self._in_host_memory(local_parts))
+        self._copy_own_bytes(index, self._regions if is_fetched else self._local_regions)
+        return digest_of(self._in_host_memory(self._parts(index)))
+
+    def _copy_own_bytes(self, index: int, source: Sequence[torch.Tensor | None]) -> None:
         parts = self._parts(index)
-        source = self._regions if self._seems_fetched(index) else self._local_regions
         local_parts = self._parts_in(source, index, self.chunks.size(index))
         self._staging_buffers.pop(index, None)
         # `local_parts` is None if the chunk seemed fetched only by an earlier primary's manifest.
-        for part, local in zip(parts, local_parts or parts, strict=True):
-            # A part that is our own memory already needs no copy.
-            if part.data_ptr() != local.data_ptr():
-                part.copy_(local)
+        _copy(parts, local_parts or parts)
         self._written_chunks.add(index)
-        return digest_of(self._in_host_memory(parts))
+        self._kept_chunks.discard(index)
 
     def landed(self, index: int, digest: bytes) -> bool:
         """Return whether a written chunk matches `digest`, the donor's `Snapshot.digest` of it.
@@ -258,8 +277,31 @@ class Arrival:
             raise RecoveryFailed(
                 f"{len(self._unverified)} of {self.chunk_count} chunks have not landed"
             )
+        self._use_kept_regions(self._manifest)
         # `Meshes` rebuilds the peer's DTensors on the device meshes of our own.
         return build(self._manifest, self._tensor, Meshes(self.expected).build)
+
+    def _use_kept_regions(self, manifest: Manifest) -> None:
+        """Make `_regions` complete: with our own region if all of it is kept, or else by copying."""
+        if not self._kept_chunks:
+            return
+        regions_of = [
+            {region for region, _, _ in self.chunks.pieces(index)}
+            for index in range(self.chunk_count)
+        ]
+        kept = set().union(*(regions_of[index] for index in self._kept_chunks))
+        for index, regions in enumerate(regions_of):
+            if index not in self._kept_chunks:
+                kept -= regions
+        # This is a new list, since a relay may still serve from the old one.
+        self._regions = list(self._regions)
+        for region, tensors in enumerate(tensors_by_region(manifest)):
+            local = self._local_regions[region]
+            if region in kept and local is not None and self._can_stand_in(local, tensors):
+                self._regions[region] = local
+        for index in self._kept_chunks:
+            local_parts = self._parts_in(self._local_regions, index, self.chunks.size(index))
+            _copy(self._parts(index), local_parts or ())
 
     def discard(self) -> None:
         """Release the memory. Nothing may write to it after this call.
@@ -301,7 +343,7 @@ class Arrival:
             local = candidate if has_same_region else None
             self._local_regions.append(local)
             region = None
-            if local is not None and self._may_overwrite(local, tensors):
+            if local is not None and self._in_place and self._can_stand_in(local, tensors):
                 region = local
             elif (tensors, size) in earlier:
                 region = earlier.pop((tensors, size))
@@ -315,13 +357,14 @@ class Arrival:
         is_staged = any(region.is_cuda for region in self._regions)
         self._memory = None if is_staged else [memory_of(region) for region in self._regions]
 
-    def _may_overwrite(self, local: torch.Tensor, tensors: TensorsOfRegion) -> bool:
+    def _can_stand_in(self, local: torch.Tensor, tensors: TensorsOfRegion) -> bool:
+        """Return whether our own region can be the memory of the peer's `tensors`."""
         is_on_gpu = self._staging is not None and local.device == self._staging.device
         # `_tensor` makes views of the region, and torch counts a view's offset in elements. So a
         # region with float32 tensors, for example, must begin at a multiple of 4 bytes.
         itemsize = max((DTYPES[node.dtype].itemsize for node in tensors), default=1)
         is_aligned = int(local.storage_offset()) % itemsize == 0
-        return self._in_place and (is_on_gpu or local.device.type == "cpu") and is_aligned
+        return (is_on_gpu or local.device.type == "cpu") and is_aligned
 
     def _are_new(self, tensors: TensorsOfRegion) -> bool:
         return not any(node.path in self._local_paths for node in tensors)
@@ -359,6 +402,13 @@ class Arrival:
         tensor = torch.empty(0, dtype=DTYPES[node.dtype], device=region.device)
         offset = int(region.storage_offset()) // tensor.element_size() + node.offset
         return tensor.set_(region.untyped_storage(), offset, node.shape, node.strides)
+
+
+def _copy(parts: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
+    for part, source in zip(parts, sources, strict=True):
+        # A part that is our own memory already needs no copy.
+        if part.data_ptr() != source.data_ptr():
+            part.copy_(source)
 
 
 def chunk_name(chunks: Chunks, tensors: Sequence[TensorsOfRegion], index: int) -> ChunkName:

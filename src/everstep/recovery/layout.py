@@ -12,7 +12,7 @@ import contextlib
 import math
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 import torch
@@ -391,6 +391,22 @@ def lay_out(
         )
     in_order = tuple(nodes[number] for number in range(len(nodes)))
     return Manifest(FORMAT, VERSION, chunk_bytes, sizes, in_order, tree), sources
+
+
+def in_order(
+    manifest: Manifest, sources: Sequence[torch.Tensor], order: Sequence[int]
+) -> tuple[Manifest, list[torch.Tensor]]:
+    """Return the result of `lay_out` with its regions in `order`, which lists their numbers."""
+    new_number = {region: number for number, region in enumerate(order)}
+    reordered = msgspec.structs.replace(
+        manifest,
+        region_bytes=tuple(manifest.region_bytes[region] for region in order),
+        tensors=tuple(
+            msgspec.structs.replace(node, region=new_number[node.region])
+            for node in manifest.tensors
+        ),
+    )
+    return reordered, [sources[region] for region in order]
 
 
 def as_bytes(source: torch.Tensor) -> torch.Tensor:

@@ -27,7 +27,7 @@ from everstep.recovery.arrival import (
     tensors_by_region,
 )
 from everstep.recovery.fit import REFUSAL, WHY_CHARS_MAX
-from everstep.recovery.layout import as_bytes, lay_out
+from everstep.recovery.layout import as_bytes, in_order, lay_out
 from everstep.recovery.manifest import (
     CHUNK_BYTES_MAX,
     DIGEST_BYTES,
@@ -91,19 +91,12 @@ class LiveSnapshot(Snapshot):
             return is_large, roles.get(sources[region].data_ptr(), Role())
 
         order = sorted(range(len(sources)), key=sort_key)
-        new_number = {region: number for number, region in enumerate(order)}
+        manifest, sources = in_order(manifest, sources, order)
         # The chunk size that gives CHUNKS_WANTED chunks, rounded up to the next power of two.
         chunk_bytes = 1 << (manifest.total_bytes // CHUNKS_WANTED).bit_length()
-        manifest = msgspec.structs.replace(
-            manifest,
-            chunk_bytes=min(CHUNK_BYTES_MAX, max(LIVE_CHUNK_BYTES_MIN, chunk_bytes)),
-            region_bytes=tuple(sizes[region] for region in order),
-            tensors=tuple(
-                msgspec.structs.replace(node, region=new_number[node.region])
-                for node in manifest.tensors
-            ),
-        )
-        regions = [as_bytes(sources[region]) for region in order]
+        chunk_bytes = min(CHUNK_BYTES_MAX, max(LIVE_CHUNK_BYTES_MIN, chunk_bytes))
+        manifest = msgspec.structs.replace(manifest, chunk_bytes=chunk_bytes)
+        regions = [as_bytes(source) for source in sources]
         gpu = next((region.device for region in regions if region.is_cuda), None)
         # A Snapshot reads from one GPU only, so tensors on another GPU are copied to the host now.
         return cls(manifest, [it if it.device == gpu else it.cpu() for it in regions])

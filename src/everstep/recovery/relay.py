@@ -6,7 +6,7 @@ their donor's manifest. So that takes no memory, and calls none of the script's 
 """
 
 import threading
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from functools import cached_property
 
 from everstep.recovery.arrival import Allocations, Arrival
@@ -21,11 +21,13 @@ RELAYED_CHUNKS_MIN = 256
 RELAYED_CHUNK_BYTES_MIN = 16 << 10
 
 
-def snapshot_for_relays(state: Mapping[str, object]) -> Snapshot:
+def snapshot_for_relays(state: Mapping[str, object], *, trained: Collection[int] = ()) -> Snapshot:
     """Do as `Snapshot.lend`, but cut a small state into smaller chunks."""
-    snapshot = Snapshot.lend(state)
+    snapshot = Snapshot.lend(state, trained=trained)
     chunk_bytes = max(RELAYED_CHUNK_BYTES_MIN, snapshot.total_bytes // RELAYED_CHUNKS_MIN)
-    return Snapshot.lend(state, chunk_bytes) if chunk_bytes < CHUNK_BYTES else snapshot
+    if chunk_bytes >= CHUNK_BYTES:
+        return snapshot
+    return Snapshot.lend(state, chunk_bytes, trained=trained)
 
 
 class ArrivingSnapshot(Snapshot):
@@ -37,7 +39,7 @@ class ArrivingSnapshot(Snapshot):
         """`pending` are the chunks that the fetch has yet to verify."""
         # The base class would read a GPU on a side stream, which does not wait for the uploads.
         super().__init__(manifest, regions=())
-        self._regions, self._staging = arrival.destination()
+        self._regions_of, self._staging = arrival.destination()
         self._served = served
         self._pending = set(pending)
         self._changed = threading.Condition()
@@ -68,9 +70,11 @@ class ArrivingSnapshot(Snapshot):
             return self._pending.isdisjoint(chunks)
 
     def chunk(self, index: int) -> list[memoryview]:
-        if not all(has_memory(self._regions[region]) for region, _, _ in self.chunks.pieces(index)):
+        regions = self._regions_of(index)
+        pieces = list(self.chunks.pieces(index))
+        if not all(has_memory(regions[region]) for region, _, _ in pieces):
             raise ConnectionAbortedError("the script has offloaded a tensor")
-        parts = self._parts(index)
+        parts = [regions[region][low:high] for region, low, high in pieces]
         if self._staging is not None:
             parts = self._staging.download(parts)
         # The script may be running, so a reader that is slow must not get a view of its memory.

@@ -12,7 +12,7 @@ So the owner and the readers need no lock, and never block each other.
 
 import ctypes
 import secrets
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cached_property
 
 import msgspec
@@ -20,7 +20,7 @@ import torch
 import xxhash
 
 from everstep.errors import ConfigError
-from everstep.recovery.layout import CHUNK_BYTES, as_bytes, lay_out
+from everstep.recovery.layout import CHUNK_BYTES, as_bytes, in_order, lay_out
 from everstep.recovery.manifest import CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, Chunks, Manifest, encode
 from everstep.recovery.staging import on_stream
 
@@ -57,7 +57,13 @@ class Snapshot:
         self._digests: list[bytes | None] = [None] * self.chunks.count
 
     @classmethod
-    def lend(cls, state: Mapping[str, object], chunk_bytes: int = CHUNK_BYTES) -> "Snapshot":
+    def lend(
+        cls,
+        state: Mapping[str, object],
+        chunk_bytes: int = CHUNK_BYTES,
+        *,
+        trained: Collection[int] = (),
+    ) -> "Snapshot":
         """Return a snapshot of `state`. Call `revoke` before anything in the state changes.
 
         `state` is a tree of dict, list, tuple, None, bool, int, float, str, bytes, tensors and
@@ -65,12 +71,18 @@ class Snapshot:
 
         Only numpy values and tensors with gaps, such as a matrix column, are copied and cost
         memory. A GPU tensor is copied to the host chunk by chunk, as it is served.
+
+        `trained` has the addresses of the tensors that each step changes. They are sent first. So
+        small frozen tensors share their chunks with each other, and a joiner can skip those.
         """
         if not CHUNK_BYTES_MIN <= chunk_bytes <= CHUNK_BYTES_MAX:
             raise ConfigError(
                 f"chunk_bytes={chunk_bytes} must be from {CHUNK_BYTES_MIN} to {CHUNK_BYTES_MAX}"
             )
         manifest, sources = lay_out(state, chunk_bytes)
+        if trained:
+            order = sorted(range(len(sources)), key=lambda n: sources[n].data_ptr() not in trained)
+            manifest, sources = in_order(manifest, sources, order)
         regions = [as_bytes(source) for source in sources]
         gpu = next((region.device for region in regions if region.is_cuda), None)
         # Tensors on a second GPU are copied to the host now. Few processes use more than one GPU.

@@ -7,12 +7,12 @@ import contextlib
 import copy
 import logging
 from collections.abc import Callable, Iterator
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any
 
 import torch
 
-from everstep.collectives.torch_private.modules import flat_parameters, load_module_state
+from everstep.collectives.torch_private.modules import flat_parameters
 from everstep.collectives.torch_private.tensors import moved_to
 from everstep.engine.engine import Engine
 from everstep.engine.ranks.inner_parallelism import (
@@ -28,6 +28,7 @@ from everstep.train.gradients.reducer import (
 from everstep.train.gradients.reducer import Reducer
 from everstep.train.manager import Manager, engine_of
 from everstep.train.members_group import does_default_group_span_job, refuse_shards_across_groups
+from everstep.train.module_state import ModuleState
 
 _IGNORE_LIST_HAS_NO_EFFECT = (
     "%s: torch's DDP is told to ignore this parameter, but it is averaged over the replica groups "
@@ -97,14 +98,11 @@ class DistributedDataParallel(torch.nn.Module):
         self._reducer.buffers.are_shared = self._options.shares_buffers
         self._reducer.buffers.are_shared_at_start = self._options.shares_initial_buffers
         self._has_buffers = bool(len(self._reducer.buffers.all))
-        self._save_state: Callable[[], dict[str, Any]] = module.state_dict
-        self._load_state: Callable[[dict[str, Any]], None] = partial(load_module_state, module)
         # FSDP1 has flattened this module. Each rank then saves and loads only its own shards.
         is_flat = bool(flat_parameters(module))
-        if is_flat:
-            flat = FlatState(module)
-            self._save_state = flat.state_dict
-            self._load_state = flat.load_state_dict
+        state = FlatState(module) if is_flat else ModuleState(module)
+        self._save_state: Callable[[], dict[str, Any]] = state.state_dict
+        self._load_state: Callable[[dict[str, Any]], None] = state.load_state_dict
         # The shards of a flat module are compared as the parameters of its optimizer.
         engine.register(Part(name, self._save_state, self._load, module, is_compared=not is_flat))
         # Joiners get two more things. "NAME.buffers" has each buffer's dtype and shape, against

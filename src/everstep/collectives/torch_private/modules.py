@@ -9,9 +9,12 @@ and with `parameters()` that check takes ten times as long.
 `Module._non_persistent_buffers_set`: it tells whether a buffer is in the `state_dict()`. The only
 public way to find that out is to make the whole `state_dict()`.
 
-`Module._load_from_state_dict` and `_load_state_dict_post_hooks`: `load_state_dict` looks through
-all keys for each child of a module. With 10,000 children that takes half a minute, in which the
-other groups wait for a joiner.
+`Module._load_from_state_dict`, `_load_state_dict_post_hooks` and `_IncompatibleKeys`:
+`load_state_dict` looks through all keys for each child of a module. With 10,000 children that takes
+half a minute, in which the other groups wait for a joiner. Nor can it leave a layer out.
+
+`Module._save_to_state_dict` and `_state_dict_hooks`: they tell which layers may save more than
+their parameters and buffers, without a call of each layer's `state_dict()`.
 
 FSDP1's `_handle`, with `uses_sharded_strategy`, `reshard`, `flat_param` and its `_local_shard`: a
 joiner's rank needs only its own shards. FSDP1's `state_dict` is no way to get them: depending on
@@ -20,15 +23,20 @@ its settings, it gathers the whole model on every rank, or refuses `use_orig_par
 FSDP2's `_get_fsdp_state()._mp_policy`: nothing public tells which policy a module was given.
 """
 
+import functools
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn.modules.module import _IncompatibleKeys
 
 # torch's own `load_state_dict` is quick enough while no module has more children than this.
 QUICK_LOAD_CHILDREN_MAX = 128
+
+# This gets a layer, its entries, the prefix of their keys, and a function that loads as torch does.
+LayerLoader = Callable[[torch.nn.Module, Mapping[str, Any], str, Callable[[], None]], None]
 
 
 def tables_of(module: torch.nn.Module) -> list[Mapping[str, object]]:
@@ -46,15 +54,30 @@ def is_persistent(owner: torch.nn.Module, buffer: str) -> bool:
     return buffer not in owner._non_persistent_buffers_set
 
 
-def load_module_state(module: torch.nn.Module, state: dict[str, Any]) -> None:
-    """Do what `module.load_state_dict(state)` does, but in linear time even with many children."""
-    parts = list(module.modules())
-    is_wide = any(len(part._modules) > QUICK_LOAD_CHILDREN_MAX for part in parts)
+def has_own_saver(module: torch.nn.Module) -> bool:
+    """Return whether the module has a say of its own in what its `state_dict()` holds."""
+    kind = type(module)
+    return (
+        kind._save_to_state_dict is not torch.nn.Module._save_to_state_dict
+        or kind.state_dict is not torch.nn.Module.state_dict
+        or bool(module._state_dict_hooks)
+    )
+
+
+def load_module_state(
+    module: torch.nn.Module,
+    state: dict[str, Any],
+    loaders: Mapping[torch.nn.Module, LayerLoader] | None = None,
+) -> None:
+    """Do what `module.load_state_dict(state)` does, but in linear time even with many children.
+
+    The submodules in `loaders` are loaded by those functions, which also check their keys.
+    """
+    is_wide = any(len(part._modules) > QUICK_LOAD_CHILDREN_MAX for part in module.modules())
     loader = getattr(module.load_state_dict, "__func__", None)
     has_own_loader = loader is not torch.nn.Module.load_state_dict
-    has_hooks = any(part._load_state_dict_post_hooks for part in parts)
-    # The quick way below would skip an overridden `load_state_dict`, and the post hooks.
-    if not is_wide or has_own_loader or has_hooks:
+    # The way below would skip an overridden `load_state_dict`.
+    if has_own_loader or not (is_wide or loaders):
         module.load_state_dict(state)
         return
     metadata = getattr(state, "_metadata", {})
@@ -64,6 +87,15 @@ def load_module_state(module: torch.nn.Module, state: dict[str, Any]) -> None:
     strict = True
 
     def load(part: torch.nn.Module, part_state: dict[str, Any], prefix: str) -> None:
+        if loaders and part in loaders:
+            as_torch = functools.partial(load_as_torch, part, dict(part_state), prefix, [])
+            loaders[part](part, part_state, prefix, as_torch)
+        else:
+            load_as_torch(part, part_state, prefix, unexpected)
+
+    def load_as_torch(
+        part: torch.nn.Module, part_state: dict[str, Any], prefix: str, unexpected: list[str]
+    ) -> None:
         part_metadata = metadata.get(prefix.removesuffix("."), {})
         part._load_from_state_dict(
             part_state, prefix, part_metadata, strict, missing, unexpected, errors
@@ -77,6 +109,8 @@ def load_module_state(module: torch.nn.Module, state: dict[str, Any]) -> None:
         for name, child in part._modules.items():
             if child is not None:
                 load(child, by_child.get(name, {}), f"{prefix}{name}.")
+        for hook in part._load_state_dict_post_hooks.values():
+            hook(part, _IncompatibleKeys(missing, unexpected))
 
     load(module, dict(state), "")
     errors += [f"Missing key in state_dict: {key}" for key in missing]

@@ -9,6 +9,7 @@ The member's state machine decides what is due, and the Stepper then calls
 """
 
 import contextlib
+import functools
 import time
 from collections.abc import Iterator, Sequence
 
@@ -24,7 +25,7 @@ from everstep.engine.joining.fetching import Fetcher
 from everstep.engine.joining.held_state import HeldState
 from everstep.engine.joining.quorum_transfers import QuorumTransfers, ms_since
 from everstep.engine.joining.rank_claim import RankClaim, check_same_setup, pack_claim, unpack_claim
-from everstep.engine.joining.serving import StateServer
+from everstep.engine.joining.serving import StateServer, trained_tensors
 from everstep.engine.joining.sliced_fetches import SlicedFetches
 from everstep.engine.member.rank_exchange import RankExchange
 from everstep.engine.member.runtime import MemberRuntime
@@ -268,7 +269,10 @@ class Recovery:
         if joiner in plan.learners:
             # A learner needs a snapshot that it can read in chunks.
             return self.server.snapshot()
-        lend = snapshot_for_relays if plan.is_tree else Snapshot.lend
+        lend = functools.partial(
+            snapshot_for_relays if plan.is_tree else Snapshot.lend,
+            trained=trained_tensors(self._state.registry),
+        )
         is_before_first_step = lineage == genesis(lineage.history, lineage.step)
         if is_before_first_step:
             # There is no training to lose yet, so an error here is simply raised.

@@ -25,7 +25,7 @@ from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import LiveState
 from everstep.engine.state.registry import Registry
 from everstep.recovery import HttpTransport, Snapshot
-from everstep.recovery.pieces import LiveSnapshot, Role, Roles
+from everstep.recovery.pieces import NO_PARAMETER, LiveSnapshot, Role, Roles
 
 
 class Moment(enum.Enum):
@@ -60,6 +60,10 @@ def roles_of(registry: Registry) -> Roles:
 
     for optimizer in registry.optimizers.values():
         for parameter in (it for group in optimizer.param_groups for it in group["params"]):
+            if not parameter.requires_grad and not optimizer.state.get(parameter):
+                # Scripts often give the optimizer their frozen weights, too.
+                add_role(parameter, Role(is_weight=True))
+                continue
             # The numbers only set the order in which tensors are sent, so gaps do no harm.
             number = len(roles)
             add_role(parameter, Role(number, is_weight=True))
@@ -70,6 +74,11 @@ def roles_of(registry: Registry) -> Roles:
         for parameter in module.parameters():
             add_role(parameter, Role(is_weight=True))
     return roles
+
+
+def trained_tensors(registry: Registry) -> set[int]:
+    """Return the addresses of the weights that are trained, and of their optimizers' state."""
+    return {at for at, role in roles_of(registry).items() if role.parameter != NO_PARAMETER}
 
 
 class StateServer:
