@@ -55,8 +55,6 @@ nav:
       - docs/upgrade.md
   - Concepts:
       - docs/replica-groups.md
-      - docs/steps.md
-      - docs/rejoining.md
       - docs/batch-and-loss.md
       - docs/failover.md
       - docs/security.md

@@ -53,6 +53,11 @@ def test_every_page_and_heading_of_a_release_is_still_a_topic(release):
         assert pages.look_up(heading.replace("-", " "), WIDTH)
 
 
+@pytest.mark.parametrize("topic", ["rejoining", "docs/rejoining.md", "steps"])
+def test_a_page_that_was_joined_prints_the_page_that_has_its_text(topic):
+    assert pages.look_up(topic, WIDTH) == pages.look_up("how-it-works", WIDTH)
+
+
 def test_a_moved_heading_leads_to_one_that_exists():
     for line in (ROOT / "src/everstep/manual/moved.txt").read_text().splitlines():
         assert pages.look_up(line.split(" -> ")[1], WIDTH)

@@ -3,8 +3,8 @@
 The manual is README.md and the Markdown files under docs/. Each of those files is a *page*. Its
 topic is its path without `docs/` and `.md`, such as `data` or `reference/data`.
 
-The headings of earlier releases stay topics. If one has moved or was renamed, moved.txt has a line
-`old-page#old-heading -> page#heading`.
+The pages and headings of earlier releases stay topics. If one has moved or was renamed, moved.txt
+has a line `old-page -> page` or `old-page#old-heading -> page#heading`.
 """
 
 import difflib
@@ -50,15 +50,17 @@ def contents() -> str:
 def look_up(topic: str, width: int) -> str:
     """Return the page of this name, or else every section whose heading has these words.
 
-    A link of the manual, such as `steps.md#aborts`, is a topic too. Raises ConfigError if nothing
-    matches.
+    A link of the manual, such as `run.md#lose-a-node`, is a topic too. Raises ConfigError if
+    nothing matches.
     """
     pages = _pages()
     file, _, anchor = topic.partition("#")
-    name = _page_name(file, pages)
+    moves = _moves()
+    typed_name = _page_name(file, {*pages, *moves})
+    name = moves.get(typed_name, typed_name)
     if name in pages and not anchor:
         return _render(next(_sections(name, pages[name])), width)
-    # For `steps.md#aborts` only the page "steps" is searched, and for plain words all pages are.
+    # For `run.md#lose-a-node` only the page "run" is searched, and for plain words all pages are.
     searched = {name: pages[name]} if name in pages else pages
     found = [
         section
@@ -66,7 +68,7 @@ def look_up(topic: str, width: int) -> str:
         for section in _sections(page, path)
         if _is_about(section.title, anchor or topic)
     ]
-    found = found or _moved(anchor or topic, searched, pages)
+    found = found or _moved(anchor or topic, typed_name if name in pages else None, pages)
     if not found:
         nearest = difflib.get_close_matches(name, pages, n=1)
         guess = f"; did you mean `everstep help {nearest[0]}`?" if nearest else "."
@@ -76,20 +78,25 @@ def look_up(topic: str, width: int) -> str:
     )
 
 
-def _moved(topic: str, searched: Container[str], pages: dict[str, Path]) -> list[Section]:
-    """Return the sections that the searched pages had under such a heading in earlier releases."""
+def _moves() -> dict[str, str]:
+    """Return today's place of each page or heading that has moved."""
+    lines = Path(__file__).with_name("moved.txt").read_text(encoding="utf-8").splitlines()
+    return {old: new for old, _, new in (line.partition(" -> ") for line in lines)}
+
+
+def _moved(topic: str, only_page: str | None, pages: dict[str, Path]) -> list[Section]:
+    """Return the sections that had such a heading in earlier releases, on one page or on any."""
     found: list[Section] = []
-    for line in Path(__file__).with_name("moved.txt").read_text(encoding="utf-8").splitlines():
-        old, new = line.split(" -> ")
+    for old, new in _moves().items():
         old_page, _, old_title = old.partition("#")
-        if old_page in searched and _is_about(old_title, topic):
+        if only_page in (None, old_page) and _is_about(old_title, topic):
             page, _, title = new.partition("#")
             whole, *parts = _sections(page, pages[page])
             found.append(next((it for it in parts if _words(it.title) == _words(title)), whole))
     return list(dict.fromkeys(found))
 
 
-def _page_name(file: str, pages: dict[str, Path]) -> str:
+def _page_name(file: str, pages: Container[str]) -> str:
     """Return the topic that a path stands for. `reference/` may be left out if that is unique."""
     path = Path(file)
     name = "-".join(_words(path.name.removesuffix(".md")))
