@@ -75,8 +75,7 @@ nav:
           - docs/command-line.md
           - docs/troubleshooting.md
           - docs/failures.md
-          - docs/hangs.md
-          - docs/time-limits.md
+          - docs/reference/timeouts.md
           - docs/reference/run.md
           - docs/reference/gpu.md
           - docs/reference/slurm.md
