@@ -73,7 +73,6 @@ nav:
           - docs/memory-and-traffic.md
       - Your job:
           - docs/command-line.md
-          - docs/troubleshooting.md
           - docs/failures.md
           - docs/reference/timeouts.md
           - docs/reference/run.md
