@@ -61,7 +61,7 @@ nav:
   - Reference:
       - Your script:
           - docs/api.md
-          - docs/reference/torchrun-world.md
+          - docs/reference/convert.md
           - docs/reference/loops.md
           - docs/reference/data.md
           - docs/reference/checkpoints.md

@@ -22,6 +22,13 @@ def test_every_page_is_listed_and_printed_under_its_name():
         assert pages.look_up(topic, WIDTH).startswith(title)
 
 
+def test_a_pages_title_has_the_words_of_its_name():
+    for file in ROOT.glob("docs/**/*.md"):
+        title = file.read_text(encoding="utf-8").splitlines()[0].lower().replace(" ", "")
+        # The first five letters stand for a word, so that "Shard a model" fits sharded.md.
+        assert all(word[:5] in title for word in file.stem.lower().split("-")), file
+
+
 @pytest.mark.parametrize(
     "topic", ["constant batch", "Constant", "docs/reference/data.md#a-constant-batch"]
 )
