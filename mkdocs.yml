@@ -64,6 +64,7 @@ nav:
           - docs/reference/convert.md
           - docs/reference/loops.md
           - docs/reference/data.md
+          - docs/reference/exact.md
           - docs/reference/checkpoints.md
           - docs/reference/sharded.md
           - docs/reference/bad-data.md

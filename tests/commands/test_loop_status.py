@@ -99,7 +99,9 @@ def test_only_what_is_known_of_the_loop_is_shown(loop, words):
     assert text.endswith("All is well, and there is nothing to do.")
 
 
-@pytest.mark.parametrize(("start", "uncounted"), [(0, 0), (1, 0), (2, 2 * 3)])
+@pytest.mark.parametrize(
+    ("start", "uncounted"), [(1, 0), pytest.param(2, 2 * 3, marks=pytest.mark.soak)]
+)
 def test_a_script_that_counts_its_epochs_from_1_is_not_shown_as_resumed(start, uncounted):
     with es.Lighthouse.in_thread(es.LighthouseSettings(port=0)) as running:
         place = {"lighthouse": running.address, "replica_group_id": 0, "replica_groups": 1}

@@ -246,7 +246,7 @@ def test_comparison_times_digests_of_small_and_large_models(run: Run) -> None:
 @pytest.mark.soak
 def test_probes_times_the_watch_for_nan_within_real_steps(run: Run) -> None:
     found = run("bench/probes.py", "--sizes", "0.1", "--steps", "5")
-    assert [0 < percent < 100 for percent in found["0.1"].values()] == [True] * 3
+    assert [0 < percent < 100 for percent in found["0.1"].values()] == [True] * 4
 
 
 @pytest.mark.soak

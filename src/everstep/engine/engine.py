@@ -57,6 +57,7 @@ from everstep.engine.rescue.committed_state import Rollback
 from everstep.engine.rescue.rescuing import Rescuing
 from everstep.engine.script_loop import ScriptLoop
 from everstep.engine.session import Session, connect
+from everstep.engine.state.generators import BorrowedGenerators
 from everstep.engine.state.live_state import Checkpoints, LiveState
 from everstep.engine.state.registry import Part, Registry, WrappedOptimizer
 from everstep.engine.state.wrapped_modules import WrappedModules
@@ -127,6 +128,7 @@ class Engine:
             self.registry, comparison, runs_along=lambda: self.participant.runs_along_now
         )
         self.samples = SampleSources()
+        self.generators = BorrowedGenerators()
         self.rescuing = Rescuing(self.live_state, comparison, self._poll_signals)
         self.inquest = Inquest(self.live_state, max_skips, self.participant.is_main)
 

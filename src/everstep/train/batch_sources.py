@@ -55,7 +55,7 @@ def check_not_replaced(engine: Engine, source: Samples, name: str) -> None:
 
 def in_steps(
     engine: Engine, batches: Generator[Any, None, None], wants_more: Callable[[int], bool]
-) -> Iterator[Iterator[Any]]:
+) -> Generator[Iterator[Any], None, None]:
     """Yield an iterator over the batches of each step.
 
     `wants_more(number)` returns whether a step that has `number` batches takes another.

@@ -83,6 +83,8 @@ SAMPLER = Format(
         "floor": 0,
         "skipped": [],
         "is_order_computed": False,
+        "exact": "",
+        "hardware": "",
     },
 )
 # Release 0.3.0 would look for the position in another order, and repeat samples.

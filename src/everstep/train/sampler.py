@@ -6,6 +6,7 @@ are in other files:
 - sampler_progress.py: how far the job has come, which is equal on all members.
 - rank_blocks.py: which batches this rank draws.
 - sample_order.py: which index of the dataset a sample has in each epoch.
+- exactness.py, batch_seeds.py and exact_limits.py: what `exact=True` adds.
 
 data/__init__.py explains blocks, slots and shares.
 
@@ -14,9 +15,10 @@ The *loop's epoch* is the one that the script is in, and its loop over batches e
 """
 
 import collections
+import contextlib
 import logging
 import re
-from collections.abc import Generator, Iterator, Sized
+from collections.abc import Callable, Generator, Iterator, Sized
 from typing import Any
 
 import torch
@@ -30,6 +32,9 @@ from everstep.monitor.script_line import script_line
 from everstep.settings.checks import check_count, check_flag
 from everstep.train import formats
 from everstep.train.batch_sources import add_source, check_not_replaced, find_overlap, in_steps
+from everstep.train.data.batch_seeds import SeededIndices, reading_seed, training_seed
+from everstep.train.data.exact_limits import ExactLimits
+from everstep.train.data.exactness import Exactness, load_without_option, record_in, state_of
 from everstep.train.data.leaving_out import RECENT_STEPS, leave_out_samples
 from everstep.train.data.rank_blocks import RankBlocks
 from everstep.train.data.reading_again import fails_alone
@@ -108,6 +113,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 loss_of(model(inputs), targets).backward()
             optimizer.step()
 
+    With `exact=True` as well, the weights do not depend on failures, stops, or the number of groups
+    and ranks, beyond rounding. A step that lacks a batch is repeated. And the global generators of
+    torch, Python and NumPy are seeded for each batch, both while it is read and while it is
+    computed. `everstep help exact` says what that does not cover.
+
     A script may have several samplers, and use them in the same step or one after the other. Each
     saves its position under its `name`. By default they are numbered in the order they are made.
 
@@ -122,6 +132,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         *,
         batch_size: int,
         global_batch_size: int | None = None,
+        exact: bool = False,
         seed: int = 0,
         shuffle: bool = True,
         shard: tuple[int, int] | None = None,
@@ -133,6 +144,12 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         check_count("seed", seed, 0, 1 << 62)
         if global_batch_size is not None:
             check_count("global_batch_size", global_batch_size, 1, 1 << 40)
+        check_flag("exact", exact)
+        if exact and global_batch_size is None:
+            raise ConfigError(
+                "exact=True needs a global_batch_size, since a step's size would otherwise depend "
+                "on the number of groups (`everstep help exact`)"
+            )
         if len(dataset) == 0:
             raise ConfigError("the dataset is empty")
         # A long text may really be the dataset of a model of characters.
@@ -148,8 +165,12 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         length = len(dataset)
         self._order = SampleOrder(length, seed=seed, shuffle=shuffle)
         self._progress = SamplerProgress(
-            length, batch_size=batch_size, global_batch_size=global_batch_size
+            length, batch_size=batch_size, global_batch_size=global_batch_size, is_exact=exact
         )
+        self._exactness = Exactness(engine, self._progress) if exact else None
+        self._limits = ExactLimits(engine)
+        # With `exact`, where each batch begins that the script has taken in the step at hand.
+        self._first_positions: list[int] = []
         # `_blocks.used` lists the uncommitted blocks whose batches the script has been given.
         self._blocks = RankBlocks(engine, self._progress, shard)
         # How many samples each of the latest steps has committed.
@@ -163,6 +184,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._is_endless = False
         # True while the loader is read through `batches()` or `steps()`.
         self._is_iterating = False
+        self._has_loader_workers = False
         # What `len()` has last said outside of a loop over batches, or 0 if it was never asked.
         self._told_length = 0
         self._has_warned_of_length = False
@@ -171,7 +193,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
         self._name = add_source(manager, self, name, "sampler", self._resume)
         engine.inquest.add_source(
-            self._name, SampleDealer(self._progress, self._blocks, self._order)
+            self._name, SampleDealer(self._progress, self._blocks, self._order, self._exactness)
         )
 
     # ---- for the script
@@ -247,9 +269,61 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._check_global_batch_size()
         batches = self._endless_batches(loader) if endless else self._batches_of_epoch(loader)
         # `local_blocks` is the number of blocks that this rank takes in the step at hand.
-        return in_steps(
+        steps = in_steps(
             self._engine, batches, wants_more=lambda taken: taken < self._blocks.local_blocks
         )
+        return steps if self._exactness is None else self._exact_steps(steps, self._exactness)
+
+    def _exact_steps(
+        self, steps: Generator[Iterator[Any], None, None], exactness: Exactness
+    ) -> Iterator[Iterator[Any]]:
+        with contextlib.closing(steps):
+            for batches in steps:
+                with contextlib.closing(self._seeded_batches(batches)) as seeded_batches:
+                    yield seeded_batches
+                if self._blocks.reduced:
+                    exactness.lose("the script has skipped an update, as a GradScaler does")
+
+    def _seeded_batches(self, batches: Iterator[Any]) -> Generator[Any, None, None]:
+        self._first_positions = []
+        try:
+            for batch in batches:
+                self._first_positions.append(self._blocks.used[-1][0])
+                self._seed_batch(self._first_positions[-1])
+                yield batch
+        finally:
+            self._end_seeding()
+
+    def _seed_batch(self, position: int) -> None:
+        self._limits.batch_begins()
+        self._engine.generators.seed(training_seed(self._seed, position))
+
+    def _end_seeding(self) -> None:
+        if self._engine.generators.are_borrowed:
+            self._limits.batch_ends()
+            self._engine.generators.give_back()
+
+    @contextlib.contextmanager
+    def seeded(self, number: int) -> Iterator[None]:
+        """Seed the generators within this block for one batch of the step, if the sampler is exact.
+
+        A loop over a step's batches does that by itself. Use this only if you first collect them in
+        a list. `number` is the index in that list.
+        """
+        if self._exactness is None:
+            yield
+            return
+        positions = self._first_positions
+        if not 0 <= number < len(positions):
+            raise ConfigError(
+                f"sampler.seeded({number}): this rank has taken {len(positions)} batches in this "
+                "step, and they are counted from 0"
+            )
+        self._seed_batch(positions[number])
+        try:
+            yield
+        finally:
+            self._end_seeding()
 
     def _check_global_batch_size(self) -> None:
         ranks = self._blocks.share.total
@@ -271,6 +345,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def skipped(self) -> list[SkippedSamples]:
         """The batches that the job has skipped, each with its `step`, its `indices` and `why`."""
         return list(self._progress.skipped)
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the job has had `exact=True` throughout, and the log has not said otherwise."""
+        return self._exactness is not None and not self._exactness.record.why_inexact
 
     def set_epoch(self, epoch: int) -> None:
         """Make the next loop run to the end of `epoch`. The rest of earlier epochs is skipped.
@@ -309,15 +388,18 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             # Even a `range` of epochs follows the job, since a completed epoch has no batches.
             self._engine.loop.follows_job()
         self._is_iterating = True
+        self._has_loader_workers = getattr(loader, "num_workers", 0) > 0
         self._blocks.begin_loop()
         handed_out = 0
+        read: Callable[[Iterator[Any], object], Any]
+        read = next if self._exactness is None else self._read_exactly
         try:
             with self._engine.loop.loading():
                 batches = iter(loader)
             while True:
                 try:
                     with self._engine.loop.loading():
-                        batch = next(batches, _END)
+                        batch = read(batches, _END)
                 except Exception as error:
                     # The dataset may raise anything.
                     if self._concerns_this_rank(error, loader):
@@ -335,6 +417,17 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                     yield batch
         finally:
             self._is_iterating = False
+
+    def _read_exactly(self, batches: Iterator[Any], default: object) -> Any:
+        """Return the next batch. `__iter__` may borrow the generators for that."""
+        generators = self._engine.generators
+        # Between two batches of a step they are borrowed anyway, and keeping their state is slow.
+        was_borrowed = generators.are_borrowed
+        try:
+            return next(batches, default)
+        finally:
+            if not was_borrowed:
+                generators.give_back()
 
     def _warn_of_length(self) -> None:
         """Warn once in each group, so that the reason stands above a traceback that follows."""
@@ -434,7 +527,14 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             block = self._blocks.prefetch(self._loop_epoch)
             if block is None:
                 return
-            yield [self._order.index(position) for position in block]
+            indices = [self._order.index(position) for position in block]
+            if self._exactness is None:
+                yield indices
+            elif self._has_loader_workers:
+                yield SeededIndices(indices, reading_seed(self._seed, block[0]))
+            else:
+                self._engine.generators.seed(reading_seed(self._seed, block[0]))
+                yield indices
 
     def __len__(self) -> int:
         """Return how many batches this rank has left in the epoch, if the quorum stays as it is.
@@ -471,6 +571,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             "recent_sizes": list(self._recent_sizes),
             **self._progress.state_dict(),
         }
+        if self._exactness is not None:
+            state["exact"] = state_of(self._exactness.record)
+            state["hardware"] = self._limits.job_hardware
         return formats.of_sampler(state).write(state)
 
     def _resume(self, state: dict[str, Any]) -> None:
@@ -491,6 +594,12 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 f"this sampler has seed={self._seed}, but the state was made with "
                 f"seed={state['seed']}: use the same seed"
             )
+        record = record_in(state["exact"])
+        if self._exactness is not None:
+            self._exactness.load(record, has_trained=state["cursor"] > 0)
+            self._limits.job_hardware = state["hardware"]
+        elif record is not None:
+            load_without_option(self._engine, record)
         is_from_checkpoint = self._engine.live_state.is_from_checkpoint
         self._progress.load_state_dict(state, is_from_checkpoint=is_from_checkpoint)
         self._recent_sizes = collections.deque(state["recent_sizes"], RECENT_STEPS)
@@ -529,11 +638,15 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return self._blocks.contribution()
 
     def before_vote(self) -> None:
-        pass
+        if self._exactness is not None:
+            # A script that takes its batches by `next()` is still within the last one.
+            self._end_seeding()
 
     def check(self, contributions: Contributions) -> str:
         """Return why these contributions must not commit together, or ""."""
         share = self._blocks.share
+        if self._exactness is not None:
+            return self._exactness.objection(contributions, share)
         # `contributions` says what each member has drawn. In a usual step, all slots are filled in
         # order and all members have drawn equally often. `common` returns None for any other step.
         is_usual_step = contributions.common(share.total) is not None
@@ -558,6 +671,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return ""
 
     def step_decided(self, decision: StepResult) -> None:
+        if self._exactness is not None and not decision.is_left_out:
+            has_blocks = bool(self._blocks.reduced)
+            self._exactness.step_decided(is_committed=decision.committed, has_blocks=has_blocks)
+            if decision.committed and has_blocks and not self._limits.is_done:
+                self._limits.step_committed()
         if decision.committed:
             share = self._blocks.share
             block_numbers = list(self._progress.blocks_of(decision.contributions, share))
@@ -580,6 +698,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         sizes = self._recent_sizes or [round(self._progress.stream.cursor / max(1, at_step))]
         left_out = leave_out_samples(self._progress, self._order, steps, sizes)
         self._blocks.progress_replaced()
+        if self._exactness is not None:
+            self._exactness.lose(f"a rollback to step {at_step} has skipped data")
         return left_out
 
     def _warn_if_groups_are_absent(self, contributions: Contributions) -> None:

@@ -100,9 +100,17 @@ class Casebook(msgspec.Struct):
         return Casebook(cases=self.cases, skips=self.skips)
 
     def hear(
-        self, testimonies: Sequence[Testimony], members: Sequence[MemberId], step: int
+        self,
+        testimonies: Sequence[Testimony],
+        members: Sequence[MemberId],
+        step: int,
+        *,
+        keeps_order: bool = False,
     ) -> Ruling:
-        """Return the ruling of an inquiry among the full members, after `step` committed steps."""
+        """Return the ruling of an inquiry among the full members, after `step` committed steps.
+
+        A job that `keeps_order` sets nothing aside, so even its last group tries a batch (B4).
+        """
         testimonies = self._admitted(testimonies, members)
         ruling = Ruling(faults_in(testimonies))
         for case in self._close_passed_cases(testimonies, ruling.faults):
@@ -118,7 +126,8 @@ class Casebook(msgspec.Struct):
         self._count_abort(ruling, testimonies)
         self._count_skips(ruling, min((each.max_skips for each in testimonies), default=0))
         ruling.left_out = self._bad_machines(members, step)
-        waiting = self._cases_to_set_aside(len(members) - len(ruling.left_out))
+        groups = len(members) - len(ruling.left_out)
+        waiting = [] if keeps_order else self._cases_to_set_aside(groups)
         ruling.set_aside = {sample for case in waiting for sample in samples_of(case.batch)}
         ruling.trials = [case for case in self.cases if case not in waiting]
         return ruling

@@ -96,6 +96,8 @@ class Contributions(Mapping[MemberId, Contribution]):
         self._dtype = dtype
         # Caches the results of `common`, by its argument.
         self._common: dict[int, Contribution | None] = {}
+        # Some members are in the averages of only the earlier backward passes of the step.
+        self.has_lost_members = False
 
     def __len__(self) -> int:
         return len(self._members)
@@ -200,7 +202,9 @@ class Contributions(Mapping[MemberId, Contribution]):
         rows = {**self, **lost}
         limbs = [limb for row in rows.values() for limb in _to_limbs(*row.columns)]
         content = array.array(_INT64, limbs)
-        return Contributions(tuple(rows), content.tobytes())
+        merged = Contributions(tuple(rows), content.tobytes())
+        merged.has_lost_members = bool(lost)
+        return merged
 
     def shares(self) -> bytes:
         """Return a digest of who has drawn how much. All ranks of a group must have the same."""

@@ -1,4 +1,4 @@
-"""Lists the global random number generators of a process."""
+"""Lists the global random number generators of a process, and borrows them from the script."""
 
 import random
 import sys
@@ -30,4 +30,43 @@ def generators(with_unused_gpu: bool = False) -> Iterator[Generator]:
     # A script that has not imported NumPy has drawn nothing from it.
     numpy = sys.modules.get("numpy")
     if numpy is not None:
-        yield Generator("numpy", numpy.random.get_state, numpy.random.set_state, numpy.random.seed)
+        yield Generator("numpy", numpy.random.get_state, _set_numpy_state, numpy.random.seed)
+
+
+def _set_numpy_state(state: Any) -> None:
+    if isinstance(state, tuple) and hasattr(state[1], "tolist"):
+        # NumPy takes the 624 numbers one by one, which is several times faster from a list.
+        state = (state[0], state[1].tolist(), *state[2:])
+    sys.modules["numpy"].random.set_state(state)
+
+
+def seed_generators(seed: int) -> None:
+    """Seed the generators that this process uses now. `seed` has at most 32 bits."""
+    for generator in generators():
+        if generator.name == "torch":
+            # torch.manual_seed is slow, and also seeds GPUs whose state nobody has kept.
+            torch.default_generator.manual_seed(seed)
+        else:
+            generator.seed(seed)
+
+
+class BorrowedGenerators:
+    """Seeds the generators for a while. Afterwards the script draws as if nothing had happened."""
+
+    def __init__(self) -> None:
+        # The script's own states, while the generators are borrowed.
+        self._kept: list[tuple[Generator, Any]] = []
+
+    @property
+    def are_borrowed(self) -> bool:
+        return bool(self._kept)
+
+    def seed(self, seed: int) -> None:
+        if not self._kept:
+            self._kept = [(generator, generator.get_state()) for generator in generators()]
+        seed_generators(seed)
+
+    def give_back(self) -> None:
+        kept, self._kept = self._kept, []
+        for generator, state in kept:
+            generator.set_state(state)

@@ -176,7 +176,10 @@ class Inquest:
         hearing = hear_all(own, suspects, runtime, stepper)
         if hearing is None:
             return
-        ruling = casebook.hear(hearing.testimonies, hearing.members, begun.attempt_id.step)
+        keeps_order = any(dealer.keeps_order for dealer in self._dealers.by_name.values())
+        ruling = casebook.hear(
+            hearing.testimonies, hearing.members, begun.attempt_id.step, keeps_order=keeps_order
+        )
         self._log.note(ruling, step, runtime)
         runtime.status.note_troubles(skips=casebook.skips)
         if ruling.stop or ruling.left_out:

@@ -18,6 +18,9 @@ HELD_MAX = 1024
 class Dealer(Protocol):
     """How one source deals out its samples, each of which has a number. Members are given as text."""
 
+    # No step can be made without the samples that are next, so none may be set aside.
+    keeps_order: bool
+
     @property
     def is_blocked(self) -> bool:
         """Whether nothing is left to draw but what is set aside, so that the loop cannot end."""

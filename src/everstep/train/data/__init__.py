@@ -12,6 +12,7 @@ The sampler's words:
 - A *hole* is a position that is not committed, although later ones are.
 - With `global_batch_size`, the blocks that a step has lacked are *owed*. Later steps make up for
   them with *extra* blocks.
+- A job is *exact* if its weights are those of an undisturbed run, up to rounding.
 
 The loader's words:
 

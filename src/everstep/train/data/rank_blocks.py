@@ -17,7 +17,6 @@ from collections.abc import Callable, Collection
 
 import xxhash
 
-from everstep.core.batches.sample_stream import slots_of
 from everstep.engine.engine import Engine
 from everstep.engine.reductions.header import Contribution
 from everstep.train.data.sampler_progress import (
@@ -85,13 +84,7 @@ class RankBlocks:
     def update_slot(self) -> None:
         """Work out this rank's slot and number of blocks from the members of the step at hand."""
         members, me = self._engine.participant.members()
-        # `groups` is in the order of the slots. The contributors come first, and the new members
-        # follow.
-        #
-        # A contributor that has died since still has its slots in this step. Members learn of a
-        # death at different times. If each member renumbered the slots as soon as it knew, two
-        # members could take the same slot, and draw the same samples.
-        groups = slots_of(self._progress.contributors, members)
+        groups = self._progress.groups_in_order(members)
         if me not in groups:
             # This group has no slot: it is left out of the quorum, and is not a contributor either.
             # What it draws now will not count.

@@ -5,7 +5,7 @@ The protocol `Dealer` in engine/suspects/sources.py describes the methods.
 
 from collections.abc import Collection, Sequence
 
-from everstep.core.batches.sample_stream import slots_of
+from everstep.train.data.exactness import Exactness
 from everstep.train.data.rank_blocks import RankBlocks
 from everstep.train.data.sample_order import SampleOrder
 from everstep.train.data.sampler_progress import SamplerProgress
@@ -16,7 +16,15 @@ class SampleDealer:
     # An epoch ends without what is set aside, and a later one makes up for it.
     is_blocked = False
 
-    def __init__(self, progress: SamplerProgress, blocks: RankBlocks, order: SampleOrder) -> None:
+    def __init__(
+        self,
+        progress: SamplerProgress,
+        blocks: RankBlocks,
+        order: SampleOrder,
+        exactness: Exactness | None,
+    ) -> None:
+        self._exactness = exactness
+        self.keeps_order = exactness is not None
         self._progress = progress
         self._blocks = blocks
         self._order = order
@@ -44,6 +52,9 @@ class SampleDealer:
         record = SkippedSamples(step, self.indices_of(numbers), why)
         self._progress.skip(set(numbers), record, self._blocks.share)
         self._blocks.deal_again()
+        if self._exactness is not None:
+            # Which samples are blamed depends on what else the groups held.
+            self._exactness.lose(f"step {step} has skipped a bad batch")
 
     def set_aside(self, numbers: Sequence[int]) -> None:
         if numbers != self._progress.stream.aside:
@@ -51,7 +62,7 @@ class SampleDealer:
             self._blocks.deal_again()
 
     def order(self, members: Sequence[str]) -> list[str]:
-        return slots_of(self._progress.contributors, members)
+        return self._progress.groups_in_order(members)
 
     def place_of(self, number: int, groups: int) -> int | None:
         before = self._progress.stream.place_of(number)

@@ -15,12 +15,14 @@ samples a step draws: the very next step begins with the samples that the dead g
 
 Blocks that are missing from an epoch's final step are owed in the next epoch. Nothing can make up
 for the job's last step, so the sampler's `check` lets it commit only if no blocks are missing.
+
+With `exact=True` that holds for every step (exactness.py), so nothing is ever owed.
 """
 
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from everstep.core.batches.sample_stream import SampleStream
+from everstep.core.batches.sample_stream import SampleStream, slots_of
 from everstep.engine.reductions.header import Contribution, Contributions
 from everstep.train.data.skipped import SkippedSamples
 
@@ -38,11 +40,14 @@ class Share(NamedTuple):
 class SamplerProgress:
     """The samples that the job has committed or owes, and the epoch that follows from them."""
 
-    def __init__(self, length: int, *, batch_size: int, global_batch_size: int | None) -> None:
+    def __init__(
+        self, length: int, *, batch_size: int, global_batch_size: int | None, is_exact: bool = False
+    ) -> None:
         # The number of samples in the dataset, and so in an epoch.
         self.length = length
         self.batch_size = batch_size
         self.global_batch_size = global_batch_size
+        self.is_exact = is_exact
 
         self.stream = SampleStream()
         self._owed_samples = 0
@@ -72,10 +77,24 @@ class SamplerProgress:
         self._floor = state["floor"]
         self.skipped = [SkippedSamples(*each) for each in state["skipped"]]
         # Round down to whole blocks, since the state may have been saved with another batch size.
-        owed_blocks = state["owed"] // self.batch_size if self.global_batch_size else 0
+        may_owe = self.global_batch_size is not None and not self.is_exact
+        owed_blocks = state["owed"] // self.batch_size if may_owe else 0
         self._owed_samples = owed_blocks * self.batch_size
         # The members that made a checkpoint's last step are gone, and need no slot.
         self.contributors = [] if is_from_checkpoint else list(state["contributors"])
+
+    def groups_in_order(self, members: Sequence[str]) -> list[str]:
+        """Return the groups to which the step at hand deals, in the order of their slots.
+
+        A contributor that has died since keeps its slots, so that the step can commit although the
+        members learn of the death at different times. An exact step cannot commit with an empty
+        slot, so it deals to the members alone. If they disagree on who those are, it aborts.
+        """
+        groups = slots_of(self.contributors, members)
+        if self.is_exact and len(groups) > len(members):
+            present = set(members)
+            return [group for group in groups if group in present]
+        return groups
 
     # ---- epochs
 
@@ -220,6 +239,17 @@ class SamplerProgress:
         blocks = self.step_blocks(slot_count, share)
         unfilled = (slot for slot in range(slot_count) if slot not in filled)
         return sum(blocks_for_slot(slot, slot_count, blocks) for slot in unfilled)
+
+    def is_whole(self, contributions: Contributions, share: Share) -> bool:
+        """Return whether every average of this step has all of the step's blocks.
+
+        After an update that the script has skipped, the step has the blocks of both.
+        """
+        assert self.global_batch_size is not None
+        numbers = sorted(self.blocks_of(contributions, share))
+        steps, rest = divmod(len(numbers), self.global_batch_size // self.batch_size)
+        has_all = steps > 0 and rest == 0 and numbers == list(range(len(numbers)))
+        return has_all and not contributions.has_lost_members
 
     def commit(self, numbers: Sequence[int], contributions: Contributions, share: Share) -> None:
         """Move on past a committed step. `numbers` are its blocks, as `blocks_of` returns them."""

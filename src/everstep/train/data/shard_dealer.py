@@ -33,6 +33,8 @@ class Reading(NamedTuple):
 
 
 class ShardDealer:
+    keeps_order = False
+
     def __init__(
         self,
         queue: ShardQueue,
