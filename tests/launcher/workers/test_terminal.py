@@ -57,6 +57,16 @@ def test_a_bar_stays_in_the_last_row_and_no_text_is_lost(tmp_path, writes, rows)
     assert rows_of(shown) == rows
 
 
+def test_the_prompt_of_pdb_and_the_echo_of_each_key_appear_at_once(tmp_path):
+    with open(tmp_path / "shown", "wb") as file:
+        writer = TerminalWriter(file.fileno(), b"a:")
+        writer.write(b"-> step()\r\n(Pdb) ")
+        assert rows_of((tmp_path / "shown").read_bytes()) == ["a:-> step()", "a:(Pdb)"]
+        writer.write(b"p")
+        assert rows_of((tmp_path / "shown").read_bytes()) == ["a:-> step()", "a:(Pdb) p"]
+        writer.close()
+
+
 def test_a_worker_is_told_the_width_that_its_prefix_leaves(tmp_path):
     says = "import os\nprint(os.get_terminal_size().columns, os.environ['COLUMNS'])"
     ours, theirs = os.openpty()

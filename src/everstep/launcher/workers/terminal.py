@@ -18,6 +18,7 @@ from everstep.logs import LINE_START, TextFormatter, for_stream
 ROW_BYTES_MAX = 1 << 16
 # This also erases the rows below the cursor, where nested bars are.
 ERASE_BAR = b"\r\x1b[J"
+PDB_PROMPT = b"(Pdb) "
 
 _OWN_LINE = re.compile(b"(" + re.escape(LINE_START.encode()) + b"[^\n]*\n)")
 _PIECE = re.compile(rb"\r|\n|[^\r\n]+")
@@ -101,8 +102,11 @@ class TerminalWriter:
         return b"".join(shown)
 
     def _should_hold(self, text: bytes) -> bool:
-        # Without a prefix all text passes at once, so that a debugger's prompt appears.
-        return bool(self._prefix) and not self._is_bar and len(text) <= ROW_BYTES_MAX
+        # Without a prefix all text passes at once, so that any prompt appears.
+        if not self._prefix or self._is_bar or len(text) > ROW_BYTES_MAX:
+            return False
+        # No newline follows pdb's prompt, or the echo of the keys that are typed behind it.
+        return PDB_PROMPT not in self._row + text
 
     def _begin_row(self) -> None:
         self._row = b""
