@@ -91,6 +91,23 @@ def test_the_manual_has_the_same_map_of_rooms():
         assert dict(rows) == {room: ", ".join(others) or "none" for room, others in rooms.items()}
 
 
+def test_the_private_names_of_torch_outside_their_folder_are_where_its_list_says(src):
+    outside = {
+        source.path.removeprefix("src/everstep/"): source.text
+        for source in src
+        if not source.path.startswith(rules.TORCH_PRIVATE_FOLDER)
+    }
+    text = (ROOT / rules.TORCH_PRIVATE_FOLDER / "__init__.py").read_text()
+    listed = collections.defaultdict(set)
+    for names, files in re.findall(r"^    (_\w+(?:, _\w+)*)  +(.*)$", text, flags=re.MULTILINE):
+        for name in names.split(", "):
+            listed[name].update(files.split(", "))
+    assert listed
+    for name, files in listed.items():
+        use = re.compile(rf'(\.|"|def |^ +){name}\b', flags=re.MULTILINE)
+        assert {file for file, code in outside.items() if use.search(code)} == files, name
+
+
 LONG_FUNCTION = "def f():\n" + "    pass\n" * rules.FUNCTION_LINES_MAX
 BROAD = "try:\n    f()\nexcept Exception:\n    pass\n"
 

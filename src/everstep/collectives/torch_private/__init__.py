@@ -2,12 +2,13 @@
 
 So this is the folder to read when a new release of torch breaks Everstep. Each file names the
 private names that it uses, and says why the public ones do not serve. They were checked with
-torch 2.13. The only file outside this folder that uses such a name is monitor/step_hook.py.
+torch 2.13. No other file imports a private name of torch, but a few spell one out: see the end.
 
 All code that replaces something of torch's is here too, apart from campaign/probe.py. What a
 Manager needs is undone at its end, except for dcp_defaults.py.
 
     patches.py           replaces a function for as long as somebody needs that
+    c10d_functions.py    changes what a function of torch.distributed does
     backends.py          a Gloo or NCCL group for one quorum, and its operations
     group_registry.py    lets scripts pass a group of Everstep's to torch's collectives
     collective_hook.py   reports the script's collectives on its default group
@@ -25,4 +26,27 @@ Manager needs is undone at its end, except for dcp_defaults.py.
     optimizer_steps.py   one hook before the steps of all optimizers, for all Managers
     loader_errors.py     recognises a DataLoader's errors, and wraps its handler of SIGCHLD
     numa.py              the CPUs that are near each GPU
+
+These private names are used outside this folder.
+
+Our classes define them, because torch or a script looks for them there:
+
+    _allgather_base, _reduce_scatter_base   train/members_group.py
+    _set_static_graph                       train/ddp.py
+    _step_supports_amp_scaling              train/optimizer.py
+
+They are attributes or keys of objects that torch or the script hands over:
+
+    _allgather_base, _reduce_scatter_base   collectives/within_group.py
+    _ddp_params_and_buffers_to_ignore       train/ddp.py, engine/ranks/inner_parallelism.py
+    _ddp_params_and_buffers_to_ignore       engine/reductions/module_buffers.py
+    _ddp_params_and_buffers_to_ignore       integrations/torchtitan_trainer.py
+    _extra_state                            train/module_state.py, recovery/fit.py
+    _metadata                               recovery/layout.py, recovery/manifest.py
+
+They are text in code that must not import torch, and so cannot import this folder:
+
+    _disable_dynamo                         monitor/step_hook.py
+    _dynamo                                 launcher/run.py
+    _engine_run_backward, _run_ddp_forward  core/hangs/stacks.py
 """
