@@ -28,6 +28,7 @@ nav:
       - docs/how-it-works.md
       - docs/is-it-for-me.md
       - examples/README.md
+      - docs/index.md
   - "Guides: your script":
       - docs/convert.md
       - docs/training-loop.md

@@ -189,10 +189,10 @@ def test_two_agents_train_a_world_of_two_nodes_through_the_loss_of_one(
 
 
 @pytest.mark.soak
-def test_the_one_command_of_the_readme_trains_two_groups_through_a_kill(
+def test_the_command_of_the_native_example_trains_two_groups_through_a_kill(
     spawn: Spawner, tmp_path: Path
 ) -> None:
-    lines = (ROOT / "examples/README.md").read_text().splitlines()
+    lines = [line.strip() for line in (ROOT / "examples/train.py").read_text().splitlines()]
     (command,) = [line for line in lines if line.startswith("everstep run ")]
     arguments = (
         command.removeprefix("everstep run ").replace("examples/", f"{ROOT}/examples/").split()

@@ -111,11 +111,11 @@ def test_the_command_line_page_lists_every_variable_and_every_key_of_the_rendezv
     assert {name for name in names if f"`{name}`" not in page} == set()
 
 
-def test_every_page_is_in_the_readmes_table_and_in_the_sites_menu() -> None:
-    table = (ROOT / "README.md").read_text(encoding="utf-8").partition("## The manual")[2]
-    files = {name for name in IDS if name.startswith("docs/")}
-    for text in (table, (ROOT / "mkdocs.yml").read_text()):
-        assert set(re.findall(r"docs/[\w/-]+\.md", text)) == files
+def test_every_page_is_in_the_index_and_in_the_sites_menu() -> None:
+    files = {name.removeprefix("docs/") for name in IDS if name.startswith("docs/")}
+    index = (ROOT / "docs/index.md").read_text(encoding="utf-8")
+    assert set(re.findall(r"\]\(([\w/-]+\.md)\)", index)) == files - {"index.md"}
+    assert set(re.findall(r"docs/([\w/-]+\.md)", (ROOT / "mkdocs.yml").read_text())) == files
 
 
 def test_every_topic_of_everstep_help_that_is_named_anywhere_exists() -> None:
@@ -167,6 +167,17 @@ def test_the_readme_shows_the_calls_of_the_converted_example() -> None:
     example = (ROOT / "examples/ddp/ported.py").read_text()
     optional = {"manager.register("}
     assert set(re.findall(call, shown.text)) - optional == set(re.findall(call, example)) - optional
+
+
+def test_the_tutorial_and_the_first_example_show_the_readmes_way() -> None:
+    (shown,) = fences(ROOT / "README.md", "python")
+    (script,) = fences(ROOT / "docs/tutorial.md", "python")
+    for call in set(re.findall(r"\b(?:es|manager)\.\w+\(", shown.text)) - {"manager.register("}:
+        assert call in script.text
+    for name in ("README.md", "docs/tutorial.md", "docs/run.md", "examples/README.md"):
+        assert set(re.findall(r"everstep run (--[\w-]+)", (ROOT / name).read_text())) == {
+            "--job-ranks"
+        }
 
 
 def test_every_public_name_is_on_the_api_page() -> None:
@@ -272,7 +283,7 @@ def test_every_shell_command_is_one_that_this_file_knows() -> None:
         r"everstep demo( --json)?",  # tests of the demo
         r"everstep campaign .*train\.py .*",  # campaigns/test_campaigns
         r"everstep lighthouse( --[\w-]+ \S+)*",  # the flags: below
-        r"everstep run .*train\.py( --lr \S+)?",  # launcher/test_launcher_documents
+        r"everstep run .*train\.py( --lr \S+| \S+=\S+)*",  # launcher/test_launcher_documents
         r"everstep run .*examples/train\.py --(epochs|steps) \d+",  # launcher/test_training
         # the title: launcher/test_script
         r"kill -9 \$\(pgrep -n -f -- '-u examples/train_ddp\.py'\)",

@@ -75,6 +75,9 @@ def test_a_moved_heading_leads_to_one_that_exists():
     ("topic", "answer"),
     [
         ("copies", 'ranks="copies"'),
+        ("debugger", "breakpoint()"),
+        ("hydra", "hydra.run.dir"),
+        ("token file", "umask 077"),
         ("ema", 'manager.register("ema"'),
         ("rdzv-conf", "`join_timeout`"),
         ("resume", "## Resume"),
@@ -82,7 +85,7 @@ def test_a_moved_heading_leads_to_one_that_exists():
         ("reference/campaign", "class Plain"),
     ],
 )
-def test_a_topic_that_a_message_names_has_the_answer(topic, answer):
+def test_a_topic_that_a_message_names_or_a_newcomer_tries_has_the_answer(topic, answer):
     assert answer in pages.look_up(topic, WIDTH)
 
 

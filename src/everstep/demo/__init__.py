@@ -49,7 +49,7 @@ STEPS_MAX = 1_000_000_000
 NEXT_STEPS_HINT = """
 Next, kill a group yourself: `everstep help tutorial`.
 Then convert your own script (`everstep help convert`), and run it:
-  everstep run --replica-groups auto --nproc-per-node 2 train.py"""
+  everstep run --job-ranks --nproc-per-node 2 train.py"""
 # When this process began to run the script. In the killed group, that is the end of its restart.
 STARTED_AT = time.monotonic()
 

@@ -67,9 +67,9 @@ def one(lines, pattern):
     return found[0]
 
 
-def test_the_readmes_example_shows_a_kill_a_drain_and_a_stop_as_they_happened(tmp_path):
-    readme = (ROOT / "examples/README.md").read_text().splitlines()
-    command = one(readme, r"everstep run .* examples/train.py --steps \d+")[0]
+def test_the_native_example_shows_a_kill_a_drain_and_a_stop_as_they_happened(tmp_path):
+    example = (ROOT / "examples/train.py").read_text().splitlines()
+    command = one(example, r" +(everstep run .* examples/train.py --steps \d+)")[1]
     # Without the option, the screen also has the launcher's second start.
     command = command.replace("--replica-groups auto ", "")
     (tmp_path / "examples").symlink_to(ROOT / "examples")
