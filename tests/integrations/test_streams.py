@@ -10,6 +10,7 @@ import pytest
 import torch
 
 import everstep as es
+from everstep.core.batches import read_trial
 from tests.kit.counting import Counting
 from tests.kit.groups import run_groups
 from tests.manual.test_docs import ROOT, fences
@@ -91,3 +92,18 @@ def test_every_sample_counts_once(kind: Callable[..., Any], tmp_path: Path) -> N
     assert all(counts == [1.0] * SAMPLES for counts in run_groups(3, run))
     assert len(deaths[1]) < 2, "it may have come back too late for its second"
     assert not deaths[2]
+
+
+def test_a_tar_file_that_is_cut_short_costs_only_its_own_samples(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(read_trial, "PATIENCE_S", 0.0)
+    names, open_shard = webdataset(tmp_path)
+    cut = Path(names[1])
+    cut.write_bytes(cut.read_bytes()[:20_000])
+    with es.Manager() as manager:
+        script = Counting(manager, SAMPLES)
+        for batch in es.ShardedLoader(manager, names, open_shard):
+            script.step([batch])
+    assert script.counts == [float(number % SHARDS != 1) for number in range(SAMPLES)]
+    assert f"of shard 1 ({cut}) and the rest of that shard" in caplog.text

@@ -218,6 +218,9 @@ class Participant:
         runtime = self.session.runtime
         return runtime.group_rank, runtime.group_size
 
+    def min_replicas(self) -> int:
+        return self.session.runtime.view().config.min_replicas
+
     def gather_in_group(self, own: bytes) -> list[bytes]:
         """Return the value of each rank of this group. All call this at the same place."""
         siblings = self.session.runtime.siblings

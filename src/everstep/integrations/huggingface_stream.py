@@ -8,25 +8,29 @@ for its processes:
 
 The parts of all epochs, in a row, are the shards of a ShardedLoader. So a group that has finished
 its part takes an absent group's, or else one of the next epoch, and never waits for the others.
+A part has many files, so datasets_stream.py lets a stream of `datasets` get past a broken one.
 """
 
 import base64
 import copy
 import importlib
 import importlib.util
+import itertools
 import logging
 import math
 import sys
 from collections.abc import Iterator, Sized
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import DataLoader
 
 from everstep.engine.reductions.step_result import StepResult
 from everstep.errors import ConfigError
+from everstep.integrations.datasets_stream import Guard, guarded, is_shuffled
 from everstep.integrations.trainer import is_position
 from everstep.train.data.open_shard import digest_of
+from everstep.train.data.shard_readers import Shelf
 from everstep.train.manager import Manager, engine_of
 from everstep.train.sharded_loader import ShardedLoader
 
@@ -73,6 +77,9 @@ class StreamLoader(ShardedLoader[int]):
         self._first_sample = 0
         super().__init__(manager, range(self._epochs * self._parts), self._open, name="stream")
         self._queue.shards_in_epoch = self._parts
+        files = self.dataset.num_shards if _is_of_datasets(self.dataset) else 0
+        self._shard_readers.files = Shelf([*range(files), None], self._open_file)
+        self._shard_readers.may_skip_rest = False
 
     @property
     def _has_enough_shards(self) -> bool:
@@ -86,10 +93,15 @@ class StreamLoader(ShardedLoader[int]):
             raise ConfigError(
                 "Everstep divides the stream among the processes: leave split_dataset_by_node() out"
             )
-        first = next(iter(self.dataset), None)
-        if first is None:
-            raise ConfigError(_EMPTY)
-        self._first_sample = digest_of([first])
+        try:
+            first = [*itertools.islice(self.dataset, 1)]
+        except Exception as error:
+            # The stream may raise anything. The training will come to that, and try again.
+            log.debug("the stream's first sample cannot be read: %r", error)
+        else:
+            if not first:
+                raise ConfigError(_EMPTY)
+            self._first_sample = digest_of(first)
         is_main = self._engine.participant.is_main()
         if is_main and self._has_enough_shards and not self._is_cut_by_shards:
             log.info(
@@ -102,20 +114,30 @@ class StreamLoader(ShardedLoader[int]):
     def _open(self, number: int) -> "_Part":
         epoch, part = divmod(number, self._parts)
         whole = self.dataset
-        dataset = whole.shard(self._parts, part) if self._is_cut_by_shards else _unread(whole)
+        if self._is_cut_by_shards:
+            return self._part_of(whole.shard(self._parts, part), epoch, part=None)
+        return self._part_of(_unread(whole), epoch, part=part)
+
+    def _open_file(self, number: int | None) -> "_Part":
+        """Return the batches of one of the stream's own shards, or with None of all."""
+        whole = self.dataset
+        dataset = _unread(whole) if number is None else whole.shard(whole.num_shards, number)
+        return self._part_of(dataset, epoch=0, part=None)
+
+    def _part_of(self, dataset: Any, epoch: int, part: int | None) -> "_Part":
+        guard = Guard(self._queue.lost_pieces, self._loader.num_workers)
+        has_own_shuffle = _is_of_datasets(dataset) and is_shuffled(dataset)
+        if _is_of_datasets(dataset):
+            dataset = guarded(dataset, guard)
         if hasattr(dataset, "set_epoch"):
             dataset.set_epoch(epoch)
         loader = self._loader_of(dataset, epoch)
         # With workers, only their own copies of the dataset know the position.
         holder = loader if loader.num_workers else dataset
-        is_resumable = _has_state(dataset) and _has_state(holder)
-        return (_ResumablePart if is_resumable else _Part)(
-            loader,
-            holder,
-            part=None if self._is_cut_by_shards else part,
-            parts=self._parts,
-            ranks=self._ranks,
-        )
+        cut = _Cut(part, self._parts, self._ranks)
+        if _has_state(dataset) and _has_state(holder):
+            return _ResumablePart(loader, cut, guard, holder, has_own_shuffle=has_own_shuffle)
+        return _Part(loader, cut, guard)
 
     def _loader_of(self, dataset: Any, epoch: int) -> DataLoader[Any]:
         given = self._loader
@@ -141,13 +163,11 @@ class StreamLoader(ShardedLoader[int]):
                 # A collator may change its samples, which are drawn again if the step aborts.
                 yield self._loader.collate_fn(copy.deepcopy(batch))
             unfinished = (self._path or [])[self._ended_shards :]
-            if not unfinished or self._get_or_open(unfinished[0]).has_ended:
+            if not unfinished:
                 return
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether nothing was left for this group in this step, so that its batch does not count."""
-        return not any(self._drawn)
+            opened = self._shard_readers.opened(unfinished[0])
+            if not self._is_interrupted and opened is not None and opened.has_ended:
+                return
 
     # ---- how far the job is
 
@@ -229,8 +249,8 @@ class StreamLoader(ShardedLoader[int]):
         super().load_state_dict(state)
         self._parts = state["parts"]
         self._is_cut_by_shards = state["is_cut_by_shards"]
-        self._shards = range(self._epochs * self._parts)
-        self._queue.shards = len(self._shards)
+        self._queue.shards = self._epochs * self._parts
+        self._shard_readers.shelf = Shelf(range(self._queue.shards), self._open)
         self._queue.shards_in_epoch = self._parts
 
     def position(self) -> dict[str, Any]:
@@ -263,50 +283,81 @@ class StreamLoader(ShardedLoader[int]):
             )
 
 
+class _Cut(NamedTuple):
+    """Which of a loader's batches belong to a part."""
+
+    # It is None if all do.
+    part: int | None
+    parts: int
+    ranks: int
+
+
 class _Part:
     """The batches of one part, in one epoch."""
 
-    def __init__(
-        self, loader: Any, state_holder: Any, *, part: int | None, parts: int, ranks: int
-    ) -> None:
-        """`part` is None if the loader has only this part's batches."""
+    def __init__(self, loader: Any, cut: _Cut, guard: Guard) -> None:
         self._loader = loader
-        self._state_holder = state_holder
-        self._part = part
-        self._parts = parts
-        self._ranks = ranks
+        self._cut = cut
+        self._guard = guard
         # How many batches the loader has yielded, for any part, and the most recent of them.
         self._count = 0
         self._latest: Any = None
 
     def __iter__(self) -> Iterator[Any]:
+        try:
+            yield from self._own_batches()
+        except Exception as error:
+            # The stream may raise anything.
+            if (failure := self._guard.failure_of_worker()) is not None:
+                raise failure from error
+            raise
+
+    def _own_batches(self) -> Iterator[Any]:
+        part, parts, ranks = self._cut
         # The trainer ends an epoch at the loader's length, even if the stream goes on.
         length = len(self._loader) if isinstance(self._loader.dataset, Sized) else math.inf
         if self._count >= length:
             return
         for batch in self._loader:
-            owner = self._count // self._ranks % self._parts
+            owner = self._count // ranks % parts
             self._count += 1
             self._latest = batch
-            if self._part in (None, owner):
+            if part in (None, owner):
                 yield batch
             if self._count >= length:
                 return
-        if self._part is not None and not self._count:
+        if part is not None and not self._count:
             raise ConfigError(_EMPTY)
 
 
 class _ResumablePart(_Part):
     """A part in which another group can go on without reading it from its beginning."""
 
+    def __init__(
+        self, loader: Any, cut: _Cut, guard: Guard, state_holder: Any, *, has_own_shuffle: bool
+    ) -> None:
+        """`has_own_shuffle` says that the stream's state is that of datasets_shuffle.py."""
+        super().__init__(loader, cut, guard)
+        self._state_holder = state_holder
+        self._has_own_shuffle = has_own_shuffle
+
     def state_dict(self) -> dict[str, Any] | None:
-        """Return the position, or None if it cannot be sent, or not be checked by a batch."""
-        state = {"count": self._count, "stream": self._state_holder.state_dict()}
-        return state if digest_of([state, self._latest]) else None
+        """Return the position, or None if it cannot be sent, or cannot be trusted."""
+        state = {
+            "count": self._count,
+            "stream": self._state_holder.state_dict(),
+            "has_own_shuffle": self._has_own_shuffle,
+        }
+        # A batch of pictures has no digest by which a seek could be checked.
+        is_trusted = _is_of_datasets(self._loader.dataset) or digest_of([self._latest])
+        return state if is_trusted and digest_of([state]) else None
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._count = state["count"]
-        self._state_holder.load_state_dict(state["stream"])
+        # Release 0.4.0 has stored the library's state of a shuffle. If nothing is loaded, the
+        # OpenShard notices that, and reads from the beginning.
+        if state.get("has_own_shuffle", False) == self._has_own_shuffle:
+            self._count = state["count"]
+            self._state_holder.load_state_dict(state["stream"])
 
 
 def _is_of_datasets(dataset: object) -> bool:

@@ -43,6 +43,7 @@ class ShardedData(ShardedLoader[int]):
         self._key = f"rank {dp_rank}"
         self._groups = groups
         super().__init__(manager, range(groups), open_part)
+        self._shard_readers.may_skip_rest = False
 
     def state_dict(self) -> dict[str, object]:
         """Return this rank's position in the data, under a key that includes the rank.

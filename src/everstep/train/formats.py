@@ -94,7 +94,15 @@ SHARDED_LOADER = Format(
     version=3,
     # If one of these were missing, samples would be skipped or repeated.
     required=("next", "begun", "readers", "history", "states"),
-    defaults={"recent_sizes": [], "aside": [], "skipped": []},
+    defaults={
+        "recent_sizes": [],
+        "aside": [],
+        "skipped": [],
+        "waiting": [],
+        "postponed": [],
+        "ends": [],
+        "lost_pieces": [],
+    },
 )
 RNG = Format(
     described_as="an RngState",

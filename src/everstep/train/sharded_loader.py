@@ -1,22 +1,28 @@
 """A loader for streaming data: a list of shards, each read by one replica group at a time.
 
-shard_queue.py says who reads which shard, open_shard.py reads one, and loader_states.py shares what
-is needed to read on in another group's shard. This file hands the batches to the script, and tells
-the other groups what this group has read.
+shard_queue.py says who reads which shard, shard_readers.py gets this group's shards ready, and
+loader_states.py shares what is needed to read on in another group's shard. This file hands the
+batches to the script, and tells the other groups what this group has read.
+
+A group never keeps the others waiting for a seek, or for a read that fails. It gets stand-ins
+instead, and has no weight in the step. All its ranks must do that in the same steps. A rank learns
+of a failure alone, though. So it goes on with as many stand-ins as it would have had batches, and
+the step aborts if its siblings have fared better. After any step that was not plain, the ranks tell
+each other which shards are ready.
 
 data/__init__.py explains slots, paths and batch sets.
 """
 
 import collections
-import functools
-import itertools
 import logging
 import operator
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Generic, TypeVar
 
+import msgspec
+
 from everstep.engine.loop.place import Tops
-from everstep.engine.reductions.header import Contribution
+from everstep.engine.reductions.header import IS_WAITING, Contribution, Contributions
 from everstep.engine.reductions.sample_sources import LeftOut
 from everstep.engine.reductions.step_result import StepResult
 from everstep.errors import ConfigError
@@ -28,11 +34,19 @@ from everstep.train.data.loader_states import LoaderStates
 from everstep.train.data.open_shard import LoaderState, OpenShard
 from everstep.train.data.shard_dealer import Reading, ShardDealer
 from everstep.train.data.shard_queue import ShardQueue
+from everstep.train.data.shard_readers import ShardReaders, Shelf
 from everstep.train.data.skipped import SkippedBatch
 from everstep.train.manager import Manager, engine_of
 from everstep.train.positions import check_position
 
 Shard = TypeVar("Shard")
+
+# The others wait this long for a seek, once. That is about what a step without this group costs.
+SEEK_GRACE_S = 1.0
+# While no group has a batch, each waits this long for its shard before an attempt. The attempts
+# must go on, since groups join, leave and hear of each other only in them.
+IDLE_WAIT_S = 5.0
+_NO_BATCH = "no replica group has a batch: their shards are being opened, or cannot be read"
 
 log = logging.getLogger("everstep")
 
@@ -52,6 +66,10 @@ class ShardedLoader(Generic[Shard]):
     its last committed batch. A plain DataLoader over a map-style dataset skips straight there. A
     loader with `state_dict` and `load_state_dict` reads on from a recent state. Any other loader
     reads the shard again from its beginning, and drops the batches that are already trained on.
+    That happens on another thread, while the other groups train on.
+
+    A read that raises is tried again, and the script does not get the error. The job skips only
+    what keeps failing while other data can be read: a batch, or else the rest of its shard.
 
     The loop ends in all groups after the same step. Until then, a group that has no shard left gets
     a repeated batch, whose gradients are ignored.
@@ -89,8 +107,6 @@ class ShardedLoader(Generic[Shard]):
         if batches_per_step is not None:
             check_count("batches_per_step", batches_per_step, 1, 1 << 20)
         self._engine = engine
-        self._shards = shards
-        self._make_loader = open_shard
         self._batches_per_step = batches_per_step
 
         # The next four fields are the job's state, and are equal on every member.
@@ -110,7 +126,23 @@ class ShardedLoader(Generic[Shard]):
         # The shards, at most two, that this group may read in the step. The list is empty if no
         # shard is left for this group. Between steps the path is None.
         self._path: list[int] | None = None
-        self._open_shards: dict[int, OpenShard] = {}
+        self._shard_readers = ShardReaders(
+            Shelf(shards, open_shard),
+            self._queue,
+            self._loader_states,
+            self._place,
+            lambda: self.STATE_EVERY,
+        )
+        # The shards of the path that some rank of this group had not ready when the step began.
+        self._held_back: set[int] = set()
+        # This rank has needed a batch that was not ready, so the rest of the step has stand-ins.
+        self._is_interrupted = False
+        # Whether this rank has told the others in its latest reduction that a shard is not ready.
+        self._is_waiting = False
+        # Whether the latest step has committed, and this group has not waited in it.
+        self._was_plain = False
+        # Whether no group has had a batch in the latest attempt.
+        self._is_job_idle = False
         # How many shards of the path have ended. So `_path[_ended_shards]` is the shard being read.
         self._ended_shards = 0
         # How many batches this step has drawn from the path's first shard, and from its second.
@@ -126,8 +158,11 @@ class ShardedLoader(Generic[Shard]):
         self._latest_batch: list[Any] = []
 
         self._name = add_source(manager, self, name, "loader")
-        dealer = ShardDealer(self._queue, shards, self._reading, self._plan_again)
-        engine.inquest.add_source(self._name, dealer)
+        dealer = ShardDealer(
+            self._queue, self._shard_readers, self._reading, self._plan_again, self._drop_stand_in
+        )
+        engine.inquest.add_stream(self._name, dealer)
+        engine.while_running(lambda: self._shard_readers.stop_threads)
 
     # ---- for the script
 
@@ -169,6 +204,10 @@ class ShardedLoader(Generic[Shard]):
             "history": self._history,
             "aside": list(self._queue.aside),
             "skipped": [list(each) for each in self._queue.skipped],
+            "waiting": sorted(self._queue.waiting),
+            "postponed": [[*item] for item in self._queue.postponed.items()],
+            "ends": [[*item] for item in self._queue.ends.items()],
+            "lost_pieces": list(self._queue.lost_pieces),
             "states": [[shard, *saved] for shard, saved in self._loader_states.by_shard.items()],
         }
         return formats.SHARDED_LOADER.write(state)
@@ -183,11 +222,17 @@ class ShardedLoader(Generic[Shard]):
         self._history = state["history"]
         self._queue.aside = list(state["aside"])
         self._queue.skipped = [SkippedBatch(*each) for each in state["skipped"]]
+        self._queue.waiting = set(state["waiting"])
+        self._queue.postponed = dict(state["postponed"])
+        self._queue.ends = dict(state["ends"])
+        # The open loaders look into this list.
+        self._queue.lost_pieces[:] = state["lost_pieces"]
         self._loader_states.by_shard = {
             shard: LoaderState(*rest) for shard, *rest in state["states"]
         }
-        self._path = None
-        self._open_shards = {}
+        self._was_plain = False
+        # A group that returns may take the state several times. Its seek goes on meanwhile.
+        self._plan_again()
 
     # ---- drawing
 
@@ -219,9 +264,9 @@ class ShardedLoader(Generic[Shard]):
             # Check again: `start_step` may have loaded the state of a job that has read everything.
             if self._queue.has_ended:
                 return
-            if self._path is None:
-                self._plan_step()
             with self._engine.loop.loading():
+                if self._path is None:
+                    self._plan_step()
                 batch = self._draw()
             yield batch
 
@@ -241,19 +286,71 @@ class ShardedLoader(Generic[Shard]):
         self._drawn = [0, 0]
         self._ended_shards = 0
         self._local_batches = 1 if self._path else 0
+        self._is_interrupted = False
         if self._batches_per_step is not None and self._path:
             self._local_batches = self._share_of(self._batches_per_step, paths)
-        self._open_shards = {
-            shard: it for shard, it in self._open_shards.items() if shard in self._path
-        }
+        self._held_back = set()
+        if self._was_plain:
+            if self._shard_readers.by_shard.keys() - self._path:
+                self._shard_readers.keep(self._path)
+        elif me == str(self._engine.participant.member()):
+            self._shard_readers.keep(self._path)
+            self._hold_back_unready(self._path)
+        else:
+            self._plan_as_learner(members)
+
+    def _plan_as_learner(self, members: Sequence[str]) -> None:
+        """Draw only stand-ins, as many as the member that this group poses as has batches.
+
+        Meanwhile, seek in the shard that this group will probably get as a full member.
+        """
+        self._is_interrupted = True
+        me = str(self._engine.participant.member())
+        readers = self._queue.slots([*members, me])
+        first = self._queue.paths(len(readers))[readers.index(me)][:1]
+        self._shard_readers.keep(first)
+        for shard in first:
+            if self._queue.begun.get(shard) and shard not in self._shard_readers.by_shard:
+                self._shard_readers.begin(shard)
+
+    def _hold_back_unready(self, path: list[int]) -> None:
+        """Give the first shard some time, and agree with the other ranks on what is not ready."""
+        readers = self._shard_readers
+        if path:
+            self._await_shard(path[0])
+        readers.raise_if_hopeless(is_job_idle=self._is_job_idle)
+        unready = [shard for shard, reader in readers.by_shard.items() if reader.opened is None]
+        gathered = self._engine.participant.gather_in_group(msgspec.json.encode(unready))
+        self._held_back = {shard for each in gathered for shard in msgspec.json.decode(each)}
+
+    def _await_shard(self, shard: int) -> OpenShard | None:
+        """Begin to open the shard if need be, and return it if it is ready in time."""
+        reader = self._shard_readers.by_shard.get(shard)
+        timeout_s = IDLE_WAIT_S if self._is_job_idle else 0.0
+        # Opening may take long, and the other groups must not take that for a hang.
+        with self._engine.loop.section("loader"):
+            if reader is None:
+                reader = self._shard_readers.begin(shard)
+                timeout_s = SEEK_GRACE_S
+            # When a job resumes, all groups seek. It then goes on as if it had never stopped.
+            is_resuming = not self._queue.readers and not self._is_job_idle
+            if is_resuming or self._slots <= self._engine.participant.min_replicas():
+                reader.wait_for_attempt()
+            return reader.wait(timeout_s)
 
     def _share_of(self, batches_per_step: int, paths: Sequence[Sequence[int]]) -> int:
         """Return how many of the step's batches this rank takes. Its group must have a path.
 
         The groups that have a path get batch sets in turn. With 5 sets and two such groups, the
-        first group gets 3 sets, and the second gets 2.
+        first group gets 3 sets, and the second gets 2. A group that has waited for its shard in the
+        last step gets none, unless all have.
         """
         busy_slots = [slot for slot, path in enumerate(paths) if path]
+        if self._queue.waiting:
+            waiting = self._queue.waiting
+            busy_slots = [it for it in busy_slots if self._readers[it] not in waiting] or busy_slots
+            if self._slot not in busy_slots:
+                return 0
         batch_sets = batches_per_step // self._reading_ranks()
         first_own_set = busy_slots.index(self._slot)
         own_sets = range(first_own_set, batch_sets, len(busy_slots))
@@ -271,54 +368,53 @@ class ShardedLoader(Generic[Shard]):
     def _draw(self) -> Any:
         """Return the path's next batch.
 
-        If this group has nothing to read, return a *stand-in*, whose gradients do not count. The
-        stand-in is the most recent batch, or a filler if the group has never had a batch.
+        If this group has none ready, return a stand-in. That is the most recent batch, or a filler
+        if the group has never had a batch.
         """
+        assert self._path is not None
         self._unreduced_batches += 1
-        if self._local_batches and self._has_more():
-            assert self._path is not None
-            self._latest_batch = [self._get_or_open(self._path[self._ended_shards]).take()]
+        if self._local_batches and self._has_more() and not self._is_interrupted:
+            opened = self._shard_readers.by_shard[self._path[self._ended_shards]].opened
+            assert opened is not None
+            self._latest_batch = [opened.take()]
             self._drawn[self._ended_shards] += 1
-        elif not self._latest_batch:
-            self._latest_batch = [self._filler_batch()]
+            return self._latest_batch[0]
+        if self._local_batches and self._ended_shards < len(self._path):
+            self._interrupt()
+        if not self._latest_batch:
+            with self._engine.loop.section("loader"):
+                self._latest_batch = [self._shard_readers.filler_batch()]
         return self._latest_batch[0]
 
     def _has_more(self) -> bool:
-        """Return whether the path has another batch. Move on to its second shard as needed."""
+        """Return whether the step may have another batch. Move on to the second shard as needed."""
         assert self._path is not None
-        while self._ended_shards < len(self._path):
-            if not self._get_or_open(self._path[self._ended_shards]).has_ended:
+        while self._ended_shards < len(self._path) and not self._is_interrupted:
+            shard = self._path[self._ended_shards]
+            if shard in self._held_back:
+                return False
+            opened = self._shard_readers.opened(shard) or self._await_shard(shard)
+            if opened is None:
+                self._interrupt()
+            elif opened.has_batch:
                 return True
-            self._ended_shards += 1
-        return False
+            elif opened.failure is not None:
+                self._shard_readers.by_shard[shard].try_again()
+                self._interrupt()
+            else:
+                self._ended_shards += 1
+        return self._is_interrupted
 
-    def _get_or_open(self, shard: int) -> OpenShard:
-        """Return this shard, opened at its last committed batch."""
-        start_batch = self._queue.begun.get(shard, 0)
-        opened = self._open_shards.get(shard)
-        if opened is None or opened.committed != start_batch or opened.has_failed:
-            # Opening may take long, and the other groups must not take that for a hang.
-            with self._engine.loop.section("loader"):
-                rank, ranks = self._place()
-                self._open_shards[shard] = OpenShard(
-                    functools.partial(self._make_loader, self._shards[shard]),
-                    start_batch,
-                    self._loader_states.by_shard.get(shard),
-                    skipped=self._queue.skipped_by_shard().get(shard, {}),
-                    rank=rank,
-                    ranks=ranks,
-                    state_every=self.STATE_EVERY,
-                )
-        return self._open_shards[shard]
+    def _interrupt(self) -> None:
+        """Take back the draws that are not reduced, since their gradients get a stand-in's too."""
+        self._is_interrupted = True
+        self._drawn = [*self._reduced]
+        self._ended_shards = 1 if self._reduced[1] else 0
 
-    def _filler_batch(self) -> Any:
-        """Return a filler batch for a group that never had a shard. Its gradients do not count."""
-        suspect = {*self._queue.aside, *self._queue.skipped_by_shard()}
-        sound = (index for index in range(len(self._shards)) if index not in suspect)
-        for index in itertools.chain(sound, sorted(suspect)):
-            for batch in self._make_loader(self._shards[index]):
-                return batch
-        raise ConfigError("no shard holds a batch")
+    @property
+    def is_idle(self) -> bool:
+        """Whether this group has stand-ins in the step at hand, so that its gradients do not count."""
+        return self._is_interrupted or not any(self._drawn)
 
     def _place(self) -> tuple[int, int]:
         """Return this rank's number and how many ranks take a shard's batches in turn."""
@@ -335,25 +431,20 @@ class ShardedLoader(Generic[Shard]):
 
     def _reading(self) -> Reading:
         path = self._path or []
-        failed = (it for it in path if it in self._open_shards and self._open_shards[it].has_failed)
         return Reading(
             readers=[] if self._path is None else self._readers,
             ranks=self._reading_ranks(),
             drawn=dict(zip(path, self._drawn, strict=False)),
             reduced=dict(zip(path, self._reduced, strict=False)),
-            unreadable=next(failed, None),
+            is_waiting=self._is_waiting,
         )
 
     def _plan_again(self) -> None:
         self._rewind()
-        # A suspect batch must not serve as a stand-in.
+        self._shard_readers.drop_outdated()
+
+    def _drop_stand_in(self) -> None:
         self._latest_batch = []
-        skipped = self._queue.skipped_by_shard()
-        self._open_shards = {
-            shard: it
-            for shard, it in self._open_shards.items()
-            if it.skipped == skipped.get(shard, {})
-        }
 
     # ---- what the engine calls: the protocol `Samples` in engine/reductions/sample_sources.py
 
@@ -373,32 +464,42 @@ class ShardedLoader(Generic[Shard]):
         if self._path is None:
             # Nothing was drawn for this step. That is usual when two optimizers train on one batch:
             # the first optimizer's step commits the batch, and the second's step draws none.
-            # The second step's gradients count only if the first step's did. `_drawn` still holds
-            # the first step's counts, which are [0, 0] if its batch was only a stand-in.
-            has_previous_batch_counted = any(self._drawn)
-            return Contribution(weight=1 if has_previous_batch_counted else 0)
+            # The second step's gradients count only if the first step's did. `is_idle` still
+            # describes the first step.
+            return Contribution(weight=0 if self.is_idle else 1)
         self._reduced = [*self._drawn]
         draws = sum(self._drawn)
         ended = self._ended_shards
-        # The most recent draw may have emptied its shard, and `_ended_shards` may not show that
-        # yet. So ask the shard. Exception: a group that is dealt no batch in this step does not
-        # ask, since it would have to open the shard just for that.
-        is_reading = ended < len(self._path) and (draws > 0 or self._local_batches > 0)
-        if is_reading and self._get_or_open(self._path[ended]).has_ended:
-            ended += 1
+        has_weight = draws > 0 and not self._is_interrupted
+        self._is_waiting = self._is_interrupted
+        if ended < len(self._path) and not self._is_interrupted:
+            shard = self._path[ended]
+            # The most recent draw may have emptied its shard, and `_ended_shards` may not show that
+            # yet. So ask the shard.
+            if shard in self._held_back:
+                self._is_waiting = True
+            elif draws and (opened := self._shard_readers.opened(shard)) and opened.has_ended:
+                ended += 1
         return Contribution(
             slot=self._slot,
             slots=self._slots,
             draws=draws,
             # `steps()` counts the step's batches in `batches_handed_out`. A plain loop over the
             # loader leaves that count at 0, and gets the weight 1.
-            weight=max(1, self._engine.step_so_far.batches_handed_out) if draws else 0,
+            weight=max(1, self._engine.step_so_far.batches_handed_out) if has_weight else 0,
+            batch_size=IS_WAITING if self._is_waiting else 0,
             ended=ended,
             further=self._drawn[1],
         )
 
-    # This returns why the members' batches may overlap, or "" if they do not.
-    check = staticmethod(find_overlap)
+    def check(self, contributions: Contributions) -> str:
+        """Return why the step must not commit: the members' batches may overlap, or are none."""
+        # One group's objection is enough, so a group with a batch need not look.
+        is_in_use = self._path is not None or not self._engine.samples.are_several
+        if self._is_waiting and is_in_use and not any(it.weight for it in contributions.values()):
+            self._is_job_idle = True
+            return _NO_BATCH
+        return find_overlap(contributions)
 
     def before_vote(self) -> None:
         """Every STATE_EVERY steps, share the loader's state, for whoever takes this shard over."""
@@ -415,7 +516,7 @@ class ShardedLoader(Generic[Shard]):
         reduced_by_shard = list(zip(self._path or [], self._reduced, strict=False))
         # Try the path's second shard first, since its state is the newer one.
         for shard, reduced in reversed(reduced_by_shard):
-            opened = self._open_shards.get(shard)
+            opened = self._shard_readers.opened(shard)
             if opened is None or opened.state is None:
                 continue
             committed_after_step = opened.committed + reduced
@@ -431,7 +532,12 @@ class ShardedLoader(Generic[Shard]):
             for member, contribution in decision.contributions.items()
             if contribution.slots
         }
+        if not decision.committed:
+            # The groups that have waited may be the only ones with a batch by now.
+            self._queue.waiting = set()
+        self._was_plain = decision.committed and not decision.ran_along and not self._is_waiting
         if decision.committed:
+            self._is_job_idle = False
             self._recent_sizes.append(sum(map(operator.attrgetter("draws"), drawing.values())))
         # Update the queue for all members that have drawn, even if this group is not among them.
         if drawing:
@@ -440,7 +546,9 @@ class ShardedLoader(Generic[Shard]):
             self._loader_states.commit(shards_in_progress=self._queue.begun)
             for shard, reduced in zip(self._path or [], self._reduced, strict=False):
                 if reduced:
-                    self._open_shards[shard].commit(reduced)
+                    self._shard_readers.by_shard[shard].commit(reduced)
+            if self._queue.waiting:
+                self._engine.inquest.call()
         # A script may draw batches after its last backward pass, to train on them in the next step.
         prefetched = self._unreduced_batches if decision.committed else 0
         self._rewind()
@@ -452,9 +560,7 @@ class ShardedLoader(Generic[Shard]):
         # Release 0.3.0 has saved no sizes, so those of a plain loop stand in.
         usual_size = (self._batches_per_step or 0) // ranks or len(self._queue.readers)
         sizes = self._recent_sizes or [usual_size]
-        return leave_out_batches(
-            self._queue, lambda shard: self._make_loader(self._shards[shard]), steps, sizes, ranks
-        )
+        return leave_out_batches(self._queue, self._shard_readers.shelf.loader, steps, sizes, ranks)
 
     def _count_for_next_step(self, prefetched: int) -> None:
         """Make the batches that the script has drawn ahead count for the next step, if possible.
@@ -474,8 +580,9 @@ class ShardedLoader(Generic[Shard]):
 
     def _rewind(self) -> None:
         """Forget what was drawn and is not committed, so that it is drawn again."""
-        for shard in self._open_shards.values():
-            shard.rewind()
+        for reader in self._shard_readers.by_shard.values():
+            if reader.opened is not None:
+                reader.opened.rewind()
         self._path = None
         self._reduced = [0, 0]
         self._unreduced_batches = 0

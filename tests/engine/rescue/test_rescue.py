@@ -12,6 +12,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 import everstep as es
+from everstep.core.batches import read_trial
 from everstep.engine.member.rescue_need import STANDSTILL_S
 from everstep.engine.state.live_state import Election
 from everstep.train.checkpoints.election import Elections
@@ -304,7 +305,9 @@ def trains_until_the_data_fail(manager, group, folder, draw, fails=lambda group:
 
 
 @pytest.mark.parametrize("draw", [by_sampler, by_shards, by_own_loader])
-def test_an_exception_of_the_data_loader_saves_the_last_step_first(tmp_path, draw):
+def test_an_exception_of_the_data_loader_saves_the_last_step_first(tmp_path, monkeypatch, draw):
+    # A ShardedLoader raises only when the outage has lasted this long.
+    monkeypatch.setattr(read_trial, "OUTAGE_MAX_S", 0.0)
     with pytest.raises(OSError, match="cannot be read"), es.Manager() as manager:
         trains_until_the_data_fail(manager, 0, tmp_path, draw)
     # A shard has read one more batch ahead while its data could be read.

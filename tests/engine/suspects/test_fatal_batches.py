@@ -21,7 +21,16 @@ def read(index):
 
 
 def cannot_read(manager, group, kind, ranks=1, workers=0):
+    if "shards" in kind:
+        # A ShardedLoader keeps its own errors from the script, so the loop's body decodes.
+        return train(manager, *steps_of(manager, kind), decode, ranks=ranks)
     return train(manager, *steps_of(manager, kind, read, workers=workers), ranks=ranks)
+
+
+def decode(batch):
+    for index in batch:
+        read(index)
+    return 1.0
 
 
 def survivors_of(results):
@@ -41,12 +50,8 @@ def test_a_follower_that_raises_names_its_own_batch():
     ] * 2
 
 
-def test_a_stream_that_cannot_be_read_past_a_batch_ends_there():
-    (training,) = survivors_of(run_groups(3, cannot_read, "streams", on=Processes(may_fail=True)))
-    assert (training.skipped, training.untrained) == (BAD_BATCH, list(range(76, 96)))
-
-
-@pytest.mark.parametrize("kind", SOURCES)
+# With "constant shards" the batch is the last of a step, whose error blames all of the step's.
+@pytest.mark.parametrize("kind", ["sampler", "constant batch", "shards"])
 def test_the_last_holder_of_the_state_trains_on_without_the_batch(kind):
     (training,) = survivors_of(run_groups(2, cannot_read, kind, on=Processes(may_fail=True)))
     assert training.untrained == BAD_BATCH

@@ -13,6 +13,7 @@ import datasets
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
+import everstep as es
 from everstep.integrations.huggingface import prepare
 
 folder, settings = Path(sys.argv[1]), json.loads(sys.argv[2])
@@ -21,6 +22,9 @@ samples, shards = settings.pop("samples", 48), settings.pop("shards", 0)
 min_replicas, resume = settings.pop("min_replicas", 2), settings.pop("resume", True)
 victim, dies_at = settings.pop("victim", ""), settings.pop("dies_at", 0)
 has_length = settings.pop("has_length", False)
+buffer_size = settings.pop("buffer_size", 0)
+# A group shares the state of its stream after so many steps.
+es.ShardedLoader.STATE_EVERY = settings.pop("state_every", es.ShardedLoader.STATE_EVERY)
 stops_at = settings.pop("stops_at", 0)
 # With this, the training ends once the victim has made so many steps after its return.
 steps_after_return = settings.pop("steps_after_return", 0)
@@ -39,6 +43,8 @@ def dataset(size):
     ids[:, 0] = torch.arange(size)
     labels = ids.where(torch.arange(8) < 3 + ids[:, :1] % 5, -100)
     rows = datasets.Dataset.from_dict({"input_ids": ids.tolist(), "labels": labels.tolist()})
+    if buffer_size:
+        return rows.to_iterable_dataset(shards).shuffle(seed=0, buffer_size=buffer_size)
     return rows.to_iterable_dataset(shards) if shards else rows
 
 

@@ -41,6 +41,16 @@ def test_two_groups_match_two_plain_processes_through_a_kill(
     torch.testing.assert_close(final_weights(tmp_path), final_weights(tmp_path / "plain"))
 
 
+def test_a_shuffled_stream_goes_on_in_the_same_order_after_a_kill(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    settings = {"shards": 4, "samples": 64, "buffer_size": 6, "state_every": 2, "max_steps": 16}
+    log = run_groups(spawn, tmp_path, victim="1-0", dies_at=11, **settings)
+    assert told(tmp_path, "began", "1-0") == [0, 11]
+    assert trained(tmp_path) == dict.fromkeys(range(64), 1)
+    assert "read again from its beginning" not in log
+
+
 def test_a_group_returns_though_the_others_have_deleted_the_checkpoint_that_its_script_names(
     spawn: Spawner, tmp_path: Path
 ) -> None:

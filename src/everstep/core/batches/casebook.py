@@ -6,6 +6,7 @@ so it is the same everywhere. The lighthouse has no part in this.
     a group fails with a batch      a case opens, and the batch goes to another group (B2)
     that group fails with it too    the batch is skipped (B3)
     that group passes               the first group gets a strike, and too many leave it out (B5)
+    a rank cannot read a stream     the job does what that rank asks for (B7, read_trial.py)
 """
 
 import collections
@@ -19,8 +20,10 @@ from everstep.core.batches.evidence import (
     NOT_FINITE,
     Batch,
     Fault,
+    Remedy,
     Sample,
     Testimony,
+    Unreadable,
     batch_of,
     checksum_of,
     faults_in,
@@ -65,6 +68,8 @@ class Ruling:
     # Why the latest attempt has aborted, or "" if nothing was wrong with it.
     abort: str = ""
     skips: list[Skip] = dataclasses.field(default_factory=list)
+    # What is postponed or given up, of the streams' data that cannot be read.
+    unreadable: list[Unreadable] = dataclasses.field(default_factory=list)
     # All samples that nobody may draw for now. Those of earlier rulings that are missing here
     # return.
     set_aside: set[Sample] = dataclasses.field(default_factory=set)
@@ -74,6 +79,10 @@ class Ruling:
     left_out: dict[MemberId, str] = dataclasses.field(default_factory=dict)
     # Why the whole job must end, or "". If it must, the `skips` are only named, and not made.
     stop: str = ""
+
+    @property
+    def given_up(self) -> list[Unreadable]:
+        return [it for it in self.unreadable if it.remedy is not Remedy.POSTPONE]
 
 
 class Casebook(msgspec.Struct):
@@ -112,7 +121,7 @@ class Casebook(msgspec.Struct):
         A job that `keeps_order` sets nothing aside, so even its last group tries a batch (B4).
         """
         testimonies = self._admitted(testimonies, members)
-        ruling = Ruling(faults_in(testimonies))
+        ruling = Ruling(faults_in(testimonies), unreadable=_unreadable_in(testimonies))
         for case in self._close_passed_cases(testimonies, ruling.faults):
             self.strikes.append(Strike(case.member, case.is_measured, step, len(members)))
         self._forget_strikes(step)
@@ -273,7 +282,9 @@ class Casebook(msgspec.Struct):
         goes_on = sole_failer == self.sole_failer and not ruling.skips
         self.sole_failures = self.sole_failures + 1 if goes_on else 1
         self.sole_failer = sole_failer
-        self.aborts_in_a_row += 1
+        # An outage has its own limit, which is a time (read_trial.py).
+        if reasons or not any(each.awaits_data for each in testimonies):
+            self.aborts_in_a_row += 1
         if self.aborts_in_a_row >= ABORTS_IN_A_ROW_MAX:
             ruling.stop = (
                 f"{self.aborts_in_a_row} attempts in a row have aborted. The last: {ruling.abort}. "
@@ -281,7 +292,7 @@ class Casebook(msgspec.Struct):
             )
 
     def _count_skips(self, ruling: Ruling, max_skips: int) -> None:
-        if not ruling.skips or ruling.stop:
+        if not (ruling.skips or ruling.given_up) or ruling.stop:
             return
         if self.skips < max_skips:
             self.skips += 1
@@ -290,6 +301,12 @@ class Casebook(msgspec.Struct):
             f"a batch is bad, and max_skips={max_skips} allows no further skip. Repair the data, "
             "or raise es.Manager(max_skips=...) or EVERSTEP_MAX_SKIPS"
         )
+
+
+def _unreadable_in(testimonies: Sequence[Testimony]) -> list[Unreadable]:
+    """Return one report for each place, which many ranks may have come to."""
+    reports = (it for each in testimonies for it in each.unreadable)
+    return list({(it.sample[0], it.piece or it.sample): it for it in reports}.values())
 
 
 def _why_skipped(case: Case, fault: Fault) -> str:

@@ -61,6 +61,26 @@ class Death(msgspec.Struct, frozen=True, tag="death"):
     is_left_behind: bool = False
 
 
+class Remedy(enum.IntEnum):
+    """What the job does about a stream's data that cannot be read."""
+
+    POSTPONE = 1
+    SKIP_BATCH = 2
+    # The shard ends at the batch.
+    SKIP_REST = 3
+    # The shard's loader passes over a piece of its data, and reads on.
+    SKIP_PIECE = 4
+
+
+class Unreadable(msgspec.Struct, frozen=True):
+    """A rank cannot read this batch of a stream, although it can read other data (B7)."""
+
+    sample: Sample
+    why: str
+    remedy: Remedy
+    piece: str = ""
+
+
 class Objection(enum.IntEnum):
     """Why a rank has voted no."""
 
@@ -98,6 +118,9 @@ class Testimony(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     settled: Batch = ()
     # The script's loop can neither go on nor end without what is set aside.
     is_blocked: bool = False
+    unreadable: tuple[Unreadable, ...] = ()
+    # The rank has a shard that is not ready.
+    awaits_data: bool = False
 
     @property
     def samples(self) -> set[Sample]:
@@ -131,7 +154,9 @@ def of_group(ranks: Sequence[Testimony], suspects: set[Sample]) -> list[Testimon
                 each, objection=Objection.DREW_MORE, why=_DREW_MORE, blamed=blamed
             )
         has_news = each.bad_pass or each.deaths or each.settled or each.is_blocked
-        if testimony.is_troubled or has_news or not suspects.isdisjoint(each.samples):
+        has_data_trouble = each.unreadable or each.awaits_data
+        has_suspect = not suspects.isdisjoint(each.samples)
+        if testimony.is_troubled or has_news or has_data_trouble or has_suspect:
             relevant.append(testimony)
     return relevant
 

@@ -31,6 +31,7 @@ from everstep.engine.reductions.upload import upload
 LIMB_BITS = 21
 _LIMBS = 3
 _LIMB_MASK = (1 << LIMB_BITS) - 1
+IS_WAITING = 1
 
 
 @dataclasses.dataclass(frozen=True)
@@ -44,7 +45,8 @@ class Contribution:
     # Without one of Everstep's samplers, `slots` is 0.
     slot: int = 0
     slots: int = 0
-    # How many batches it has drawn, and their size.
+    # How many batches it has drawn, and their size. A ShardedLoader knows no size. It sends
+    # IS_WAITING there if it has a shard that is not ready, and otherwise 0.
     draws: int = 0
     batch_size: int = 0
     # The member's weight in the average: the number of batches that its gradients are the sum of.

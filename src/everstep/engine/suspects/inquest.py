@@ -1,8 +1,9 @@
 """Holds this rank's inquiries: gives its testimony, and carries out the ruling.
 
 All members must agree on whether an attempt has an inquiry, so that follows only from what they
-all know. One is due after an abort, after a step in a new quorum, and while a case is open. It is
-held before the attempt draws a batch or reduces anything. A healthy step has none.
+all know. One is due after an abort, after a step in a new quorum, while a case is open, and while
+a group waits for its data. It is held before the attempt draws a batch or reduces anything. A healthy
+step has none.
 """
 
 from collections.abc import Callable
@@ -28,7 +29,7 @@ from everstep.engine.step.stepper import EndedAttempt, Stepper
 from everstep.engine.suspects.exchange import await_all, hear_all
 from everstep.engine.suspects.probes import AttemptProbes, Probes
 from everstep.engine.suspects.ruling_log import RulingLog
-from everstep.engine.suspects.sources import Dealer, Dealers
+from everstep.engine.suspects.sources import Dealer, Dealers, StreamDealer
 from everstep.errors import CannotTrain, EverstepError, SuspectMachine, sendable_text
 from everstep.monitor.lost_peer import line_for_lost_peer
 
@@ -83,8 +84,20 @@ class Inquest:
 
     def add_source(self, name: str, dealer: Dealer) -> None:
         self._dealers.by_name[name] = dealer
+        self._dealers.streams.pop(name, None)
         # A joiner's script may make a source after the inquiry, with a state from before it.
         self.has_work |= self._order is not None
+
+    def add_stream(self, name: str, dealer: StreamDealer) -> None:
+        self.add_source(name, dealer)
+        self._dealers.streams[name] = dealer
+
+    def call(self) -> None:
+        """Have the next attempt hold an inquiry. All members call this after the same step."""
+        if not self._shared.is_due:
+            self._testimony = None
+            self._dealt_to_absent = {}
+        self.has_work = self._shared.is_due = True
 
     def manager_starts(self) -> None:
         self._replace(_Shared(self._shared.casebook.for_new_history()))
@@ -212,6 +225,10 @@ class Inquest:
             deaths=tuple(deaths),
             settled=batch_of(suspects - dealers.pending(suspects)),
             is_blocked=any(dealer.is_blocked for dealer in dealers.by_name.values()),
+            unreadable=tuple(
+                report for name, it in dealers.streams.items() for report in it.reports(name)
+            ),
+            awaits_data=any(stream.awaits_data for stream in dealers.streams.values()),
         )
 
     # ---- what a joiner fetches, and a checkpoint holds

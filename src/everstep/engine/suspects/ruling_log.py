@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from everstep.core.batches.casebook import Ruling
-from everstep.core.batches.evidence import Sample
+from everstep.core.batches.evidence import Remedy, Sample, Unreadable
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.suspects.sources import Dealers
 
@@ -37,8 +37,11 @@ class RulingLog:
                 f"skipped at step {step}: {self._describe(it.samples)}, which {it.why}"
                 for it in ruling.skips
             ]
+            skipped += [f"skipped at step {step}: {self._loss(it)}" for it in ruling.given_up]
             self.skipped = [*self.skipped, *skipped][-SKIPS_SHOWN_MAX:]
             lines += skipped
+            postponed = [it for it in ruling.unreadable if it.remedy is Remedy.POSTPONE]
+            lines += [f"postponed: {self._loss(it)}" for it in postponed[:FAULTS_LOGGED_MAX]]
         if new := ruling.set_aside - self._set_aside:
             lines.append(f"postponed until another group is back: {self._describe(new)}")
         self._set_aside = ruling.set_aside
@@ -53,10 +56,17 @@ class RulingLog:
         set_aside = self._describe(ruling.set_aside) if ruling.set_aside else ""
         runtime.status.note_troubles(skipped=tuple(self.skipped), set_aside=set_aside)
 
+    def _loss(self, report: Unreadable) -> str:
+        what = report.piece or self._describe({report.sample})
+        if report.remedy in (Remedy.POSTPONE, Remedy.SKIP_REST):
+            what += " and the rest of that shard"
+        return f"{what}, which cannot be read although other data can ({report.why})"
+
     def why_stopped(self, ruling: Ruling, step: int) -> str:
         named = [
             f". The batch: {self._describe(it.samples)}, which {it.why}" for it in ruling.skips[:1]
         ]
+        named += [f". The data: {self._loss(it)}" for it in ruling.given_up[:1]]
         return f"the job cannot make step {step}: {ruling.stop}{''.join(named)}"
 
     def script_ends(self, runtime: MemberRuntime) -> None:

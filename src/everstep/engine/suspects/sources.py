@@ -6,7 +6,7 @@ from typing import Protocol
 
 from everstep.core.batches.casebook import Ruling
 from everstep.core.batches.dealing import reordered
-from everstep.core.batches.evidence import Batch, Sample, batch_of, samples_of
+from everstep.core.batches.evidence import Batch, Sample, Unreadable, batch_of, samples_of
 from everstep.core.types import MemberId
 
 # Logs and the status name this much of a batch. The source's state has all of a skipped one.
@@ -57,11 +57,25 @@ class Dealer(Protocol):
     def reorder(self, order: list[str]) -> None: ...
 
 
+class StreamDealer(Dealer, Protocol):
+    """The dealer of a source whose failed reads do not reach the script."""
+
+    @property
+    def awaits_data(self) -> bool:
+        """Whether this rank has a shard that is not ready."""
+
+    def reports(self, source: str) -> list[Unreadable]:
+        """Return what this rank has found at fault. `source` is this source's name."""
+
+    def remedy(self, report: Unreadable, step: int) -> None: ...
+
+
 class Dealers:
     """The dealers of all sources, by the sources' names."""
 
     def __init__(self) -> None:
         self.by_name: dict[str, Dealer] = {}
+        self.streams: dict[str, StreamDealer] = {}
 
     def held(self, *, only_reduced: bool) -> tuple[Batch, ...]:
         """Return this rank's batches. The n-th has the n-th draw from each source."""
@@ -115,6 +129,10 @@ class Dealers:
         for skip in ruling.skips:
             if numbers := _numbers_in(name, skip.samples):
                 dealer.skip(numbers, step, skip.why, is_fatal=skip.is_fatal)
+        for report in ruling.unreadable:
+            source, _ = report.sample
+            if source == name:
+                self.streams[name].remedy(report, step)
         dealer.set_aside(_numbers_in(name, ruling.set_aside))
         if not ruling.trials:
             return

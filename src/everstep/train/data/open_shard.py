@@ -6,24 +6,24 @@ There are three ways to seek to that batch. The first that the shard's loader su
 2. For a DataLoader over a map-style dataset, load only the remaining indices.
 3. Read from the beginning, and drop the batches that were already trained on (*committed*).
 
-The ranks of a group take the loader's batches in turn. So `start_batch`, `committed` and
-`LoaderState.batches` all count batch sets.
+The ranks of a group take the loader's batches in turn. So all positions here count batch sets.
 """
 
 import contextlib
 import itertools
 import logging
+import threading
 from collections import UserDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import xxhash
 
 from everstep.engine.evaluation.loader_batches import indices_of, loader_like
-from everstep.errors import ConfigError
+from everstep.errors import ConfigError, EverstepError
 from everstep.recovery.packing import pack, unpack
+from everstep.train.data.read_errors import UnreadablePiece, is_of_storage
 from everstep.train.data.shard_queue import batch_after
-from everstep.train.data.skipped import SkippedBatch
 
 log = logging.getLogger("everstep")
 
@@ -36,26 +36,53 @@ class LoaderState(NamedTuple):
     content: bytes
 
 
+class Start(NamedTuple):
+    """Where the reading of a shard begins, and what it leaves out."""
+
+    # The first batch that is neither committed nor skipped.
+    batch: int
+    # A state of the loader from that batch or an earlier one.
+    state: LoaderState | None
+    skipped: frozenset[int]
+    # The job has given up the shard from this batch on.
+    end: int | None
+
+
+class Failure(NamedTuple):
+    """The loader has raised on its way to this batch."""
+
+    batch: int
+    error: Exception
+    # The loader's later batches can be read without this one.
+    can_be_passed: bool
+    # The cause may be the state that was loaded, and not the data.
+    may_be_of_state: bool
+
+    @property
+    def piece(self) -> str:
+        return self.error.piece if isinstance(self.error, UnreadablePiece) else ""
+
+
 class OpenShard:
     """Returns a shard's batches one by one, and repeats those that an aborted step has taken.
 
     It reads one batch ahead, in order to know which one is the last. An exception in that read is
-    kept until its batch is taken, so that the right batch is blamed.
+    kept as `failure`, and the batches before it can still be taken.
     """
 
     def __init__(
         self,
         open_loader: Callable[[], Any],
-        start_batch: int,
-        state: LoaderState | None,
+        start: Start,
+        is_cancelled: threading.Event,
         *,
-        skipped: Mapping[int, SkippedBatch],
         rank: int,
         ranks: int,
         state_every: int,
     ) -> None:
-        self.committed = start_batch
-        self.skipped = skipped
+        self.committed = start.batch
+        self._start = start
+        self._is_cancelled = is_cancelled
         # The newest state of the loader. It is taken after every `state_every` batch sets.
         self.state: LoaderState | None = None
         self._state_every = state_every
@@ -65,9 +92,8 @@ class OpenShard:
         self._is_stateful = False
         # Whether `_batches` leaves the skipped batches out by itself.
         self._omits_skipped = False
-        self._error: Exception | None = None
-        # `take` has raised that error.
-        self.has_failed = False
+        self._is_loading_state = False
+        self.failure: Failure | None = None
         self._batches: Iterator[Any] = iter(())
         # The position of `_batches` in the shard: how many batch sets have been read or skipped.
         self._read_count = 0
@@ -77,12 +103,14 @@ class OpenShard:
         self._taken_count = 0
 
         with self._keeping_errors():
-            self._open(open_loader, state)
+            self._open(open_loader, start.state)
             self._read_ahead()
 
     def _open(self, open_loader: Callable[[], Any], state: LoaderState | None) -> None:
         """Make the loader, and seek as close to the first uncommitted batch as it allows."""
         start_batch = self.committed
+        if self._is_past_end(start_batch):
+            return
         self._loader = open_loader()
         self._is_stateful = all(
             hasattr(self._loader, it) for it in ("state_dict", "load_state_dict")
@@ -101,17 +129,18 @@ class OpenShard:
     def _keeping_errors(self) -> Iterator[None]:
         try:
             yield
-        except ConfigError:
+        except EverstepError:
             raise
         except Exception as error:
             # The script's loader may raise anything, and cannot be read on after that.
             self._batches = iter(())
-            known = self.skipped.get(self._read_count)
-            if known is None or not known.is_fatal:
-                self._error = error
-            else:
-                text = "shard %d cannot be read past its skipped batch %d, so it ends there: %r"
-                log.warning(text, known.shard, known.batch * self._ranks, error)
+            has_other_cause = isinstance(error, UnreadablePiece) or is_of_storage(error)
+            self.failure = Failure(
+                batch=max(self._read_count, self.committed),
+                error=error,
+                can_be_passed=self._omits_skipped,
+                may_be_of_state=self._is_loading_state and not has_other_cause,
+            )
 
     def _seek_by_state(self, state: LoaderState) -> bool:
         """Load the state, and return whether the loader then yields the expected batches.
@@ -119,9 +148,11 @@ class OpenShard:
         Some loaders do not, such as those of the `datasets` library with a shuffle.
         """
         loader_state, digest_of_next = unpack(state.content)
+        self._is_loading_state = True
         self._loader.load_state_dict(loader_state)
         batches = iter(self._loader)
         first_set = list(itertools.islice(batches, self._ranks))
+        self._is_loading_state = False
         if digest_of_next and digest_of(first_set) != digest_of_next:
             return False
         self.state = state
@@ -142,7 +173,7 @@ class OpenShard:
         own_indices = [
             self._batch_for_rank(indices[start : start + self._ranks])
             for start in starts
-            if start // self._ranks not in self.skipped
+            if start // self._ranks not in self._start.skipped
         ]
         self._batches = iter(loader_like(self._loader, own_indices))
         self._read_count = start_batch
@@ -152,24 +183,40 @@ class OpenShard:
         self._ranks = 1
 
     @property
+    def start(self) -> Start:
+        """Where to begin in order to read the uncommitted batches again."""
+        return self._start._replace(batch=self.committed)
+
+    @property
+    def has_batch(self) -> bool:
+        return self._taken_count < len(self._uncommitted)
+
+    @property
     def has_ended(self) -> bool:
-        return self._taken_count == len(self._uncommitted) and self._error is None
+        return self._taken_count == len(self._uncommitted) and self.failure is None
+
+    def read_through(self, batch: int) -> None:
+        """Read ahead up to and with this batch, unless the shard ends or fails before it."""
+        with self._keeping_errors():
+            count = -1
+            while count < self._read_count <= batch and self.failure is None:
+                count = self._read_count
+                self._read_ahead()
 
     def take(self) -> Any:
-        """Return the next batch. The shard must not have ended."""
-        if self._error is not None and self._taken_count == len(self._uncommitted):
-            self.has_failed = True
-            raise self._error
+        """Return the next batch. There must be one."""
         self._taken_count += 1
         # Stay one batch ahead. Otherwise `has_ended` would be True before the shard's end.
-        if self._taken_count == len(self._uncommitted):
+        if self._taken_count == len(self._uncommitted) and self.failure is None:
             with self._keeping_errors():
                 self._read_ahead()
         return self._uncommitted[self._taken_count - 1]
 
     def commit(self, batches: int) -> None:
         """Count the oldest `batches` of the taken batches as committed, and drop them."""
-        self.committed = batch_after(self.committed, batches, self.skipped)
+        self.committed = batch_after(self.committed, batches, self._start.skipped)
+        if self.state is not None and self.state.batches <= self.committed:
+            self._start = self._start._replace(state=self.state)
         self._taken_count -= batches
         del self._uncommitted[:batches]
 
@@ -179,14 +226,20 @@ class OpenShard:
 
     def _read_ahead(self) -> None:
         """Read the next batch that is neither committed nor skipped into the buffer, if any."""
-        while self._read_count < self.committed or self._read_count in self.skipped:
+        while self._read_count < self.committed or self._read_count in self._start.skipped:
+            if self._is_cancelled.is_set() or self._is_past_end(self._read_count):
+                return
             if self._omits_skipped:
                 self._read_count += 1
             elif self._read_one():
                 self._uncommitted.pop()
             else:
                 return
-        self._read_one()
+        if not self._is_past_end(self._read_count):
+            self._read_one()
+
+    def _is_past_end(self, batch: int) -> bool:
+        return self._start.end is not None and batch >= self._start.end
 
     def _read_one(self) -> bool:
         """Read the loader's next batch into the buffer. Return False at the shard's end."""

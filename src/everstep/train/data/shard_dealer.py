@@ -3,20 +3,22 @@
 A shard can only be read in order. So to try a batch elsewhere, two groups exchange their shards,
 and to set a batch aside is to set its shard aside.
 
-The protocol `Dealer` in engine/suspects/sources.py describes the methods.
+The protocol `StreamDealer` in engine/suspects/sources.py describes the methods.
 """
 
 import itertools
-import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
+from everstep.core.batches.evidence import Remedy, Unreadable
+from everstep.errors import sendable_text
+from everstep.train.data.read_errors import why_of
 from everstep.train.data.shard_queue import NO_SHARD, ShardQueue, batch_after
+from everstep.train.data.shard_readers import ShardReaders
 from everstep.train.data.skipped import SkippedBatch
 
 # A sample's number is its shard times this, plus its batch.
 _BATCHES_MAX = 1 << 36
-_SHARD_NAME_CHARS_MAX = 200
 
 
 class Reading(NamedTuple):
@@ -28,8 +30,8 @@ class Reading(NamedTuple):
     # How many batches it has drawn from each shard of its path, and how many of those are reduced.
     drawn: Mapping[int, int]
     reduced: Mapping[int, int]
-    # The shard whose next batch has just failed to be read, if any.
-    unreadable: int | None
+    # It has had no batch ready in its latest step.
+    is_waiting: bool
 
 
 class ShardDealer:
@@ -38,15 +40,20 @@ class ShardDealer:
     def __init__(
         self,
         queue: ShardQueue,
-        shards: Sequence[object],
+        readers: ShardReaders,
         reading: Callable[[], Reading],
         plan_again: Callable[[], None],
+        drop_stand_in: Callable[[], None],
     ) -> None:
-        """`plan_again` tells the loader that the queue has changed."""
+        """`plan_again` tells the loader that the queue has changed.
+
+        `drop_stand_in` tells it that its latest batch may be suspect.
+        """
         self._queue = queue
-        self._shards = shards
+        self._readers = readers
         self._reading = reading
         self._plan_again = plan_again
+        self._drop_stand_in = drop_stand_in
 
     @property
     def is_blocked(self) -> bool:
@@ -68,9 +75,39 @@ class ShardDealer:
         return [[it] for shard, count in counts.items() for it in self._next_numbers(shard, count)]
 
     def unreadable(self) -> list[int] | None:
-        reading = self._reading()
-        shard = reading.unreadable
-        return None if shard is None else self._next_numbers(shard, reading.drawn[shard] + 1)[-1:]
+        return [] if self._readers.has_raised else None
+
+    @property
+    def awaits_data(self) -> bool:
+        return self._reading().is_waiting
+
+    def reports(self, source: str) -> list[Unreadable]:
+        return [
+            Unreadable(
+                sample=(source, shard * _BATCHES_MAX + failure.batch),
+                why=sendable_text(why_of(failure.error)),
+                remedy=remedy,
+                piece=failure.piece,
+            )
+            for shard, failure, remedy in self._readers.remedies()
+        ]
+
+    def remedy(self, report: Unreadable, step: int) -> None:
+        queue = self._queue
+        _, number = report.sample
+        shard, batch = divmod(number, _BATCHES_MAX)
+        if report.remedy is Remedy.SKIP_PIECE:
+            queue.lost_pieces.append(report.piece)
+            return
+        if report.remedy is Remedy.POSTPONE:
+            queue.postpone(shard)
+        else:
+            why = f"cannot be read ({report.why})"
+            if report.remedy is Remedy.SKIP_REST:
+                why += ", so its shard ends there"
+                queue.ends[shard] = min(batch, queue.ends.get(shard, batch))
+            queue.skip(SkippedBatch(step, shard, batch, why, is_fatal=True))
+        self._plan_again()
 
     def dealt_to_others(self, present: Collection[str]) -> dict[str, list[int]]:
         reading = self._reading()
@@ -95,25 +132,23 @@ class ShardDealer:
         texts = []
         for shard, of_shard in itertools.groupby(numbers, key=lambda it: it // _BATCHES_MAX):
             batches = [it % _BATCHES_MAX * ranks + rank for it in of_shard for rank in range(ranks)]
-            given = self._shards[shard] if shard < len(self._shards) else None
-            name = (
-                f" ({str(given)[-_SHARD_NAME_CHARS_MAX:]})"
-                if isinstance(given, str | os.PathLike)
-                else ""
-            )
             noun = "batches" if len(batches) > 1 else "batch"
-            texts.append(f"{noun} {', '.join(map(str, batches))} of shard {shard}{name}")
+            texts.append(
+                f"{noun} {', '.join(map(str, batches))} of {self._readers.shelf.name_of(shard)}"
+            )
         return " and ".join(texts)
 
     def skip(self, numbers: Sequence[int], step: int, why: str, *, is_fatal: bool) -> None:
         for number in numbers:
             self._queue.skip(SkippedBatch(step, *divmod(number, _BATCHES_MAX), why, is_fatal))
+        self._drop_stand_in()
         self._plan_again()
 
     def set_aside(self, numbers: Sequence[int]) -> None:
         shards = sorted({number // _BATCHES_MAX for number in numbers})
         if shards != self._queue.aside:
             self._queue.set_aside(shards)
+            self._drop_stand_in()
             self._plan_again()
 
     def order(self, members: Sequence[str]) -> list[str]:
@@ -128,4 +163,5 @@ class ShardDealer:
     def reorder(self, order: list[str]) -> None:
         shards = [*self._queue.readers.values()] + [NO_SHARD] * len(order)
         self._queue.readers = dict(zip(order, shards, strict=False))
+        self._drop_stand_in()
         self._plan_again()

@@ -5,13 +5,16 @@ a member dies, its shard is the next one to be handed out. The queue depends on 
 alone, so every member computes the same queue without communication.
 """
 
+import itertools
 from collections.abc import Container, Mapping, Sequence
 
 from everstep.core.batches.sample_stream import slots_of
-from everstep.engine.reductions.header import Contribution
+from everstep.engine.reductions.header import IS_WAITING, Contribution
 from everstep.train.data.skipped import SkippedBatch
 
 NO_SHARD = -1
+# A shard that cannot be read waits for this many steps, unless nothing else is left.
+POSTPONED_STEPS = 100
 
 
 class ShardQueue:
@@ -33,10 +36,26 @@ class ShardQueue:
         # Nobody reads these shards for now, since each has a batch that is set aside.
         self.aside: list[int] = []
         self.skipped: list[SkippedBatch] = []
+        # The readers that had no batch ready in the last step.
+        self.waiting: set[str] = set()
+        # The shards that could not be read, each with the steps that it has yet to wait. An entry
+        # stays until its shard has given a batch again.
+        self.postponed: dict[int, int] = {}
+        # The batch at which a shard in progress ends, because the job has given up its rest.
+        self.ends: dict[int, int] = {}
+        # The pieces of shards that the job has given up (read_errors.py).
+        self.lost_pieces: list[str] = []
 
     @property
     def has_ended(self) -> bool:
         return self.next >= self.shards and not self.begun
+
+    @property
+    def can_postpone(self) -> bool:
+        """Whether a reader that puts its shard off would get another, of the same epoch."""
+        unavailable = {*self.readers.values(), *self.aside, *self.postponed}
+        has_other = self.next < self.shards or not self.begun.keys() <= unavailable
+        return has_other and not self.shards_in_epoch
 
     def slots(self, members: Sequence[str]) -> list[str]:
         """Return the member of each slot: first the last step's readers, then the newcomers.
@@ -60,8 +79,11 @@ class ShardQueue:
         held = [*self.readers.values()] + [NO_SHARD] * newcomers
         # The shards that were begun but have no reader, as after a death, are handed out first.
         # Then come the unread ones, of which each slot needs at most two.
-        free = sorted(self.begun.keys() - {*held, *self.aside})
+        # Postponed shards come last, until they have waited.
+        orphans = sorted(self.begun.keys() - {*held, *self.aside})
+        free = [*itertools.filterfalse(self.postponed.get, orphans)]
         free += range(self.next, min(self.shards, self.next + 2 * slots))
+        free += filter(self.postponed.get, orphans)
         unassigned = iter(free)
         # Every slot gets its first shard before any slot gets a second.
         firsts = [next(unassigned, NO_SHARD) if shard == NO_SHARD else shard for shard in held]
@@ -86,7 +108,12 @@ class ShardQueue:
         paths = self.paths(max(reading.slots for reading in readings.values()))
         skipped = self.skipped_by_shard()
         self.readers = {}
+        self.waiting = set()
+        for shard, steps in self.postponed.items():
+            self.postponed[shard] = max(0, steps - 1)
         for reader, reading in readings.items():
+            if reading.batch_size == IS_WAITING:
+                self.waiting.add(reader)
             path = paths[reading.slot]
             # `draws` counts all batches that the member has read, and `further` those of them that
             # are from its second shard. `ended` is how many shards of its path have ended.
@@ -99,8 +126,12 @@ class ShardQueue:
             for shard, batches in zip(reached_shards, drawn, strict=False):
                 self._begin(shard)
                 self.begun[shard] = batch_after(self.begun[shard], batches, skipped.get(shard, ()))
+                if batches and shard in self.postponed:
+                    del self.postponed[shard]
             for shard in finished_shards:
                 del self.begun[shard]
+                self.postponed.pop(shard, None)
+                self.ends.pop(shard, None)
             unfinished = path[finished_count:]
             self.readers[reader] = unfinished[0] if unfinished else NO_SHARD
 
@@ -119,6 +150,13 @@ class ShardQueue:
 
     def set_aside(self, shards: list[int]) -> None:
         self.aside = shards
+        self._take_from_readers(shards)
+
+    def postpone(self, shard: int) -> None:
+        self.postponed[shard] = POSTPONED_STEPS
+        self._take_from_readers([shard])
+
+    def _take_from_readers(self, shards: list[int]) -> None:
         for shard in shards:
             self._begin(shard)
         self.readers = {

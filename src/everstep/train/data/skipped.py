@@ -21,5 +21,5 @@ class SkippedBatch(NamedTuple):
     shard: int
     batch: int
     why: str
-    # It has ended groups, so it may be impossible to read.
+    # It has ended groups, or cannot be read.
     is_fatal: bool

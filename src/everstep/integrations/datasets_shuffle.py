@@ -1,0 +1,172 @@
+"""A shuffle for streams of `datasets` that has the library's order, and resumes in that order.
+
+The library's own state lacks the shuffle buffer, so its stream goes on in another order. That would
+cost more than the buffer: the groups take every n-th batch of one order, and a group with another
+order would repeat the others' samples for the rest of the epoch.
+
+The order depends only on the seed and on the number of rows. So the library's shuffle is run again
+from its beginning, over placeholders in place of the rows that have left the buffer. That reads
+nothing. Real rows are read from a *mark*: a state of the source from before the oldest row that is
+still in the buffer. That is a few buffers back.
+
+Only datasets_stream.py imports this file, and only for a script that has imported `datasets`.
+"""
+
+import collections
+import dataclasses
+import importlib
+import itertools
+import json
+from collections.abc import Callable, Iterator
+from typing import Any
+
+_LibraryShuffle: Any = importlib.import_module(
+    "datasets.iterable_dataset"
+).BufferShuffledExamplesIterable
+_arrow = importlib.import_module("pyarrow")
+
+# While a table is in the shuffle, this column has the number of each row's mark.
+_MARK_COLUMN = "===EVERSTEP MARK==="
+_PLACEHOLDER = -1
+
+
+@dataclasses.dataclass
+class _Mark:
+    # The source's state and `_Marks.lengths` at this place, as JSON. The library copies a
+    # state for each row, which costs nothing for a text.
+    content: str
+    # How many rows have been read between this mark and the next, and how many of those have left.
+    read: int = 0
+    emitted: int = 0
+
+
+class _Marks:
+    """Follows the rows through one pass of a shuffle, and keeps its state up to date."""
+
+    def __init__(self, source: Any, state: dict[str, Any], buffer_size: int) -> None:
+        self._source = source
+        self._state = state
+        self._buffer_size = buffer_size
+        # The source has yielded so many items with so many rows each: [[items, rows], ...].
+        self.lengths: list[list[int]] = []
+        self._marks: collections.deque[_Mark] = collections.deque()
+        self._oldest_number = 0
+        self._emitted = 0
+        if state["mark"] is not None:
+            source_state, self.lengths = json.loads(state["mark"])
+            source.load_state_dict(source_state)
+
+    def numbered(
+        self, items: Iterator[Any], rows_of: Callable[[Any], int]
+    ) -> Iterator[tuple[int, Any, Any]]:
+        """Yield each of the source's keys and items, after the number of its mark."""
+        while True:
+            if not self._marks or self._marks[-1].read >= self._buffer_size:
+                self._marks.append(_Mark(json.dumps([self._source.state_dict(), self.lengths])))
+            try:
+                key, item = next(items)
+            except StopIteration:
+                return
+            rows = rows_of(item)
+            self._marks[-1].read += rows
+            if not self.lengths or self.lengths[-1][1] != rows:
+                self.lengths.append([0, rows])
+            self.lengths[-1][0] += 1
+            yield self._oldest_number + len(self._marks) - 1, key, item
+
+    def note_emitted(self, number: int, rows: int) -> None:
+        self._emitted += rows
+        if number != _PLACEHOLDER:
+            self._marks[number - self._oldest_number].emitted += rows
+
+    def is_new(self) -> bool:
+        """Return whether the latest rows lie beyond the loaded state. If so, move the state on."""
+        if self._emitted <= self._state["emitted"]:
+            return False
+        while len(self._marks) > 1 and self._marks[0].emitted == self._marks[0].read:
+            self._marks.popleft()
+            self._oldest_number += 1
+        self._state["emitted"] = self._emitted
+        self._state["mark"] = self._marks[0].content
+        return True
+
+
+class _Feed:
+    """Stands for the source of the library's shuffle, and yields the given rows or tables."""
+
+    def __init__(self, items: Iterator[Any]) -> None:
+        self._items = items
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._items
+
+    def iter_arrow(self) -> Iterator[Any]:
+        return self._items
+
+
+class ResumableShuffle(_LibraryShuffle):  # type: ignore[misc]
+    def _init_state_dict(self) -> dict[str, Any]:
+        self.ex_iterable._init_state_dict()
+        self._state_dict = {"emitted": 0, "mark": None}
+        return self._state_dict
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+        self._init_state_dict().update(state_dict)
+        return self._state_dict
+
+    def _marks(self) -> _Marks:
+        state = self._state_dict or self._init_state_dict()
+        return _Marks(self.ex_iterable, state, self.buffer_size)
+
+    def _shuffle_of(self, items: Iterator[Any]) -> Any:
+        return _LibraryShuffle(_Feed(items), self.buffer_size, self.generator)
+
+    def __iter__(self) -> Iterator[Any]:
+        marks = self._marks()
+        past = sum(items for items, _ in marks.lengths)
+        placeholders = itertools.repeat((_PLACEHOLDER, None, None), past)
+        rows = marks.numbered(iter(self.ex_iterable), lambda _: 1)
+        for number, key, row in self._shuffle_of(itertools.chain(placeholders, rows)):
+            marks.note_emitted(number, 1)
+            if marks.is_new():
+                yield key, row
+
+    def _iter_arrow(self) -> Iterator[Any]:
+        marks = self._marks()
+        for key, table in self._shuffle_of(self._marked_tables(marks))._iter_arrow():
+            for number, rows in collections.Counter(
+                table[_MARK_COLUMN].to_numpy().tolist()
+            ).items():
+                marks.note_emitted(number, rows)
+            if marks.is_new():
+                yield key, table.drop([_MARK_COLUMN])
+
+    def _marked_tables(self, marks: _Marks) -> Iterator[Any]:
+        past = [tuple(each) for each in marks.lengths]
+        for number, key, table in marks.numbered(iter(self.ex_iterable.iter_arrow()), len):
+            # The placeholders need the first real table's schema.
+            for items, rows in past:
+                nulls = [_arrow.nulls(rows, field.type) for field in table.schema]
+                empty = _arrow.Table.from_arrays(nulls, schema=table.schema)
+                yield from itertools.repeat((key, _marked(empty, _PLACEHOLDER)), items)
+            past = []
+            yield key, _marked(table, number)
+
+    # The library makes new nodes for each epoch and each worker.
+
+    def shift_rngs(self, *args: Any, **kwargs: Any) -> Any:
+        return resumable(super().shift_rngs(*args, **kwargs))
+
+    def shuffle_data_sources(self, *args: Any, **kwargs: Any) -> Any:
+        return resumable(super().shuffle_data_sources(*args, **kwargs))
+
+    def shard_data_sources(self, *args: Any, **kwargs: Any) -> Any:
+        return resumable(super().shard_data_sources(*args, **kwargs))
+
+
+def resumable(shuffle: Any) -> ResumableShuffle:
+    return ResumableShuffle(shuffle.ex_iterable, shuffle.buffer_size, shuffle.generator)
+
+
+def _marked(table: Any, number: int) -> Any:
+    return table.append_column(_MARK_COLUMN, _arrow.repeat(number, len(table)))

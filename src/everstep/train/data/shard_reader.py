@@ -1,0 +1,181 @@
+"""Gets one shard ready for reading, so that the training thread need not wait for it.
+
+A seek may take long, and a read that has failed is tried again until it works. Both happen on a
+thread of their own. It hands the training thread an OpenShard, and then ends. The rules for the
+attempts are in core/batches/read_trial.py.
+"""
+
+import contextlib
+import logging
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+
+import torch
+
+from everstep.core.batches.read_trial import FIRST_PAUSE_S, ReadTrial
+from everstep.errors import EverstepError
+from everstep.train.data.open_shard import Failure, OpenShard, Start
+from everstep.train.data.read_errors import free_frames, is_of_storage, why_of
+
+# A seek that decodes in Python holds the interpreter's lock. The training thread has to get that
+# back after each of torch's operations, which takes 5 ms each time by default.
+_SWITCH_INTERVAL_S = 5e-5
+# A thread that is within a library when the interpreter ends may crash the process.
+_JOIN_TIMEOUT_S = 5.0
+
+log = logging.getLogger("everstep")
+
+
+class ShardReader:
+    """This rank's access to one shard. The training thread calls its methods."""
+
+    def __init__(
+        self,
+        name: str,
+        start: Start,
+        open_at: Callable[[Start, threading.Event], OpenShard],
+        can_read_other_data: Callable[[], bool],
+    ) -> None:
+        """`open_at` gets an event that tells it to stop. `name` is for the log."""
+        self._name = name
+        self._start = start
+        self._open_at = open_at
+        self._can_read_other_data = can_read_other_data
+        self._is_closed = threading.Event()
+        self._thread: threading.Thread | None = None
+
+        # While the thread runs, only it writes the fields below.
+        self.opened: OpenShard | None = None
+        # The latest failure, and the trial of its place. It is None once the shard is ready.
+        self.trouble: tuple[Failure, ReadTrial] | None = None
+        # An error of Everstep's own, which no further attempt would cure.
+        self._refusal: EverstepError | None = None
+        self._has_tried = threading.Event()
+
+    @property
+    def start(self) -> Start:
+        """Where the first uncommitted batch is."""
+        return self._start if self.opened is None else self.opened.start
+
+    def open_now(self) -> None:
+        """Open the shard on this thread. A failure is kept until its batch is taken."""
+        self.opened = self._open_at(self._start, self._is_closed)
+
+    def open_in_background(self) -> None:
+        self._has_tried.clear()
+        gpu = torch.cuda.current_device() if torch.cuda.is_initialized() else None  # type: ignore[no-untyped-call]
+        self._thread = threading.Thread(
+            target=self._run, args=(gpu,), name="everstep-shard", daemon=True
+        )
+        self._thread.start()
+
+    def try_again(self) -> None:
+        """Give up the open shard, whose next batch cannot be read, and open it anew."""
+        assert self.opened is not None
+        assert self.opened.failure is not None
+        self._start = self.opened.start
+        self._note(self.opened.failure, has_control_passed=False)
+        self.opened = None
+        self.open_in_background()
+
+    def commit(self, batches: int) -> None:
+        """Move on past this many batches. They may have been read before a failure."""
+        if self.opened is not None:
+            self.opened.commit(batches)
+
+    def wait(self, timeout_s: float) -> OpenShard | None:
+        """Return the shard if it becomes ready within this time."""
+        if self.opened is None and self._thread is not None:
+            self._thread.join(timeout_s)
+        if self._refusal is not None:
+            raise self._refusal
+        return self.opened
+
+    def wait_for_attempt(self) -> None:
+        """Wait until the thread's first attempt has worked or failed."""
+        if self._thread is not None:
+            self._has_tried.wait()
+
+    def close(self, *, waits: bool = False) -> None:
+        self._is_closed.set()
+        if waits and self._thread is not None:
+            self._thread.join(_JOIN_TIMEOUT_S)
+
+    # ---- on the thread
+
+    def _run(self, gpu: int | None) -> None:
+        try:
+            if gpu is not None:
+                # A DataLoader pins memory for the device of the thread that starts it.
+                torch.cuda.set_device(gpu)
+            with _giving_way():
+                while not self._attempt():
+                    self._has_tried.set()
+        except EverstepError as error:
+            self._refusal = error
+        finally:
+            self._has_tried.set()
+
+    def _attempt(self) -> bool:
+        """Open the shard, and read the batch that has failed. Return whether the thread is done."""
+        failure, trial = self.trouble or (None, None)
+        if failure is not None:
+            free_frames(failure.error)
+        pause_s = trial.pause_s if trial else 0.0
+        if self._is_closed.wait(pause_s):
+            return True
+        has_control_passed = pause_s > 0 and self._can_read_other_data()
+        start = self._start
+        if has_control_passed and failure is not None and failure.may_be_of_state:
+            start = start._replace(state=None)
+        opened = self._open_at(start, self._is_closed)
+        if failure is not None:
+            opened.read_through(failure.batch)
+        if self._is_closed.is_set():
+            return True
+        if opened.failure is not None:
+            self._note(opened.failure, has_control_passed=has_control_passed)
+            return False
+        if failure is not None:
+            log.info("the reading of %s continues", self._name)
+        self.trouble = None
+        self.opened = opened
+        return True
+
+    def _note(self, failure: Failure, *, has_control_passed: bool) -> None:
+        now = time.monotonic()
+        place = failure.piece or failure.batch
+        if self.trouble is not None and self.trouble[1].place == place:
+            trial = self.trouble[1]
+            if trial.pause_s == FIRST_PAUSE_S and not has_control_passed:
+                log.warning("no other data can be read either, so %s waits", self._name)
+            trial.failed_again(
+                now,
+                has_control_passed=has_control_passed,
+                is_of_storage=is_of_storage(failure.error),
+            )
+        else:
+            trial = ReadTrial(place, now)
+            text = "%s cannot be read (%s). It is tried again, and nothing is skipped so far"
+            log.warning(text, failure.piece or self._name, why_of(failure.error))
+        self.trouble = failure, trial
+
+
+# The interpreter's switch interval, as each running thread has found it. The first is the script's.
+_earlier_intervals: list[float] = []
+_intervals_lock = threading.Lock()
+
+
+@contextlib.contextmanager
+def _giving_way() -> Iterator[None]:
+    """Let the training thread get the interpreter's lock quickly, during the block."""
+    with _intervals_lock:
+        _earlier_intervals.append(sys.getswitchinterval())
+        sys.setswitchinterval(_SWITCH_INTERVAL_S)
+    try:
+        yield
+    finally:
+        with _intervals_lock:
+            sys.setswitchinterval(_earlier_intervals.pop())

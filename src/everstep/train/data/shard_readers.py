@@ -1,0 +1,207 @@
+"""The shards that this rank has open, and what it does about those that it cannot read."""
+
+import functools
+import itertools
+import math
+import os
+import random
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any, NamedTuple
+
+from everstep.core.batches.control_reads import CONTROLS_MAX
+from everstep.core.batches.evidence import Remedy
+from everstep.errors import ConfigError, EverstepError
+from everstep.train.data.loader_states import LoaderStates
+from everstep.train.data.open_shard import Failure, OpenShard, Start
+from everstep.train.data.read_errors import free_frames, is_of_storage
+from everstep.train.data.shard_queue import ShardQueue
+from everstep.train.data.shard_reader import ShardReader
+
+# If this many shards fail to give a filler batch, the script gets the error.
+_FILLER_FAILURES_MAX = 8
+_SHARD_NAME_CHARS_MAX = 200
+
+
+class Shelf(NamedTuple):
+    """A list of shards, and the function that makes the loader of one."""
+
+    shards: Sequence[Any]
+    open_shard: Callable[[Any], Iterable[Any]]
+
+    def loader(self, index: int) -> Iterable[Any]:
+        return self.open_shard(self.shards[index])
+
+    def name_of(self, index: int) -> str:
+        given = self.shards[index] if index < len(self.shards) else None
+        if isinstance(given, list | tuple) and len(given) == 1:
+            (given,) = given
+        if isinstance(given, str | os.PathLike):
+            return f"shard {index} ({str(given)[-_SHARD_NAME_CHARS_MAX:]})"
+        return f"shard {index}"
+
+
+class ShardReaders:
+    """Has a ShardReader for each shard of the path that this rank has come to."""
+
+    def __init__(
+        self,
+        shelf: Shelf,
+        queue: ShardQueue,
+        states: LoaderStates,
+        place: Callable[[], tuple[int, int]],
+        state_every: Callable[[], int],
+    ) -> None:
+        """`place` returns this rank's number, and how many ranks take a shard's batches in turn."""
+        self.shelf = shelf
+        # Controls and filler batches come from here.
+        self.files = shelf
+        # An integration clears this if each shard is a group's whole part of the data.
+        self.may_skip_rest = True
+        # When a step has last found no group with a batch, on the monotonic clock.
+        self._job_was_idle_at = -math.inf
+        self._queue = queue
+        self._states = states
+        self._place = place
+        self._state_every = state_every
+        self.by_shard: dict[int, ShardReader] = {}
+        # The script has been given the error of a read. It says nothing against a batch.
+        self.has_raised = False
+
+    def opened(self, shard: int) -> OpenShard | None:
+        """Return the shard if it is ready."""
+        reader = self.by_shard.get(shard)
+        return None if reader is None else reader.opened
+
+    def begin(self, shard: int) -> ShardReader:
+        """Open a shard at its first uncommitted batch. Only a seek goes to the background."""
+        start = self._start_of(shard)
+        reader = ShardReader(
+            self.shelf.name_of(shard),
+            start,
+            functools.partial(self._open_at, shard, *self._place()),
+            self._can_read_other_data,
+        )
+        self.by_shard[shard] = reader
+        if start.batch:
+            reader.open_in_background()
+        else:
+            reader.open_now()
+        return reader
+
+    def _start_of(self, shard: int) -> Start:
+        return Start(
+            batch=self._queue.begun.get(shard, 0),
+            state=self._states.by_shard.get(shard),
+            skipped=frozenset(self._queue.skipped_by_shard().get(shard, ())),
+            end=self._queue.ends.get(shard),
+        )
+
+    def _open_at(
+        self, shard: int, rank: int, ranks: int, start: Start, is_cancelled: threading.Event
+    ) -> OpenShard:
+        return OpenShard(
+            functools.partial(self.shelf.loader, shard),
+            start,
+            is_cancelled,
+            rank=rank,
+            ranks=ranks,
+            state_every=self._state_every(),
+        )
+
+    def keep(self, shards: Collection[int]) -> None:
+        """Close all shards but these, and those in which another group has read on."""
+        for shard, reader in [*self.by_shard.items()]:
+            if shard not in shards or reader.start.batch != self._queue.begun.get(shard, 0):
+                self.by_shard.pop(shard).close()
+
+    def drop_outdated(self) -> None:
+        """Close the shards of which the job has skipped something since they were opened."""
+        for shard, reader in [*self.by_shard.items()]:
+            start = self._start_of(shard)
+            if (reader.start.skipped, reader.start.end) != (start.skipped, start.end):
+                self.by_shard.pop(shard).close()
+
+    def stop_threads(self) -> None:
+        for shard, reader in [*self.by_shard.items()]:
+            if reader.opened is None:
+                self.by_shard.pop(shard).close(waits=True)
+
+    # ---- other data
+
+    def _can_read_other_data(self) -> bool:
+        """Return whether the first batch of some shard can be read. Any thread may call this."""
+        count = len(self.files.shards)
+        for index in random.Random().sample(range(count), min(count, CONTROLS_MAX)):
+            try:
+                if any(True for _ in self.files.loader(index)):
+                    return True
+            except Exception as error:  # noqa: PERF203
+                # The script's loader may raise anything. The shard on trial has its own error.
+                free_frames(error)
+        return False
+
+    def filler_batch(self) -> Any:
+        """Return a batch for a group that has had none yet. Its gradients do not count.
+
+        If none can be read, this raises. So a mistake in the script's loader ends it at once.
+        """
+        queue = self._queue
+        suspect = {*queue.aside, *queue.postponed, *queue.skipped_by_shard()}
+        indices = range(len(self.files.shards))
+        sound = (index for index in indices if index not in suspect)
+        errors: list[Exception] = []
+        for index in itertools.chain(sound, filter(indices.__contains__, sorted(suspect))):
+            try:
+                for batch in self.files.loader(index):
+                    return batch
+            except EverstepError:
+                raise
+            except Exception as error:
+                # The script's loader may raise anything.
+                errors.append(error)
+            if len(errors) == _FILLER_FAILURES_MAX:
+                break
+        self.has_raised = True
+        raise errors[0] if errors else ConfigError("no shard holds a batch")
+
+    # ---- shards that cannot be read
+
+    def remedies(self) -> list[tuple[int, Failure, Remedy]]:
+        """Return what the job should do about each shard that this rank has found at fault."""
+        found = []
+        for shard, reader in self.by_shard.items():
+            failure, trial = reader.trouble or (None, None)
+            if failure is None or trial is None or failure.piece in self._queue.lost_pieces:
+                continue
+            # Nothing is given up at its first trial while there is other work, and a fault of the
+            # storage only when there is none.
+            deserves_time = is_of_storage(failure.error) or shard not in self._queue.postponed
+            if trial.is_suspect and deserves_time and self._queue.can_postpone:
+                found.append((shard, failure, Remedy.POSTPONE))
+            elif trial.is_broken and (remedy := self._loss_of(failure)):
+                found.append((shard, failure, remedy))
+        return found
+
+    def _loss_of(self, failure: Failure) -> Remedy | None:
+        """Return the least that must be given up, or None if that would be more than one file."""
+        if failure.piece:
+            return Remedy.SKIP_PIECE
+        if failure.can_be_passed:
+            return Remedy.SKIP_BATCH
+        return Remedy.SKIP_REST if self.may_skip_rest else None
+
+    def raise_if_hopeless(self, *, is_job_idle: bool) -> None:
+        """Give the script the error of a read that neither waiting nor skipping will cure."""
+        now = time.monotonic()
+        if is_job_idle:
+            self._job_was_idle_at = now
+        for reader in self.by_shard.values():
+            if (trouble := reader.trouble) is None:
+                continue
+            failure, trial = trouble
+            cannot_skip = trial.is_broken and self._loss_of(failure) is None
+            if cannot_skip or trial.is_hopeless(now, others_train_since=self._job_was_idle_at):
+                self.has_raised = True
+                raise failure.error
