@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from everstep.campaign.judge import checks
+from everstep.campaign.judge.exact import IS_EXACT
 from everstep.campaign.judge.figures import SAYS_TRUE
 from everstep.campaign.sandbox import why_not
 from everstep.campaign.schedule import KINDS, NAN_KINDS
@@ -76,6 +77,25 @@ def test_a_script_that_knows_nothing_of_it_is_judged_and_its_checkpoints_stay(sp
     assert campaign.wait(DEADLINE_S) == 0, campaign.output()
     assert claims(results, None) == {checks.SAMPLES_ONCE, checks.REPLAYS, checks.LEARNS}
     assert [(file.name, file.read_text()) for file in saved.iterdir()] == [("precious", "weights")]
+
+
+@pytest.mark.parametrize(
+    ("words", "kinds", "holds"),
+    [
+        ("float64", "exception,everything,process", True),
+        ("float32", "process", True),
+        ("float64 own-generator", "process", False),
+    ],
+)
+def test_an_exact_script_is_compared_with_undisturbed_runs(spawn, tmp_path, words, kinds, holds):
+    results = tmp_path / "results"
+    saved = tmp_path / "saved"
+    options = f"--failures {kinds.count(',') + 1} --kinds {kinds} --results {results}"
+    options += f" --checkpoints {saved} --save-every 10"
+    script = [str(Path(__file__).with_name("exact.py")), str(saved), *words.split()]
+    campaign = spawn([*CAMPAIGN, *options.split(), *script])
+    assert campaign.wait(DEADLINE_S) == int(not holds), campaign.output()
+    assert IS_EXACT in claims(results, holds), details(results)
 
 
 @pytest.fixture

@@ -2,11 +2,12 @@
 
 probe.py is loaded into every worker, and records its steps. The *judge* (judge/) checks those
 records. With `--replay` it also trains the recorded steps again in plain PyTorch, and compares the
-weights.
+weights. A script with `exact=True` also runs undisturbed, and must come to the same weights.
 """
 
 import concurrent.futures
 import contextlib
+import dataclasses
 import multiprocessing
 import os
 import secrets
@@ -18,8 +19,9 @@ from pathlib import Path
 
 from everstep.campaign import probe, sandbox
 from everstep.campaign.job import Finished, Job, Ruined, Stalled
+from everstep.campaign.judge.exact import UNDISTURBED_FOLDERS
 from everstep.campaign.judge.recipe import Recipe
-from everstep.campaign.judge.records import Trouble
+from everstep.campaign.judge.records import Trouble, read
 from everstep.campaign.judge.verdict import UNDISTURBED_RUNS, retrain
 from everstep.campaign.machines import Machines
 from everstep.campaign.plan import Contender, Plan
@@ -64,6 +66,7 @@ def run(
                     raise
                 _print(f"{contender.name}: {error}")
             results.write()
+            _run_undisturbed(plan, results.folder_of(contender.name), environ)
             _retrain(plan, contender, results, is_baseline=is_baseline)
     finally:
         if tables := results.write():
@@ -71,10 +74,11 @@ def run(
     return 0 if results.verdicts[plan.everstep.name].is_passed else 1
 
 
-def _put_through_failures(
-    plan: Plan, contender: Contender, environ: Mapping[str, str], results: Results
-) -> None:
-    folder = results.add_run(contender.name)
+@contextlib.contextmanager
+def _started(
+    plan: Plan, contender: Contender, folder: Path, environ: Mapping[str, str]
+) -> Iterator[tuple[Job, Storage]]:
+    """Run the contender on new machines and an empty disk, until the block ends."""
     variables = _prepare(plan, folder, environ)
     with contextlib.ExitStack() as stack:
         # Without `--checkpoints` no disk is mounted, and no failure uses `storage`.
@@ -90,9 +94,18 @@ def _put_through_failures(
         if contender.service:
             machines.start("head", contender.service)
         job.start(*job.nodes)
+        yield job, storage
+
+
+def _put_through_failures(
+    plan: Plan, contender: Contender, environ: Mapping[str, str], results: Results
+) -> None:
+    folder = results.add_run(contender.name)
+    with _started(plan, contender, folder, environ) as (job, storage):
         try:
             job.until_all_train()
-            _name_real_folders(plan, folder)
+            for opened in _real_folders(plan, folder):
+                _print(f"The script writes real checkpoints to {opened}.")
             _strike_all(job, Strikes(job, storage), results)
         except Finished:
             job.record(Trouble(time.monotonic(), "the script ended early; give it more steps"))
@@ -125,12 +138,30 @@ def _prepare(plan: Plan, folder: Path, environ: Mapping[str, str]) -> dict[str, 
     }
 
 
-def _name_real_folders(plan: Plan, folder: Path) -> None:
-    """Name the folders that the script's Checkpointers have opened outside the campaign's disk."""
-    with contextlib.suppress(FileNotFoundError):
-        for opened in sorted(set((folder / probe.OPENED_FOLDERS).read_text().splitlines())):
-            if not plan.covers(opened):
-                _print(f"The script writes real checkpoints to {opened}.")
+def _real_folders(plan: Plan, folder: Path) -> list[str]:
+    """Return the folders that the script's Checkpointers have opened outside the campaign's disk."""
+    file = folder / probe.OPENED_FOLDERS
+    opened = set(file.read_text().splitlines()) if file.exists() else set()
+    return sorted(it for it in opened if not plan.covers(it))
+
+
+def _run_undisturbed(plan: Plan, folder: Path, environ: Mapping[str, str]) -> None:
+    """If the script is exact, run it as far again without failures, on two numbers of nodes."""
+    steps = {step.number for step in read(folder).steps if step.sketch}
+    # With real checkpoints these runs would resume, and overwrite them.
+    if not steps or _real_folders(plan, folder):
+        return
+    _print(f"The script is exact, so it makes its {len(steps)} steps twice more, undisturbed.")
+    for nodes in (plan.nodes, plan.nodes - 1):
+        calm = dataclasses.replace(plan, nodes=nodes, failures=0, replay=None)
+        own_folder = folder / UNDISTURBED_FOLDERS.format(nodes=nodes)
+        with _started(calm, calm.everstep, own_folder, environ) as (job, _):
+            try:
+                job.until_steps(len(steps) + FINAL_SAVE_STEPS)
+            except Finished:
+                pass
+            except Stalled as stalled:
+                _print(f"This run has stopped early: {stalled}")
 
 
 def _strike_all(job: Job, strikes: Strikes, results: Results) -> None:

@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import xxhash
 
 from everstep.campaign.judge import snapshots
+from everstep.campaign.judge.exact import sketch_of
 from everstep.campaign.judge.records import Abort, Batch, Step, WorkerRecord, line_of
 from everstep.campaign.suspects import Suspects
 
@@ -99,6 +100,7 @@ def install(folder: str, *, keeps_weights: bool) -> None:
     sys.meta_path.insert(0, _AfterImport("torch", _probe.watch_torch))
     sys.meta_path.insert(0, _AfterImport("everstep.engine.engine", _probe.watch_votes))
     sys.meta_path.insert(0, _AfterImport("everstep.engine.suspects.inquest", _probe.watch_blame))
+    sys.meta_path.insert(0, _AfterImport("everstep.train.sampler", _probe.watch_samplers))
     sys.meta_path.insert(
         0, _AfterImport("everstep.train.checkpoints.storage", _probe.watch_storage)
     )
@@ -119,6 +121,8 @@ class Probe:
         self._has_run_backward = False
         self._loss: Any = None
         self._vote = Vote()
+        # Whether each of Everstep's samplers calls the job exact, by its id.
+        self._exact_samplers: dict[int, bool] = {}
         self._suspects = Suspects(folder / "orders", self._node, self._write)
 
     def watch_torch(self, torch: Any) -> None:
@@ -160,6 +164,16 @@ class Probe:
             return result
 
         engine.Engine.decide = watched_decide
+
+    def watch_samplers(self, sampler: Any) -> None:
+        step_decided = sampler.DistributedSampler.step_decided
+
+        @functools.wraps(step_decided)
+        def watched_step_decided(instance: Any, decision: Any) -> None:
+            step_decided(instance, decision)
+            self._exact_samplers[id(instance)] = instance.is_exact
+
+        sampler.DistributedSampler.step_decided = watched_step_decided
 
     def watch_storage(self, storage: Any) -> None:
         """Note where the script's checkpoints go, which only the script knows."""
@@ -228,6 +242,10 @@ class Probe:
             has_set_aside=self._suspects.has_set_aside,
             is_ruined=self._suspects.has_spoilt and not _are_finite(parameters),
         )
+        if step.counts and set(self._exact_samplers.values()) == {True}:
+            trained = [_local_part(it) for it in parameters if it.is_floating_point()]
+            step.sketch = sketch_of(trained)
+            step.epsilon = _coarsest_precision(trained)
         self._write(step)
         # All workers should save at the same steps. If the step's number is unknown, the digest
         # stands in for it. The digest is equal on all workers, and on average one digest in
@@ -297,6 +315,12 @@ class Probe:
 def _local_part(parameter: "torch.Tensor") -> "torch.Tensor":
     """Return this rank's shard of a DTensor, and any other tensor as it is."""
     return parameter.to_local() if hasattr(parameter, "to_local") else parameter
+
+
+def _coarsest_precision(parameters: "list[torch.Tensor]") -> float:
+    import torch
+
+    return max(torch.finfo(it.dtype).eps for it in parameters)
 
 
 def _are_finite(parameters: "list[torch.Tensor]") -> bool:

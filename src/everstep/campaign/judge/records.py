@@ -4,6 +4,7 @@
     events.jsonl           what the campaign did and saw
     status.json            the job's own status after the last failure
     weights/DIGEST         the weights after some steps, and the optimizer's state (snapshots.py)
+    undisturbed-NODES/     the same files for an undisturbed run of an exact script (exact.py)
 
 A *digest* is a short hash of a worker's weights. All times are seconds on the monotonic clock,
 which the emulated machines share.
@@ -60,6 +61,9 @@ class Step(msgspec.Struct, tag=True):
     has_set_aside: bool = False
     # True if a NaN of the campaign has reached the weights.
     is_ruined: bool = False
+    # Only while the job is exact: a sketch of the new weights (exact.py), and their precision.
+    sketch: list[float] = []
+    epsilon: float = 0.0
 
 
 class Abort(msgspec.Struct, tag=True):

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from . import checks
 from .costs import Cost, costs_of, usual_contributors, usual_step_s
+from .exact import UNDISTURBED_FOLDERS, is_exact
 from .figures import says_true
 from .history import batches_of, history_of
 from .recipe import Recipe
@@ -86,6 +87,9 @@ def judge(folder: Path, retraining: Retraining) -> Verdict:
         checks.learns(retraining.losses, retraining.undisturbed),
         checks.no_leak(records.usages),
     ]
+    if any(step.sketch for step in records.steps):
+        others = sorted(folder.glob(UNDISTURBED_FOLDERS.format(nodes="*")))
+        findings.append(is_exact(records.steps, [read(other).steps for other in others]))
     if records.logged or records.shown:
         findings.append(says_true(history, records))
     if records.spoilt:
