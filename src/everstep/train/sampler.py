@@ -32,8 +32,7 @@ from everstep.monitor.script_line import script_line
 from everstep.settings.checks import check_count, check_flag
 from everstep.train import formats
 from everstep.train.batch_sources import add_source, check_not_replaced, find_overlap, in_steps
-from everstep.train.data.batch_seeds import SeededIndices, reading_seed, training_seed
-from everstep.train.data.exact_limits import ExactLimits
+from everstep.train.data.batch_seeds import BatchSeeds
 from everstep.train.data.exactness import Exactness, load_without_option, record_in, state_of
 from everstep.train.data.leaving_out import RECENT_STEPS, leave_out_samples
 from everstep.train.data.rank_blocks import RankBlocks
@@ -168,11 +167,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             length, batch_size=batch_size, global_batch_size=global_batch_size, is_exact=exact
         )
         self._exactness = Exactness(engine, self._progress) if exact else None
-        self._limits = ExactLimits(engine)
-        # With `exact`, where each batch begins that the script has taken in the step at hand.
-        self._first_positions: list[int] = []
         # `_blocks.used` lists the uncommitted blocks whose batches the script has been given.
         self._blocks = RankBlocks(engine, self._progress, shard)
+        self._seeds = BatchSeeds(engine, self._blocks, seed)
         # How many samples each of the latest steps has committed.
         self._recent_sizes: collections.deque[int] = collections.deque(maxlen=RECENT_STEPS)
 
@@ -279,51 +276,18 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     ) -> Iterator[Iterator[Any]]:
         with contextlib.closing(steps):
             for batches in steps:
-                with contextlib.closing(self._seeded_batches(batches)) as seeded_batches:
+                with contextlib.closing(self._seeds.each_seeded(batches)) as seeded_batches:
                     yield seeded_batches
                 if self._blocks.reduced:
                     exactness.lose("the script has skipped an update, as a GradScaler does")
 
-    def _seeded_batches(self, batches: Iterator[Any]) -> Generator[Any, None, None]:
-        self._first_positions = []
-        try:
-            for batch in batches:
-                self._first_positions.append(self._blocks.used[-1][0])
-                self._seed_batch(self._first_positions[-1])
-                yield batch
-        finally:
-            self._end_seeding()
-
-    def _seed_batch(self, position: int) -> None:
-        self._limits.batch_begins()
-        self._engine.generators.seed(training_seed(self._seed, position))
-
-    def _end_seeding(self) -> None:
-        if self._engine.generators.are_borrowed:
-            self._limits.batch_ends()
-            self._engine.generators.give_back()
-
-    @contextlib.contextmanager
-    def seeded(self, number: int) -> Iterator[None]:
+    def seeded(self, number: int) -> contextlib.AbstractContextManager[None]:
         """Seed the generators within this block for one batch of the step, if the sampler is exact.
 
         A loop over a step's batches does that by itself. Use this only if you first collect them in
         a list. `number` is the index in that list.
         """
-        if self._exactness is None:
-            yield
-            return
-        positions = self._first_positions
-        if not 0 <= number < len(positions):
-            raise ConfigError(
-                f"sampler.seeded({number}): this rank has taken {len(positions)} batches in this "
-                "step, and they are counted from 0"
-            )
-        self._seed_batch(positions[number])
-        try:
-            yield
-        finally:
-            self._end_seeding()
+        return contextlib.nullcontext() if self._exactness is None else self._seeds.seeded(number)
 
     def _check_global_batch_size(self) -> None:
         ranks = self._blocks.share.total
@@ -392,7 +356,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._blocks.begin_loop()
         handed_out = 0
         read: Callable[[Iterator[Any], object], Any]
-        read = next if self._exactness is None else self._read_exactly
+        read = next if self._exactness is None else self._seeds.read
         try:
             with self._engine.loop.loading():
                 batches = iter(loader)
@@ -417,17 +381,6 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                     yield batch
         finally:
             self._is_iterating = False
-
-    def _read_exactly(self, batches: Iterator[Any], default: object) -> Any:
-        """Return the next batch. `__iter__` may borrow the generators for that."""
-        generators = self._engine.generators
-        # Between two batches of a step they are borrowed anyway, and keeping their state is slow.
-        was_borrowed = generators.are_borrowed
-        try:
-            return next(batches, default)
-        finally:
-            if not was_borrowed:
-                generators.give_back()
 
     def _warn_of_length(self) -> None:
         """Warn once in each group, so that the reason stands above a traceback that follows."""
@@ -528,13 +481,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             if block is None:
                 return
             indices = [self._order.index(position) for position in block]
-            if self._exactness is None:
-                yield indices
-            elif self._has_loader_workers:
-                yield SeededIndices(indices, reading_seed(self._seed, block[0]))
-            else:
-                self._engine.generators.seed(reading_seed(self._seed, block[0]))
-                yield indices
+            if self._exactness is not None:
+                has_workers = self._has_loader_workers
+                indices = self._seeds.for_loader(indices, block[0], has_workers=has_workers)
+            yield indices
 
     def __len__(self) -> int:
         """Return how many batches this rank has left in the epoch, if the quorum stays as it is.
@@ -573,7 +523,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         }
         if self._exactness is not None:
             state["exact"] = state_of(self._exactness.record)
-            state["hardware"] = self._limits.job_hardware
+            state["hardware"] = self._seeds.limits.job_hardware
         return formats.of_sampler(state).write(state)
 
     def _resume(self, state: dict[str, Any]) -> None:
@@ -597,7 +547,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         record = record_in(state["exact"])
         if self._exactness is not None:
             self._exactness.load(record, has_trained=state["cursor"] > 0)
-            self._limits.job_hardware = state["hardware"]
+            self._seeds.limits.job_hardware = state["hardware"]
         elif record is not None:
             load_without_option(self._engine, record)
         is_from_checkpoint = self._engine.live_state.is_from_checkpoint
@@ -640,7 +590,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def before_vote(self) -> None:
         if self._exactness is not None:
             # A script that takes its batches by `next()` is still within the last one.
-            self._end_seeding()
+            self._seeds.end()
 
     def check(self, contributions: Contributions) -> str:
         """Return why these contributions must not commit together, or ""."""
@@ -674,8 +624,8 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if self._exactness is not None and not decision.is_left_out:
             has_blocks = bool(self._blocks.reduced)
             self._exactness.step_decided(is_committed=decision.committed, has_blocks=has_blocks)
-            if decision.committed and has_blocks and not self._limits.is_done:
-                self._limits.step_committed()
+            if decision.committed and has_blocks and not self._seeds.limits.is_done:
+                self._seeds.limits.step_committed()
         if decision.committed:
             share = self._blocks.share
             block_numbers = list(self._progress.blocks_of(decision.contributions, share))

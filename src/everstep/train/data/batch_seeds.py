@@ -5,20 +5,89 @@ its forward and backward pass. Both follow from the position of its first sample
 the formula, and a job that resumes must go on with the same numbers, so it may never change.
 """
 
+import contextlib
 import zlib
+from collections.abc import Generator, Iterator
 from typing import Any
 
 import torch
 
+from everstep.engine.engine import Engine
 from everstep.engine.state.generators import seed_generators
+from everstep.errors import ConfigError
+from everstep.train.data.exact_limits import ExactLimits
+from everstep.train.data.rank_blocks import RankBlocks
 
 
-def reading_seed(seed: int, position: int) -> int:
-    return zlib.crc32(f"read {seed} {position}".encode())
+class BatchSeeds:
+    """Borrows the script's generators for the batches of one sampler."""
 
+    def __init__(self, engine: Engine, blocks: RankBlocks, seed: int) -> None:
+        self._generators = engine.generators
+        self._blocks = blocks
+        self._seed = seed
+        self.limits = ExactLimits(engine)
+        # Where each batch begins that the script has taken in the step at hand.
+        self._positions: list[int] = []
 
-def training_seed(seed: int, position: int) -> int:
-    return zlib.crc32(f"train {seed} {position}".encode())
+    def _seed_for(self, purpose: str, position: int) -> int:
+        return zlib.crc32(f"{purpose} {self._seed} {position}".encode())
+
+    # ---- a batch is read
+
+    def for_loader(self, indices: list[int], position: int, *, has_workers: bool) -> list[int]:
+        """Seed the process that reads this batch, and return the indices to give to the loader."""
+        seed = self._seed_for("read", position)
+        if has_workers:
+            return SeededIndices(indices, seed)
+        self._generators.seed(seed)
+        return indices
+
+    def read(self, batches: Iterator[Any], default: object) -> Any:
+        """Return the loader's next batch, and undo the seeding that `for_loader` has done for it."""
+        # Between two batches of a step the generators stay borrowed: keeping their state is slow.
+        was_borrowed = self._generators.are_borrowed
+        try:
+            return next(batches, default)
+        finally:
+            if not was_borrowed:
+                self._generators.give_back()
+
+    # ---- a batch is computed
+
+    def each_seeded(self, batches: Iterator[Any]) -> Generator[Any, None, None]:
+        """Yield the batches of one step, each with the generators seeded for it."""
+        self._positions = []
+        try:
+            for batch in batches:
+                self._positions.append(self._blocks.used[-1][0])
+                self._begin(self._positions[-1])
+                yield batch
+        finally:
+            self.end()
+
+    @contextlib.contextmanager
+    def seeded(self, number: int) -> Iterator[None]:
+        if not 0 <= number < len(self._positions):
+            raise ConfigError(
+                f"sampler.seeded({number}): this rank has taken {len(self._positions)} batches in "
+                "this step, and they are counted from 0"
+            )
+        self._begin(self._positions[number])
+        try:
+            yield
+        finally:
+            self.end()
+
+    def _begin(self, position: int) -> None:
+        self.limits.batch_begins()
+        self._generators.seed(self._seed_for("train", position))
+
+    def end(self) -> None:
+        """Give the script its generators back, if it is within a batch."""
+        if self._generators.are_borrowed:
+            self.limits.batch_ends()
+            self._generators.give_back()
 
 
 class SeededIndices(list[int]):
