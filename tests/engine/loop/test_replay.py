@@ -2,6 +2,7 @@
 
 import copy
 import itertools
+import shutil
 
 import pytest
 import torch
@@ -177,3 +178,26 @@ def test_the_line_may_be_added_between_a_stop_and_the_resume(tmp_path):
     run(without_enumerate, tmp_path / "job", 1, stops_at=5)
     undisturbed = run(with_enumerate, tmp_path / "undisturbed", 1)
     assert run(with_enumerate, tmp_path / "job", 1).final == undisturbed.final
+
+
+def test_a_loop_without_tops_resumes_with_no_replay_that_would_set_its_objects_back(tmp_path):
+    def train(folder, stop):
+        torch.manual_seed(0)
+        net = nn.Linear(3, 1)
+        progress = {"steps": 0}
+        with es.Manager() as manager:
+            model, optimizer = wrap(manager, net, torch.optim.Adam(net.parameters()))
+            manager.register("progress", progress)
+            es.Checkpointer(manager, folder, every_steps=3)
+            while manager.current_step() < stop:
+                manager.start_step()
+                optimizer.zero_grad()
+                model(DATA).square().mean().backward()
+                optimizer.step()
+                progress["steps"] += 1
+        return progress, net.weight.tolist()
+
+    train(tmp_path / "stopped", 4)
+    # A kill leaves no last checkpoint.
+    shutil.rmtree(tmp_path / "stopped/step-4")
+    assert train(tmp_path / "stopped", 10) == train(tmp_path / "whole", 10)

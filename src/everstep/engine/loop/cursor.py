@@ -64,7 +64,9 @@ class Cursor:
             return
         self.is_place_new = False
         place = self.place
-        if has_iterations_left and place.tops is tops and (place.call > 0 or place.is_past_top):
+        # Without tops, the offset counts from the job's start, and no script comes that way again.
+        has_same_tops = place.tops is tops and tops is not Tops.NONE
+        if has_iterations_left and has_same_tops and (place.call > 0 or place.is_past_top):
             self.replay = Replay(place, self._live_state, self._unchanged())
             self.offset = self.replay.offset
             self.replay.rewind_values()
