@@ -143,6 +143,22 @@ def test_what_would_go_wrong_is_refused() -> None:
         prepare(accelerator)
 
 
+def test_what_is_registered_for_checkpointing_is_part_of_the_jobs_state(caplog) -> None:
+    accelerator = importlib.import_module("accelerate").Accelerator(cpu=True)
+    manager = prepare(accelerator)
+    average = torch.optim.swa_utils.AveragedModel(torch.nn.Linear(1, 1))
+
+    class Pickled(torch.nn.Module):
+        def get_extra_state(self):
+            return Path()
+
+    accelerator.register_for_checkpointing(average, Pickled())
+    state = manager._engine.live_state.save()
+    torch.testing.assert_close(state["custom.0"], dict(average.state_dict()))
+    assert "custom.1" not in state
+    assert "a group that returns keeps its own Pickled" in caplog.text
+
+
 COUNTS_BY_ITSELF = """
 import os, signal, sys
 from pathlib import Path

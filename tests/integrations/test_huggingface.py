@@ -442,10 +442,6 @@ def test_an_epochs_short_last_step_is_made_again_if_it_aborts(tmp_path: Path) ->
 def test_what_would_go_wrong_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="does not work with auto_find_batch_size"):
         prepare(make_trainer(tmp_path, auto_find_batch_size=True))
-    trainer = make_trainer(tmp_path, train_sampling_strategy="group_by_length")
-    prepare(trainer)
-    with pytest.raises(ConfigError, match="no sampler of your own"):
-        trainer.train()
 
 
 def test_a_second_training_of_one_trainer_is_refused(tmp_path: Path) -> None:

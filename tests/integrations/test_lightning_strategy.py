@@ -10,12 +10,13 @@ from typing import Any
 
 import pytest
 import torch
-from torch.utils.data import DataLoader, WeightedRandomSampler
+from torch.utils.data import DataLoader, DistributedSampler
 
 from everstep.errors import ConfigError
 from tests.integrations.two_groups import EPOCHS, STEPS, assert_trained_once, told
 from tests.kit.agents import ROOT, start_agent, stderr_of
 from tests.support import proc
+from tests.support.ports import reserved_port
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 
@@ -253,7 +254,17 @@ def test_what_would_go_wrong_is_refused(tmp_path: Path) -> None:
         train(tmp_path, EverstepStrategy(), max_steps=1, devices=2)
     module: Any = Net()
     module.train_dataloader = lambda: DataLoader(
-        dataset(8), batch_size=4, sampler=WeightedRandomSampler([0.5] * 8, 8)
+        dataset(8), batch_size=4, sampler=DistributedSampler(dataset(8), 2, 0)
     )
-    with pytest.raises(ConfigError, match="no sampler of your own"):
+    with pytest.raises(ConfigError, match="draws for one of several processes"):
         train(tmp_path, EverstepStrategy(), module)
+
+
+def test_sync_batchnorm_is_refused_in_a_job_of_several_groups(tmp_path, monkeypatch):
+    train(tmp_path, EverstepStrategy(), max_steps=1, sync_batchnorm=True)
+    monkeypatch.setenv("NUM_REPLICA_GROUPS", "2")
+    monkeypatch.setenv("REPLICA_GROUP_ID", "0")
+    with reserved_port() as port:
+        strategy = EverstepStrategy(lighthouse=f"127.0.0.1:{port}")
+        with pytest.raises(ConfigError, match=r"does not support sync_batchnorm=True.*Remove"):
+            train(tmp_path, strategy, max_steps=1, sync_batchnorm=True)

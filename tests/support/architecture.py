@@ -182,7 +182,7 @@ DEPENDENCIES = frozenset(
 DEPENDENCIES_OF = {
     "integrations": frozenset(
         {"accelerate", "lightning", "pytorch_lightning", "torchdata", "torchtitan"}
-        | {"datasets", "pyarrow"}
+        | {"datasets", "pyarrow", "transformers"}
     ),
     "recovery": frozenset({"numpy"}),  # only when the state holds numpy values
 }

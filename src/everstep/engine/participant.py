@@ -230,6 +230,12 @@ class Participant:
         """Return history, step and digest. They are equal on members with equal weights."""
         return str(self.session.runtime.view().lineage)
 
+    def history(self) -> str:
+        """Return the name of the job's history. Call this once the group has joined."""
+        lineage = self.session.runtime.view().lineage
+        assert lineage is not None
+        return lineage.history
+
     def has_been_drained(self) -> bool:
         """Return whether this group has left the quorum, as it was asked to."""
         return self.session.runtime.view().has_left

@@ -22,6 +22,7 @@ from typing import Any
 
 import torch
 
+from everstep.engine.state.live_state import check_sendable
 from everstep.errors import ConfigError
 from everstep.integrations.trainer import (
     NOT_FINITE,
@@ -177,6 +178,7 @@ class _ReplicaGroup(Accelerated):
         override_methods(
             accelerator,
             self.prepare_data_loader,
+            self.register_for_checkpointing,
             self.save_state,
             self.skip_first_batches,
             self.split_between_processes,
@@ -232,6 +234,25 @@ class _ReplicaGroup(Accelerated):
             return original(loader, **kwargs)
         finally:
             self._set_num_processes(processes)
+
+    def register_for_checkpointing(self, original: Callable[..., None], *objects: Any) -> None:
+        """Give these objects to joiners, too, since the script counts them as its state."""
+        first_number = len(self._accelerator._custom_objects)
+        original(*objects)
+        for number, stateful in enumerate(objects, first_number):
+            # A scheduler's state travels with its optimizer.
+            scheduler = getattr(stateful, "scheduler", stateful)
+            if not isinstance(scheduler, torch.optim.lr_scheduler.LRScheduler):
+                self._register_if_it_travels(f"custom.{number}", stateful)
+
+    def _register_if_it_travels(self, name: str, stateful: Any) -> None:
+        try:
+            check_sendable(name, stateful)
+        except ConfigError as error:
+            # accelerate pickles such a state, so the script is right to save it.
+            log.warning("a group that returns keeps its own %s: %s", type(stateful).__name__, error)
+        else:
+            self.manager.register_state_dict_fn(name, stateful.load_state_dict, stateful.state_dict)
 
     def save_state(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """In the main process, save a checkpoint and return its folder. Elsewhere return None."""

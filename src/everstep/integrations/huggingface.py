@@ -7,14 +7,19 @@ The Trainer believes that it trains alone, in one process. This module adds what
 need: it picks this group's samples, averages the gradients, and registers the state that a joining
 group takes over.
 
-This file replaces the Trainer's methods. huggingface_progress.py has the state that joiners and
-checkpoints get, and huggingface_loggers.py opens the loggers in a new main process.
-huggingface_stream.py divides a streaming dataset. Under FSDP2 the Trainer does know of the other
-ranks of its group, and huggingface_fsdp.py has what differs then.
+This file replaces the Trainer's methods. The files whose names begin with `huggingface_` have:
+
+    progress   the Trainer's state, as a joiner gets it
+    resume     the checkpoint from which the job begins
+    requests   saves outside of the schedule, as by the clock or at a signal
+    totals     the counts of tokens and operations
+    loggers    how a new main process opens them
+    stream     how a streaming dataset is divided
+    fsdp       what differs under FSDP2, where the Trainer does know its group's other ranks
 """
 
 import functools
-import json
+import importlib
 import math
 import sys
 import time
@@ -31,14 +36,16 @@ from everstep.errors import ConfigError, RecoveryFailed
 from everstep.integrations.accelerate import Accelerated
 from everstep.integrations.huggingface_fsdp import ShardedRanks, check_sharding, warn_of_grouping
 from everstep.integrations.huggingface_loggers import log_job_metrics, open_loggers
-from everstep.integrations.huggingface_progress import (
+from everstep.integrations.huggingface_progress import load_progress, progress_of
+from everstep.integrations.huggingface_requests import News, SaveRequests, remove_jit_checkpoint
+from everstep.integrations.huggingface_resume import (
     POSITION_KEY,
-    load_progress,
-    newest_checkpoint,
-    progress_of,
-    read_step_and_position,
+    STATE_FILE,
+    Beginning,
+    RenamedWeights,
 )
 from everstep.integrations.huggingface_stream import StreamLoader
+from everstep.integrations.huggingface_totals import Totals
 from everstep.integrations.trainer import (
     NOT_FINITE,
     ReplicaGroupLoader,
@@ -58,7 +65,7 @@ def prepare(trainer: Any, *, skip_nonfinite: bool = False, **manager: Any) -> No
     holds arguments of `es.Manager`. The default backend is the one that the trainer's device needs.
 
     Raises ConfigError for several GPUs in one process, FSDP1, DeepSpeed and `auto_find_batch_size`.
-    Later, `trainer.train()` raises it for a sampler of your own.
+    Later, `trainer.train()` raises it for a sampler whose batches cannot be divided.
     """
     args = trainer.args
     if args.n_gpu > 1:
@@ -80,6 +87,13 @@ def prepare(trainer: Any, *, skip_nonfinite: bool = False, **manager: Any) -> No
     _ReplicaGroup(trainer, own_manager, skip_nonfinite=skip_nonfinite)
 
 
+def _scheduled(event: str, args: Any, state: Any) -> Any:
+    """Return a TrainerControl with what the TrainingArguments alone ask for at this event."""
+    transformers = importlib.import_module("transformers")
+    on_event = getattr(transformers.DefaultFlowCallback(), event)
+    return on_event(args, state, transformers.TrainerControl())
+
+
 class _ReplicaGroup(Accelerated, Checkpoints):
     """Replaces methods of a Trainer, of its callback handler, and of its Accelerator.
 
@@ -93,12 +107,19 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._trainer = trainer
         self._sharded = ShardedRanks(trainer, self) if trainer.is_fsdp_enabled else None
         self._loader: ReplicaGroupLoader | StreamLoader | None = None
-        # Whether this group was to resume, but has found the job running and read no checkpoint.
-        self._has_skipped_checkpoint = False
-        # The position in the data, from the checkpoint that the job resumes from.
-        self._resume_position: dict[str, Any] | None = None
+        self._beginning = Beginning(manager, trainer.args)
+        RenamedWeights(trainer)
+        self._totals = Totals(trainer, is_sharded=trainer.is_fsdp_enabled)
+        self._requests = SaveRequests()
+        self._has_jit_checkpoint = remove_jit_checkpoint(trainer)
+        # The current step's sums over all groups: the `News` of the requests, and then the totals.
+        self._sums: torch.Tensor | None = None
+        # Whether all groups are about to save. A callback may ask for that in one group alone.
+        self._do_all_save = False
+        # Whether a callback has asked for the coming evaluation, perhaps in this group alone.
+        self._may_evaluate_alone = False
         self._has_opened_loggers = False
-        # The step at which `_save_checkpoint` has last run, whichever group wrote the files.
+        # The step of the latest checkpoint that this group has written, or has waited for.
         self._saved_step = 0
         # The step of the latest checkpoint that this process has written into NOT_FINITE.
         self._diverged_step: int | None = None
@@ -120,13 +141,16 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             self.get_batch_samples,
             self.evaluation_loop,
             self._save_checkpoint,
+            self._load_best_model,
         )
         override_methods(
             trainer.callback_handler,
             self.on_train_begin,
             self.on_epoch_begin,
+            self.on_pre_optimizer_step,
             self.on_optimizer_step,
             self.on_step_end,
+            self.on_epoch_end,
             self.on_log,
             self.on_save,
         )
@@ -148,37 +172,15 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         """Train as a member of the job, and leave the job afterwards.
 
         `resume_from_checkpoint=True` resumes from the newest complete checkpoint, if there is one.
-
-        A group that finds the job running reads no checkpoint. It gets a newer state from the
-        others, who may delete the checkpoint at any moment, because of `save_total_limit`.
+        After the death of all groups the job resumes from its own checkpoint in any case.
         """
         if self._loader is not None:
             raise ConfigError("train() was called before: make another Trainer, and prepare it")
-        checkpoint, unreadable = None, None
-        try:
-            checkpoint = self._announce_checkpoint(resume_from_checkpoint)
-        except (OSError, json.JSONDecodeError) as error:
-            unreadable = error
+        self._beginning.announce(resume_from_checkpoint)
         with self.manager:
-            if resume_from_checkpoint and engine_of(self.manager).participant.finds_job_running():
-                self._has_skipped_checkpoint = True
-                checkpoint = self._resume_position = None
-            elif unreadable is not None:
-                raise unreadable
-            result = original(checkpoint, **kwargs)
+            result = original(self._beginning.confirm(), **kwargs)
             self._is_done = True
             return result
-
-    def _announce_checkpoint(self, wanted: str | bool | None) -> str | None:
-        """Tell the Manager the step of the checkpoint to resume from, and return its folder."""
-        checkpoint = newest_checkpoint(self._trainer.args.output_dir) if wanted is True else wanted
-        if not checkpoint:
-            return None
-        step, self._resume_position = read_step_and_position(checkpoint)
-        # `batches_committed` is the number of groups in a step, summed over all steps. The
-        # checkpoint lacks it, so assume that each step had one group.
-        self.manager.load_state_dict({"step": step, "batches_committed": step})
-        return checkpoint
 
     def get_train_dataloader(
         self, original: Callable[[], Any]
@@ -192,8 +194,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
                 self._loader.check_stream()
             else:
                 self._loader = ReplicaGroupLoader(self.manager, loader, seed=seed)
-            if self._resume_position is not None:
-                self._loader.restore_position(self._resume_position)
+            if self._beginning.checkpoint is not None:
+                self._loader.restore_position(self._beginning.checkpoint.position)
         return self._loader
 
     def _undivided(self, make_loader: Callable[[], Any]) -> Any:
@@ -222,9 +224,9 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         batch_size *= announced_workers(self.manager) // args.world_size
         if args.max_steps > 0 and isinstance(loader, StreamLoader):
             epochs = sys.maxsize
-        elif args.max_steps > 0:
+        elif args.max_steps > 0 and isinstance(loader, ReplicaGroupLoader):
             # The trainer has derived `epochs` from `max_steps`, also for one process.
-            epochs = math.ceil(max_steps * batch_size / len(loader.dataset))
+            epochs = math.ceil(max_steps * batch_size / loader.samples_per_epoch)
         if args.max_steps > 0:
             samples_in_run = max_steps * batch_size
         steps_per_epoch = batches_per_epoch = sys.maxsize
@@ -256,6 +258,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         With `average_tokens_across_devices`, that number is the average over the groups.
         """
         assert self._loader is not None
+        self._do_all_save = self._may_evaluate_alone = False
         if self._max_steps() <= self._trainer.state.global_step:
             # This group has resumed or joined after the last step, so nothing is left to train.
             self._trainer.control.should_training_stop = True
@@ -263,6 +266,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         count = self._batches_until_step(accumulation)
         batches, token_count = original(self._loader.up_to_end(epoch), count, *args)
         self._batches_in_epoch += len(batches)
+        # This group may have entered the job again, and taken over another group's TrainerState.
+        self._totals.show()
         if not batches:
             # The trainer believes that the epoch is endless, and would keep asking for batches.
             self._trainer.control.should_epoch_stop = True
@@ -308,7 +313,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             for name, value in sorted(output.metrics.items())
             if isinstance(value, (int, float))
         }
-        if self._trainer.is_in_train and numbers:
+        if self._trainer.is_in_train and numbers and not self._may_evaluate_alone:
             first_values = engine_of(self.manager).run_in_first_group(
                 lambda: torch.tensor([*numbers.values()], dtype=torch.float64, device="cpu")
             )
@@ -319,7 +324,10 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         return output
 
     def _save_checkpoint(self, _: object, *args: Any, **kwargs: Any) -> None:
-        """Have the first group write the checkpoint, and wait. If it dies, the next one writes."""
+        """Have the first group write the checkpoint.
+
+        If all groups save now, they wait for it, and the next one writes if it dies.
+        """
         trainer = self._trainer
         state = self._trainer.state
 
@@ -327,24 +335,42 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             self._write_checkpoint(*args, **kwargs)
             # The engine reads `saved_at` to report the age of the newest checkpoint.
             self.saved_at = time.monotonic()
+            self._saved_step = state.global_step
 
-        write_on_main(
-            self.manager,
-            lambda is_first: self._set_trainer_main(is_first and self._is_leader),
-            write,
-            self._is_writer,
-        )
+        if self._do_all_save:
+            self._do_all_save = False
+            self._saved_step = state.global_step
+            write_on_main(
+                self.manager,
+                lambda is_first: self._set_trainer_main(is_first and self._is_leader),
+                write,
+                self._as_on_rank_0,
+            )
+        else:
+            is_writer = self._as_on_rank_0(self.is_main)
+            self._requests.request(is_saved=is_writer)
+            if is_writer:
+                with self.manager.section("checkpoint"):
+                    write()
         # The trainer also sets `best_model_checkpoint`, but it has saved only in the main process.
         if not self.is_main and state.best_global_step:
             best = Path(trainer.args.output_dir, f"checkpoint-{state.best_global_step}")
             # The best evaluation may have been at a step without a checkpoint.
             if state.best_global_step == state.global_step or best.exists():
                 state.best_model_checkpoint = str(best)
-        self._saved_step = state.global_step
 
-    def _is_writer(self, is_main: bool) -> bool:
-        """Return whether this rank saves. Under FSDP all ranks call this, and follow rank 0."""
-        return is_main if self._sharded is None else self._sharded.as_on_rank_0(is_main)
+    def _load_best_model(self, original: Callable[[], None]) -> None:
+        """Load the best checkpoint, unless another group is still writing it, after the last step."""
+        state = self._trainer.state
+        is_current = state.best_global_step == state.global_step
+        is_complete = Path(state.best_model_checkpoint, STATE_FILE).exists()
+        # A checkpoint of the current step holds the weights that this group has anyway.
+        if self._as_on_rank_0(is_complete or not is_current):
+            original()
+
+    def _as_on_rank_0(self, condition: bool) -> bool:
+        """Return `condition`. Under FSDP all ranks call this together, and get that of rank 0."""
+        return condition if self._sharded is None else self._sharded.as_on_rank_0(condition)
 
     def _write_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         """Let the trainer save. If it has diverged, it saves and rotates in a subfolder."""
@@ -379,7 +405,11 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     ) -> Any:
         """Join the job. After `start_step`, a joiner has the state and the step of the others."""
         step_before_join = state.global_step
+        self._beginning.forget_foreign_mark(state)
+        self._totals.show()
         self.manager.start_step()
+        self._beginning.leave_mark(state)
+        self._totals.show()
         if state.global_step != step_before_join:
             # This group has joined a running job, whose `eval_on_start` is long past. All groups
             # must call `evaluation_loop` together, so this group must not evaluate now.
@@ -388,6 +418,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         # The trainer has set them before the join, when a joiner did not yet know the job's step.
         self._trainer._globalstep_last_logged = state.global_step
         self._trainer._initial_global_step = state.global_step
+        self._trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen
         is_main = bool(self.manager.is_main)
         # In the main process, `original` opens the loggers, so `_set_trainer_main` must not.
         self._has_opened_loggers = is_main
@@ -396,6 +427,17 @@ class _ReplicaGroup(Accelerated, Checkpoints):
 
     def on_epoch_begin(self, original: Callable[..., Any], *args: Any) -> Any:
         self._batches_in_epoch = 0
+        return original(*args)
+
+    def on_pre_optimizer_step(self, original: Callable[..., Any], *args: Any) -> Any:
+        """Begin to sum the news of requests and the totals. The step's vote waits for the result."""
+        assert self._loader is not None
+        added = [0.0 if self._loader.is_idle else it for it in self._totals.added()]
+        numbers = [*self._requests.news, *added]
+        # A tensor on the CPU is read without a wait for the GPU.
+        self._sums = torch.tensor(numbers, dtype=torch.float64, device="cpu")
+        engine_of(self.manager).advice.expect_scaled_counts()
+        self.manager.allreduce(self._sums, "sum")
         return original(*args)
 
     def on_optimizer_step(self, original: Callable[..., Any], *args: Any) -> Any:
@@ -417,12 +459,45 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         # The engine updates `is_main` at each commit. If it has changed, tell the trainer.
         if self.is_main != state.is_world_process_zero:
             self._set_trainer_main(self.is_main)
+        self._beginning.leave_mark(state)
+        is_requested = self._use_sums(is_committed=is_committed)
         control = original(args, state, control)
         control.should_epoch_stop |= self._loader.is_at_end
+        control.should_save |= is_requested
         if not is_committed:
+            if control.should_save and not _scheduled("on_step_end", args, state).should_save:
+                self._requests.request_after_abort()
             # The step number has not changed, so logging, evaluating and saving were done already.
             control.should_log = control.should_evaluate = control.should_save = False
+        self._note_who_follows("on_step_end", control)
+        self._do_all_save |= is_requested
         return control
+
+    def _use_sums(self, *, is_committed: bool) -> bool:
+        """Update the totals. Return whether all groups save now, at a request of one of them."""
+        assert self._sums is not None
+        saved, asked, *added = self._sums.tolist()
+        is_skipped = self._accelerator.optimizer_step_was_skipped
+        if is_committed or is_skipped:
+            self._totals.add(added, is_skipped=not is_committed)
+        self._totals.show()
+        return is_committed and self._requests.step_committed(News(saved, asked))
+
+    def on_epoch_end(self, original: Callable[..., Any], *args: Any) -> Any:
+        self._may_evaluate_alone = False
+        control = original(*args)
+        self._note_who_follows("on_epoch_end", control)
+        return control
+
+    def _note_who_follows(self, event: str, control: Any) -> None:
+        """Note which of the actions in `control` are on the schedule, and so in every group."""
+        args = self._trainer.args
+        scheduled = _scheduled(event, args, self._trainer.state)
+        saves_best = args.save_strategy == "best" and scheduled.should_evaluate
+        self._do_all_save = (scheduled.should_save and control.should_save) or saves_best
+        is_unscheduled = control.should_evaluate and not scheduled.should_evaluate
+        # Early stopping and the choice of the best model need the same metrics in all groups.
+        self._may_evaluate_alone = is_unscheduled and args.metric_for_best_model is None
 
     def on_log(
         self,
@@ -476,7 +551,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._is_leader = rank == 0
 
     def begin_history(self, *args: Any, **kwargs: Any) -> Any:
-        if self._has_skipped_checkpoint:
+        if self._beginning.has_skipped_checkpoint:
             raise RecoveryFailed(
                 "the groups that held the job's state are gone: start this replica group again, "
                 "and it resumes from the checkpoint"
@@ -496,11 +571,9 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         """
         if state is None:
             return
-        is_wanted = (
-            self._trainer.args.save_strategy != "no"
-            and self._trainer.state.global_step > self._saved_step
-        )
-        if is_wanted and not self._is_done and self._is_writer(self.is_main):
+        saves = self._trainer.args.save_strategy != "no" or self._has_jit_checkpoint
+        is_wanted = saves and self._trainer.state.global_step > self._saved_step
+        if is_wanted and not self._is_done and self._as_on_rank_0(self.is_main):
             self._set_trainer_main(self.is_main)
             # If the most recent step has aborted, the trainer has stepped the scheduler anyway.
             # `state()` undoes that as a side effect. Its result is not needed.

@@ -8,7 +8,6 @@ save and load together. huggingface.py adds the other groups.
 import contextlib
 import logging
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -17,7 +16,6 @@ import torch.distributed as dist
 from everstep.core.commands import everstep_command
 from everstep.errors import ConfigError
 from everstep.integrations.accelerate import Accelerated
-from everstep.integrations.huggingface_progress import STATE_FILE
 from everstep.integrations.trainer import override_methods
 from everstep.settings.worker_environment import Grouping, grouping
 from everstep.train.manager import engine_of
@@ -88,7 +86,6 @@ class ShardedRanks:
             self._load_optimizer_and_scheduler,
             self._save_rng_state,
             self._load_rng_state,
-            self._load_best_model,
         )
 
     def set_main(self, is_main: bool) -> None:
@@ -183,12 +180,3 @@ class ShardedRanks:
             original(folder)
         finally:
             self._trainer.args.distributed_state = self._trainer_state
-
-    def _load_best_model(self, original: Callable[[], None]) -> None:
-        """Load the best checkpoint, unless another group is still writing it, after the last step."""
-        state = self._trainer.state
-        is_current = state.best_global_step == state.global_step
-        is_complete = Path(state.best_model_checkpoint, STATE_FILE).exists()
-        # A checkpoint of the current step holds the weights that this group has anyway.
-        if self.as_on_rank_0(is_complete or not is_current):
-            original()

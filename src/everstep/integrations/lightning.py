@@ -39,6 +39,7 @@ from everstep.integrations.trainer import (
     NOT_FINITE,
     FiniteWeights,
     ReplicaGroupLoader,
+    announced_workers,
     is_position,
     make_manager,
     override_methods,
@@ -52,6 +53,12 @@ from everstep.train.optimizer import Optimizer
 
 __all__ = ["EverstepStrategy", "FaultToleranceCallback"]
 
+_SYNC_BATCHNORM = (
+    "EverstepStrategy does not support sync_batchnorm=True, since each process would still "
+    "normalize by its own batch. Remove the option, or use a layer without batch statistics, such "
+    "as GroupNorm. SyncBatchNorm spans all groups in a loop of your own (`everstep help convert`)"
+)
+
 # Which package this base class comes from is known only at run time, so mypy cannot check it.
 _SingleDeviceStrategy: Any = import_lightning("strategies").SingleDeviceStrategy
 
@@ -63,7 +70,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
     `seed` shuffles the training data, and must be the same in every group.
 
     `fit` raises ConfigError for several devices in one process, for several training loaders, and
-    for a training loader with a sampler of your own or a dataset without a length.
+    for a dataset without a length. In a job of several processes it rejects `sync_batchnorm`.
     """
 
     optimizers: list[torch.optim.Optimizer]
@@ -71,6 +78,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
     def __init__(self, *, seed: int = 0, skip_nonfinite: bool = False, **manager: Any) -> None:
         super().__init__()
         self.parallel_devices: list[torch.device] = []  # the Trainer fills it
+        self._layer_sync: object = None  # the Trainer sets it for `sync_batchnorm`
         self._seed = seed
         self._skip_nonfinite = skip_nonfinite
         self._manager_arguments = manager
@@ -151,6 +159,8 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             self._trainer = trainer
             self._manager = make_manager(self.root_device, self._manager_arguments)
             self._check_devices(self._manager)
+            if self._layer_sync is not None and announced_workers(self._manager) > 1:
+                raise ConfigError(_SYNC_BATCHNORM)
             if "global_step" in self._checkpoint:
                 step = self._checkpoint["global_step"]
                 # `batches_committed` counts one batch for each group in each step. The checkpoint

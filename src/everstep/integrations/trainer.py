@@ -11,12 +11,13 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
-from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, SequentialSampler
+from torch.utils.data import IterableDataset, RandomSampler
 
 from everstep.engine.engine import PLACE_ARGUMENTS
 from everstep.engine.evaluation.loader_batches import loader_like
 from everstep.engine.ranks.regrouping import start_again_as_groups
 from everstep.errors import ConfigError
+from everstep.integrations.planned_batches import PlannedBatches, PlannedSampler, has_plain_order
 from everstep.train import formats
 from everstep.train.checkpoints.finite import describe_nonfinite, is_finite
 from everstep.train.manager import Manager, engine_of
@@ -154,7 +155,8 @@ def warn_of_diverged(weights: set[str], path: object) -> None:
 class ReplicaGroupLoader:
     """Replaces a trainer's DataLoader, and yields only this replica group's batches.
 
-    The groups divide the samples of one dataset among themselves. Each loop is one epoch.
+    The groups divide the samples of one dataset among themselves, or else the batches of the
+    script's own sampler (planned_batches.py). Each loop is one epoch.
     """
 
     # The sampler has batches that count for every group, in every step.
@@ -162,25 +164,36 @@ class ReplicaGroupLoader:
 
     def __init__(self, manager: Manager, loader: Any, *, seed: int) -> None:
         batch_sampler: Any = getattr(loader, "batch_sampler", None)
-        order = getattr(batch_sampler, "sampler", None)
-        is_random = isinstance(order, RandomSampler) and not order.replacement
-        is_sequential = isinstance(order, SequentialSampler)
-        is_known = type(batch_sampler) is BatchSampler and (is_random or is_sequential)
-        if not is_known or isinstance(loader.dataset, IterableDataset):
+        if not hasattr(batch_sampler, "__len__") or isinstance(loader.dataset, IterableDataset):
             raise ConfigError(
-                "Everstep divides the samples among the replica groups, shuffled or in order: "
-                "give the Trainer a dataset with a length, and no sampler of your own "
-                "(for Hugging Face's: train_sampling_strategy='random' or 'sequential')"
+                "Everstep divides the batches of a DataLoader among the replica groups: give the "
+                "Trainer a dataset with a length, and a batch_size or a batch_sampler with a length"
             )
         self.dataset = loader.dataset
-        self.batch_size: int = batch_sampler.batch_size
-        self._sampler = DistributedSampler(
-            manager, loader.dataset, batch_size=self.batch_size, seed=seed, shuffle=is_random
-        )
+        # `self._sampler` divides `_length` items in each epoch, of `_item_size` samples each.
+        self._sampler: DistributedSampler
+        if has_plain_order(batch_sampler, loader.dataset):
+            self.batch_size: int = batch_sampler.batch_size
+            self._length = len(loader.dataset)
+            self._item_size = 1
+            is_random = isinstance(batch_sampler.sampler, RandomSampler)
+            self._sampler = DistributedSampler(
+                manager, loader.dataset, batch_size=self.batch_size, seed=seed, shuffle=is_random
+            )
+            self._dataloader = loader_like(loader, self._sampler)
+        else:
+            batches = PlannedBatches(loader, seed)
+            self._sampler = PlannedSampler(manager, batches, seed=seed)
+            self.batch_size = getattr(batch_sampler, "batch_size", None) or 1
+            self._length = len(batches)
+            self._item_size = self.batch_size
+            self._dataloader = loader_like(
+                loader, self._sampler, dataset=batches, collate_fn=batches.collate
+            )
+        self.samples_per_epoch = self._length * self._item_size
         self._seed = seed
         self._workers = announced_workers(manager)
         self._epochs = self._sampler.epochs(_ENDLESS_EPOCHS)
-        self._dataloader = loader_like(loader, self._sampler)
 
     def __iter__(self) -> Iterator[Any]:
         """Yield this group's batches of one epoch. An epoch with no batch left is passed over.
@@ -211,7 +224,7 @@ class ReplicaGroupLoader:
 
     def __len__(self) -> int:
         """Return how many batches this process gets in an epoch when all groups are there."""
-        return math.ceil(len(self.dataset) / (self.batch_size * self._workers))
+        return math.ceil(self.samples_per_epoch / (self.batch_size * self._workers))
 
     def position(self) -> dict[str, Any]:
         """Return the job's position in the data, for a checkpoint.
@@ -237,9 +250,13 @@ class ReplicaGroupLoader:
 
         For a checkpoint that was written without Everstep, `position` has just an "epoch".
         """
+        was_of_samples = position.get("length") == len(self.dataset) != self._length
+        if is_position(position) and was_of_samples:
+            # Release 0.4.0 has divided the samples, whatever a subclass of torch's samplers drew.
+            position = {"epoch": position["cursor"] / len(self.dataset)}
         if not is_position(position):
             # The cursor counts samples over all epochs: epoch 2.5 of 1000 samples is cursor 2500.
-            cursor = round(position["epoch"] * len(self.dataset))
+            cursor = round(position["epoch"] * self._length)
             position = {"seed": self._seed, "cursor": cursor, "holes": [], "contributors": []}
         self._sampler.load_state_dict(position)
 
@@ -249,13 +266,13 @@ class ReplicaGroupLoader:
         position = self.position()
         # Holes are samples before the cursor that no committed step has used yet.
         used_samples = position["cursor"] - len(position["holes"])
-        return float(used_samples / len(self.dataset))
+        return float(used_samples / self._length)
 
     def samples_left(self, epochs: float) -> int:
         """Return the number of samples from the first unused one to the end of `epochs` epochs."""
         position = self.position()
         first_unused = int(max(position["floor"], min([position["cursor"], *position["holes"]])))
-        return max(0, math.ceil(epochs * len(self.dataset)) - first_unused)
+        return max(0, math.ceil(epochs * self._length) - first_unused) * self._item_size
 
     @property
     def batches_left(self) -> int:

@@ -37,6 +37,7 @@ import types
 
 from everstep.core.commands import shell_command
 from everstep.launcher.cut_checkpoint import advice_on_cut_checkpoint
+from everstep.launcher.main_first import cover_other_groups
 from everstep.monitor.agent_notes import was_shown_before
 from everstep.monitor.debugger import excuse_sessions
 from everstep.monitor.error_file import write_error
@@ -243,7 +244,7 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     _write_whole_lines_if_shared()
     # If the agent has asked for it, count the optimizer's steps once torch is imported.
     count_steps()
-    _watch_if_ranks_span_groups()
+    _prepare_for_other_groups()
     _report_import_of_torch(channel)
 
     # The script gets a fresh `__main__`. The present one belongs to the `python -c` code that has
@@ -303,7 +304,8 @@ def run(channel: socket.socket, run_as: str, target: str, args: list[str]) -> No
     del old_main
 
 
-def _watch_if_ranks_span_groups() -> None:
+def _prepare_for_other_groups() -> None:
+    cover_other_groups()
     if do_ranks_span_groups():
         # This import would slow down the start of every other worker.
         from everstep.launcher.unconverted import watch_for_torchs_group

@@ -20,6 +20,7 @@ _SAVED = "saved"
 _UNFINISHED = "unfinished"
 _SHOWN_PREFIX = "shown-"
 _HISTORY_PREFIX = "history-"
+_FOLDER_PREFIX = "folder-"
 
 
 # ---- in a worker
@@ -69,6 +70,27 @@ def note_saved(step: int) -> None:
 def note_history(digest: str) -> None:
     """Record, for the workers of later starts, that this history is one of this job's."""
     _write(_HISTORY_PREFIX + digest, "")
+
+
+def note_checkpoint_folder(training: str, mark: str, folder: str) -> None:
+    """Record, for later starts of this training, a folder in which checkpoints have this mark."""
+    import json
+
+    text = json.dumps([mark, folder])
+    _write(f"{_FOLDER_PREFIX}{training}-{zlib.crc32(text.encode()):08x}", text)
+
+
+def checkpoint_folders(training: str) -> set[tuple[str, str]]:
+    """Return each (mark, folder) that the workers of this agent have noted for the training."""
+    import json
+    from pathlib import Path
+
+    if not agent_folder():
+        return set()
+    notes = Path(agent_folder()).glob(f"{_FOLDER_PREFIX}{training}-*")
+    # A note is empty while it is being written.
+    texts = filter(None, (note.read_text(encoding="utf-8") for note in notes))
+    return {(mark, folder) for mark, folder in map(json.loads, texts)}
 
 
 def is_own_history(digest: str) -> bool:

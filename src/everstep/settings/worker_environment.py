@@ -68,6 +68,10 @@ def agent_folder() -> str:
     return os.environ.get("EVERSTEP_AGENT_FOLDER", "")
 
 
+def job_name() -> str:
+    return os.environ.get("TORCHELASTIC_RUN_ID", "")
+
+
 def group_and_rank() -> tuple[str, int]:
     """Return the replica group that an agent has started this worker for, or "", and its rank."""
     group = os.environ.get("REPLICA_GROUP_ID", "") if agent_folder() else ""

@@ -162,7 +162,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._engine = engine
         self._seed = seed
         length = len(dataset)
-        self._order = SampleOrder(length, seed=seed, shuffle=shuffle)
+        self._order = self._make_order(length, shuffle=shuffle)
         self._progress = SamplerProgress(
             length, batch_size=batch_size, global_batch_size=global_batch_size, is_exact=exact
         )
@@ -192,6 +192,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         engine.inquest.add_source(
             self._name, SampleDealer(self._progress, self._blocks, self._order, self._exactness)
         )
+
+    def _make_order(self, length: int, *, shuffle: bool) -> SampleOrder:
+        return SampleOrder(length, seed=self._seed, shuffle=shuffle)
 
     # ---- for the script
 

@@ -15,6 +15,7 @@ from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback
 
 import everstep as es
 from everstep.integrations.huggingface import prepare
+from tests.support.waiting import wait_until
 
 folder, settings = Path(sys.argv[1]), json.loads(sys.argv[2])
 place = f"{os.environ.get('REPLICA_GROUP_ID', 'plain')}-{os.environ['RANK']}"
@@ -28,7 +29,15 @@ es.ShardedLoader.STATE_EVERY = settings.pop("state_every", es.ShardedLoader.STAT
 stops_at = settings.pop("stops_at", 0)
 # With this, the training ends once the victim has made so many steps after its return.
 steps_after_return = settings.pop("steps_after_return", 0)
-has_returned = (folder / "died").exists()
+if victim == "all":
+    victim = place
+dies_of = settings.pop("dies_of", signal.SIGKILL)
+death = folder / f"died-{victim}"
+has_returned = death.exists()
+# This has the steps after which a callback of this rank sets each flag of the TrainerControl.
+asks = settings.pop("asks", {}).get(place, {})
+prepares = settings.pop("prepares", False)
+output = folder / ("out" if settings.pop("has_same_output", True) else f"out-{os.getpid()}")
 drawn = []
 
 
@@ -57,9 +66,14 @@ class StreamWithLength(torch.utils.data.IterableDataset):
 
 
 class Watched(Trainer):
+    # trl's trainers count their `num_tokens` like this.
+    _total_train_tokens = 0
+
     def training_step(self, model, inputs, *args):
         if not getattr(self.callback_handler.train_dataloader, "is_idle", False):
             drawn.extend(inputs["input_ids"][:, 0].tolist())
+        tokens = torch.tensor(inputs["input_ids"].numel(), device=self.args.device)
+        self._total_train_tokens += self.accelerator.gather(tokens).sum().item()
         return super().training_step(model, inputs, *args)
 
     def _load_from_checkpoint(self, checkpoint, *args):
@@ -81,8 +95,11 @@ class Watch(TrainerCallback):
         drawn.clear()
         control.should_training_stop |= (folder / f"end-{self.step}").exists()
         if self.step == dies_at and place == victim and not has_returned:
-            (folder / "died").touch()
-            os.kill(os.getpid(), signal.SIGKILL)
+            death.touch()
+            os.kill(os.getpid(), dies_of)
+        for flag, steps in asks.items():
+            if self.step in steps:
+                setattr(control, flag, True)
         if self.step == stops_at and place == "0-0":
             os.kill(os.getppid(), signal.SIGTERM)
 
@@ -107,7 +124,17 @@ defaults = {
 if settings.get("fsdp_config", {}).get("state_dict_type") == "SHARDED_STATE_DICT":
     # The ranks gather their plans for such a checkpoint, and the emulated NCCL has no gather.
     torch.distributed.init_process_group("cpu:gloo,cuda:nccl")
-args = TrainingArguments(str(folder / "out"), **defaults | settings)
+args = TrainingArguments(str(output), **defaults | settings)
+if prepares:
+    (folder / f"arrived-{place}").touch()
+    wait_until(lambda: len([*folder.glob("arrived-*")]) == 2, 300.0)
+    with args.main_process_first():
+        if not (folder / "cache").exists():
+            write(prepared=True)
+            # This is work that takes a while.
+            for _ in range(10):
+                dataset(5000)
+            (folder / "cache").touch()
 torch.manual_seed(0)
 sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
 config = LlamaConfig(vocab_size=64, num_hidden_layers=1, attn_implementation="eager", **sizes)
@@ -123,6 +150,8 @@ if place.startswith("plain"):
 else:
     prepare(trainer, min_replicas=min_replicas)
     trainer.train(resume_from_checkpoint=resume)
+write(tokens=[trainer.state.num_input_tokens_seen, trainer._total_train_tokens])
+write(flos=trainer.state.total_flos, epoch=trainer.state.epoch)
 trainer.evaluate()
 trainer.save_model(str(folder / f"final-{place}"))
 weights = [getattr(it, "_local_tensor", it) for it in trainer.model.state_dict().values()]

@@ -2,11 +2,12 @@
 
 import importlib
 import json
+import os
 from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from tests.kit.agents import start_agent, stderr_of
+from tests.kit.agents import ROOT, start_agent, stderr_of
 from tests.support.processes import Spawner
 
 JOB = str(Path(__file__).with_name("job.py"))
@@ -18,8 +19,9 @@ def run_groups(
     spawn: Spawner, folder: Path, *, gpus: int = 0, groups: int = 2, code: int = 0, **settings: Any
 ) -> str:
     """Run groups with so many GPUs each, or with one CPU, and return their log."""
+    restarts = groups if settings.get("victim") == "all" else int("victim" in settings)
     options = ["--replica-groups", str(groups), "--nproc-per-node", str(gpus or 1), "--no-standby"]
-    options += ["--max-restarts", "1" if "victim" in settings else "0"]
+    options += ["--max-restarts", str(restarts)]
     environment = QUIET | {"CUDA_VISIBLE_DEVICES": ",".join(map(str, range(groups * gpus)))}
     command = [JOB, str(folder), json.dumps(settings)]
     agent = start_agent(spawn, folder, *options, *command, as_typed=True, **environment)
@@ -33,7 +35,9 @@ def run_plain(spawn: Spawner, folder: Path, **settings: Any) -> None:
     torchrun = ["-m", "torch.distributed.run", "--nproc-per-node", "2"]
     torchrun += ["--standalone", "--local-addr", "127.0.0.1"]
     settings["use_cpu"] = True
-    job = spawn([*torchrun, JOB, str(folder), json.dumps(settings)], env=QUIET)
+    inherited = filter(None, [os.environ.get("PYTHONPATH")])
+    environment = QUIET | {"PYTHONPATH": os.pathsep.join([str(ROOT), *inherited])}
+    job = spawn([*torchrun, JOB, str(folder), json.dumps(settings)], env=environment)
     assert job.wait(DEADLINE_S) == 0, job.output()
 
 

@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 # `loader_like` copies these settings from the script's loader.
 _COPIED_SETTINGS = (
+    "dataset",
     "num_workers",
     "collate_fn",
     "pin_memory",
@@ -34,10 +35,13 @@ def indices_of(loader: Any) -> list[list[int]] | None:
     return [*loader.batch_sampler]
 
 
-def loader_like(loader: Any, batches: Iterable[list[int]]) -> DataLoader[Any]:
-    """Return a DataLoader like this one, for these batches of indices into its dataset."""
-    settings = {name: getattr(loader, name) for name in _COPIED_SETTINGS}
+def loader_like(loader: Any, batches: Iterable[list[int]], **changes: Any) -> DataLoader[Any]:
+    """Return a DataLoader like this one, for these batches of indices into its dataset.
+
+    `changes` replace arguments of the DataLoader, such as its `collate_fn`.
+    """
+    settings = {name: getattr(loader, name) for name in _COPIED_SETTINGS} | changes
     if loader.batch_sampler is None:
         # Each of its indices stands for a whole batch.
-        return DataLoader(loader.dataset, batch_size=None, sampler=batches, **settings)
-    return DataLoader(loader.dataset, batch_sampler=batches, **settings)
+        return DataLoader(batch_size=None, sampler=batches, **settings)
+    return DataLoader(batch_sampler=batches, **settings)

@@ -361,6 +361,11 @@ class LiveState:
             )
 
 
+def check_sendable(name: str, stateful: Stateful) -> None:
+    """Raise ConfigError if a joiner could not get the state of this object, once it is registered."""
+    check_travels({name: dict(stateful.state_dict())})
+
+
 def _why_unsendable(error: Exception) -> str:
     """Return why the state cannot be sent, as short and valid text that can go to a joiner."""
     why = str(error)

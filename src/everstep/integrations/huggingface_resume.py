@@ -1,0 +1,222 @@
+"""Chooses the checkpoint from which Hugging Face's Trainer begins.
+
+A first start takes what the script has asked for. A restart, after all groups have died, takes the
+job's own newest checkpoint, whatever the script asks for. To tell which are its own, a job writes
+its *mark* into each checkpoint. The mark is a digest of the job's first history, and stays the same
+over its restarts. Each worker leaves the mark with its agent, together with its `output_dir`: many
+scripts put the time into that name, so a restart may have another.
+"""
+
+import contextlib
+import dataclasses
+import importlib
+import itertools
+import json
+import logging
+import os
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import xxhash
+
+from everstep.errors import RecoveryFailed
+from everstep.integrations.trainer import override_methods
+from everstep.monitor import agent_notes
+from everstep.train.checkpoints.storage import RETRY_S, Storage
+from everstep.train.manager import Manager, engine_of
+
+# The Trainer writes this file last, so a checkpoint that has it is complete.
+STATE_FILE = "trainer_state.json"
+# In that file, the position in the data and the mark have these keys in "stateful_callbacks".
+POSITION_KEY = "everstep"
+MARK_KEY = "everstep.job"
+
+_RESUMES = "all groups were lost, so the job resumes from its newest checkpoint, %s"
+_ONLY_MODEL = "that checkpoint was written with save_only_model, so the optimizer begins anew"
+_BEGINS_ANEW = (
+    "the training begins at step 0, although %s exists, and it may overwrite or delete that "
+    "checkpoint. To resume from it, stop the job and pass resume_from_checkpoint=True to train()"
+)
+
+log = logging.getLogger("everstep")
+
+# A script may run several Trainers in a row.
+_trainer_numbers = itertools.count()
+
+
+@dataclasses.dataclass(frozen=True)
+class Checkpoint:
+    """What Everstep needs of one of the Trainer's checkpoints."""
+
+    folder: str
+    step: int
+    position: dict[str, Any]
+    mark: str
+
+    @classmethod
+    def read(cls, folder: str) -> "Checkpoint":
+        state = json.loads(Path(folder, STATE_FILE).read_text())
+        ours = state["stateful_callbacks"]
+        # A checkpoint that was written without Everstep gives only the epoch and the step.
+        plain = {"epoch": state["epoch"], "step": state["global_step"]}
+        position = ours.get(POSITION_KEY, plain)
+        return cls(folder, state["global_step"], position, ours.get(MARK_KEY, ""))
+
+
+class Beginning:
+    """Where one process would begin the job's history."""
+
+    def __init__(self, manager: Manager, args: Any) -> None:
+        self._manager = manager
+        self._args = args
+        self.checkpoint: Checkpoint | None = None
+        # Whether the job may have a checkpoint, which this group has not read since the job runs.
+        self.has_skipped_checkpoint = False
+        self._wanted: str | bool | None = None
+        # This tells the training from others that the same agent runs before or after it.
+        self._training = xxhash.xxh3_64_hexdigest(
+            ascii((sys.argv, next(_trainer_numbers))).encode()
+        )
+        # Each (mark, folder) that earlier starts have left with the agent.
+        self._noted: set[tuple[str, str]] = set()
+        self._mark_left = ""
+        self._unreadable: Exception | None = None
+
+    def announce(self, wanted: str | bool | None) -> None:
+        """Find the checkpoint, and tell the Manager its step. Call this before the Manager starts."""
+        self._wanted = wanted
+        self._noted = agent_notes.checkpoint_folders(self._training)
+        try:
+            self.checkpoint = self._find()
+        except (OSError, json.JSONDecodeError) as error:
+            # A running job may delete a checkpoint at any moment, because of `save_total_limit`.
+            self._unreadable = error
+        if self.checkpoint is not None:
+            # `batches_committed` is the number of groups in a step, summed over all steps. The
+            # checkpoint lacks it, so assume that each step had one group.
+            step = self.checkpoint.step
+            self._manager.load_state_dict({"step": step, "batches_committed": step})
+
+    def _find(self) -> Checkpoint | None:
+        found = list(self._newest_own_in_each_folder())
+        if self._wanted is True:
+            found += map(Checkpoint.read, itertools.islice(self._in_output_dir(), 1))
+        elif self._wanted and not found:
+            return Checkpoint.read(self._wanted)
+        return max(found, key=lambda checkpoint: checkpoint.step, default=None)
+
+    def _newest_own_in_each_folder(self) -> Iterator[Checkpoint]:
+        for folder in sorted({folder for _, folder in self._noted}):
+            checkpoints = map(Checkpoint.read, complete_checkpoints(folder))
+            yield from itertools.islice(filter(self._is_own, checkpoints), 1)
+
+    def _in_output_dir(self) -> Iterator[str]:
+        return complete_checkpoints(self._args.output_dir)
+
+    def _is_own(self, checkpoint: Checkpoint | None) -> bool:
+        return checkpoint is not None and any(mark == checkpoint.mark for mark, _ in self._noted)
+
+    def confirm(self) -> str | None:
+        """Return the folder to load. A group that finds the job running gets its state there."""
+        participant = engine_of(self._manager).participant
+        if participant.finds_job_running():
+            self.has_skipped_checkpoint = bool(self._wanted or self._noted)
+            self.checkpoint = None
+            return None
+        if self._unreadable is not None:
+            raise self._unreadable
+        self._check_ranks_agree()
+        if participant.group_place()[0] == 0:
+            self._explain()
+        return None if self.checkpoint is None else self.checkpoint.folder
+
+    def _check_ranks_agree(self) -> None:
+        """A group may span several nodes, and the agent of a new node has no notes."""
+        step = 0 if self.checkpoint is None else self.checkpoint.step
+        own = json.dumps([step, sorted(self._noted)]).encode()
+        participant = engine_of(self._manager).participant
+        steps, notes = zip(*map(json.loads, participant.gather_in_group(own)), strict=True)
+        unknown = {(mark, folder) for noted in notes for mark, folder in noted} - self._noted
+        for mark, folder in unknown:
+            agent_notes.note_checkpoint_folder(self._training, mark, folder)
+        if len(set(steps)) > 1:
+            raise RecoveryFailed(
+                f"the ranks of this replica group would resume at the steps {sorted(set(steps))}: "
+                "let all nodes see the same checkpoints, and start the group again"
+            )
+
+    def _explain(self) -> None:
+        if self.checkpoint is None and self._wanted is None:
+            # A first start does not need the folder, so it must not fail if that is unreadable.
+            with contextlib.suppress(OSError):
+                if newest := next(self._in_output_dir(), None):
+                    log.warning(_BEGINS_ANEW, newest)
+        elif self.checkpoint is not None and self._is_own(self.checkpoint):
+            log.info(_RESUMES, self.checkpoint.folder)
+            if self._args.save_only_model:
+                log.warning(_ONLY_MODEL)
+
+    def forget_foreign_mark(self, state: Any) -> None:
+        """Call this before the join. A job that begins with another's checkpoint is a new job."""
+        if not self._is_own(self.checkpoint):
+            state.stateful_callbacks.pop(MARK_KEY, None)
+
+    def leave_mark(self, state: Any) -> None:
+        """Put the job's mark into the TrainerState, and leave it with the agent."""
+        if MARK_KEY not in state.stateful_callbacks:
+            history = engine_of(self._manager).participant.history()
+            state.stateful_callbacks[MARK_KEY] = xxhash.xxh3_64_hexdigest(history.encode())
+        mark = state.stateful_callbacks[MARK_KEY]
+        if mark != self._mark_left:
+            self._mark_left = mark
+            folder = os.path.abspath(self._args.output_dir)
+            agent_notes.note_checkpoint_folder(self._training, mark, folder)
+
+
+class RenamedWeights:
+    """Completes the Trainer's load of a model whose weights are saved under other names.
+
+    transformers 5 saves some models, such as ViT and Mixtral, in their earlier format. The Trainer
+    does not convert that back. It warns, and trains on with the initial values of those weights.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._folder: str | None = None
+        override_methods(trainer, self._load_from_checkpoint, self._issue_warnings_after_load)
+
+    def _load_from_checkpoint(self, original: Callable[..., None], folder: str, *args: Any) -> None:
+        self._folder = folder
+        try:
+            original(folder, *args)
+        finally:
+            self._folder = None
+
+    def _issue_warnings_after_load(self, original: Callable[[Any], None], result: Any) -> None:
+        model = self._trainer.model
+        are_renamed = result.missing_keys and result.unexpected_keys
+        can_convert = isinstance(model, importlib.import_module("transformers").PreTrainedModel)
+        if self._folder is not None and are_renamed and can_convert:
+            converted, report = type(model).from_pretrained(
+                self._folder, config=model.config, dtype=model.dtype, output_loading_info=True
+            )
+            # `from_pretrained` has made up the weights that the checkpoint really lacks.
+            state = converted.state_dict()
+            found = {key: state[key] for key in state.keys() - set(report["missing_keys"])}
+            result = model.load_state_dict(found, strict=False)
+        original(result)
+
+
+def complete_checkpoints(folder: str) -> Iterator[str]:
+    """Yield the paths of the complete checkpoints, the newest first.
+
+    This does not use `glob`, which would treat an unreadable folder as empty.
+    """
+    storage = Storage(Path(folder), retry_s=RETRY_S)
+    storage.open()
+    numbers = (name.removeprefix("checkpoint-") for name in storage.list())
+    for number in sorted(filter(str.isdecimal, numbers), key=int, reverse=True):
+        if STATE_FILE in storage.list(f"checkpoint-{number}"):
+            yield str(Path(folder, f"checkpoint-{number}"))
