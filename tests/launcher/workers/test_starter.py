@@ -1,5 +1,6 @@
 """Standbys: who gets one, what becomes of them, and that nothing is left of anything that was started."""
 
+import contextlib
 import os
 import resource
 import signal
@@ -148,6 +149,30 @@ def test_a_standby_that_a_signal_ended_or_stopped_is_no_workers_failure(
             assert (worker.pid == standby) == (number == signal.SIGSTOP), "a stopped one goes on"
         starter.close()
         assert proc.stat_of(standby) is None
+
+
+NOTES_PRIORITY = """
+import os, threading
+def priority(thread=0):
+    return os.getpriority(os.PRIO_PROCESS, thread), os.sched_getscheduler(thread)
+at_import = priority()
+helper = threading.Thread(target=threading.Event().wait, daemon=True)
+helper.start()
+"""
+SAYS_PRIORITY = """
+import os, torch
+usual = torch.priority(os.getppid())
+print(torch.at_import > usual, torch.priority() == torch.priority(torch.helper.native_id) == usual)
+"""
+
+
+def test_a_standby_imports_with_a_low_priority_and_its_worker_has_the_usual_one(with_torch):
+    (with_torch.folder / "torch" / "__init__.py").write_text(NOTES_PRIORITY)
+    with contextlib.closing(Starter(standbys=standbys(with_torch.folder))) as starter:
+        launch = with_torch.script(SAYS_PRIORITY)
+        starter.prepare_standby(launch.environment)
+        with Worker(starter, launch) as worker:
+            assert worker.read_line() == "True True"
 
 
 def test_a_module_that_cannot_be_preloaded_is_named(tmp_path: Path) -> None:

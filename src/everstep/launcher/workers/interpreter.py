@@ -22,6 +22,7 @@ from typing import NamedTuple
 from everstep.errors import EverstepError
 from everstep.launcher import script
 from everstep.launcher.config.settings import RunAs
+from everstep.launcher.workers.priority import low_priority
 from everstep.net.memory_file import memory_file
 
 # The timeout from GO until the script or program begins.
@@ -170,7 +171,8 @@ class Spawner:
                 raise WorkerNotStarted(f"{self._python} could not be started: {error}") from error
         interpreter = Interpreter(pid, agent_end, environment)
         try:
-            _expect(interpreter, script.READY, timeout_s)
+            with low_priority(pid) if preload else contextlib.nullcontext():
+                _expect(interpreter, script.READY, timeout_s)
         except WorkerNotStarted:
             interpreter.discard()
             raise
