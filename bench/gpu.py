@@ -58,8 +58,8 @@ class Check:
 CHECKS = (
     Check(
         name="throughput",
-        claim="tokens a second of torch's DDP and of Everstep, and through a kill and the return",
-        limit_s=360,
+        claim="tokens a second of torch's DDP and of a converted script, and through a kill and the return",
+        limit_s=420,
         command=("bench/throughput.py",),
         smaller=("--size", "small", "--seconds", "5"),
     ),
@@ -69,6 +69,20 @@ CHECKS = (
         limit_s=180,
         command=("bench/averages.py",),
         smaller=("--kills", "2", "--cuts", "20", "--megabytes", "4"),
+    ),
+    *(
+        Check(
+            name=name,
+            claim=f"images a second of torch's DDP and of a converted script, with {layer}",
+            limit_s=90,
+            command=("bench/throughput.py", "--model", model, "--no-kill", "--seconds", "10"),
+            needs_gpu=layer == "SyncBatchNorm",
+            smaller=("--size", "small", "--seconds", "3"),
+        )
+        for name, model, layer in (
+            ("buffers", "batchnorm", "BatchNorm"),
+            ("sync_bn", "sync-batchnorm", "SyncBatchNorm"),
+        )
     ),
     Check(
         name="neighbours",
@@ -283,7 +297,7 @@ def for_slow_machine(check: Check) -> Check:
 def show(row: dict[str, Any]) -> None:
     print(f"{row['name']:>12}  {row['result']:<18} {row['seconds']:>5} s  {row['claim']}")
     found = row["found"]
-    if row["name"] == "throughput" and isinstance(found, dict):
+    if isinstance(found, dict) and found.keys() >= {"ddp", "everstep"} and "model" in found:
         print(f"{'':>12}  {'':<26}{'DDP, restarted':>16}{'Everstep':>12}")
         for figure, of_ddp in found["ddp"].items():
             print(f"{'':>12}  {figure:<26}{of_ddp:>16}{found['everstep'][figure]:>12}")
@@ -363,7 +377,8 @@ def main() -> None:
         return
     with tempfile.TemporaryDirectory(prefix="everstep-gpu-") as folder:
         install_missing(Path(folder))
-        paths = [str(ROOT / "src"), folder, *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
+        paths = [str(ROOT / "src"), str(ROOT), folder]
+        paths += os.environ.get("PYTHONPATH", "").split(os.pathsep)
         environment = {
             **os.environ,
             "PYTHONPATH": os.pathsep.join(filter(None, paths)),

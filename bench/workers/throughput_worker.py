@@ -1,4 +1,4 @@
-"""One process of bench/throughput.py: it trains a GPT with torch's DDP or with Everstep.
+"""One process of bench/throughput.py: it trains a model with torch's DDP or with Everstep.
 
 It prints a line of JSON for each step, and trains until it is stopped. `at` is the monotonic clock,
 which all processes of a machine share.
@@ -26,28 +26,55 @@ SIZES = {
     "full": {"context": 1024, "layers": 12, "width": 768},
     "small": {"context": 32, "layers": 2, "width": 96},
 }
+# The network for images has as many BatchNorm layers as ResNet-50.
+IMAGE_SIZES = {"full": (53, 128, 56), "small": (3, 8, 8)}
+MODELS = ("gpt", "batchnorm", "sync-batchnorm")
 BATCH_SIZE = 4
 CHECKPOINT_STEP = 10
+STEPS_MAX = 10**9
 KNOWN_NUMBERS = 1 << 20
+
+
+def image_net(size: str, is_synchronized: bool) -> nn.Module:
+    layers, channels, _ = IMAGE_SIZES[size]
+    net = nn.Sequential()
+    for _ in range(layers):
+        net.extend(
+            [nn.Conv2d(channels, channels, 3, padding=1), nn.BatchNorm2d(channels), nn.ReLU()]
+        )
+    if is_synchronized and "FAKEGPU_LIBRARY" in os.environ:
+        from tests.fakegpu.batch_norm import supply_kernels
+
+        supply_kernels("cuda")
+    return nn.SyncBatchNorm.convert_sync_batchnorm(net) if is_synchronized else net
 
 
 class Task:
     """The model, its optimizer and its batches, which are the same for both ways to train."""
 
-    def __init__(self, size: str, device: str, number: int) -> None:
+    def __init__(self, model: str, size: str, device: str, number: int) -> None:
         self._device = device
         self._number = number
-        self._shape = (BATCH_SIZE, SIZES[size]["context"])
         self._uses_bfloat16 = size == "full" and device == "cuda" and torch.cuda.is_bf16_supported()
+        self._has_images = model != "gpt"
         torch.manual_seed(0)
-        self.net = GPT(**SIZES[size]).to(device)
+        if self._has_images:
+            _, channels, side = IMAGE_SIZES[size]
+            self._shape = (16 * BATCH_SIZE if size == "full" else BATCH_SIZE, channels, side, side)
+            self.net = image_net(size, model == "sync-batchnorm").to(device)
+        else:
+            self._shape = (BATCH_SIZE, SIZES[size]["context"])
+            self.net = GPT(**SIZES[size]).to(device)
         self.optimizer = torch.optim.AdamW(self.net.parameters(), lr=1e-4)
         torch.manual_seed(1 + number)
 
     def backward(self, model: nn.Module) -> None:
-        tokens = torch.randint(256, self._shape, device=self._device)
         with torch.autocast(self._device, torch.bfloat16, enabled=self._uses_bfloat16):
-            loss = nn.functional.cross_entropy(model(tokens).flatten(0, 1), tokens.flatten())
+            if self._has_images:
+                loss = model(torch.randn(self._shape, device=self._device)).square().mean()
+            else:
+                tokens = torch.randint(256, self._shape, device=self._device)
+                loss = nn.functional.cross_entropy(model(tokens).flatten(0, 1), tokens.flatten())
         loss.backward()
 
     def report(self, step: int, participants: int, is_right: bool = True) -> None:
@@ -57,7 +84,7 @@ class Task:
             "at": time.monotonic(),
             "step": step,
             "participants": participants,
-            "tokens": participants * self._shape[0] * self._shape[1],
+            "tokens": participants * self._shape[0] * (1 if self._has_images else self._shape[1]),
             "is_right": is_right,
         }
         sys.stdout.write(json.dumps(said) + "\n")
@@ -85,31 +112,40 @@ def train_with_ddp(task: Task, backend: str, checkpoint: Path) -> None:
         task.report(step, dist.get_world_size())
 
 
-def train_with_everstep(task: Task, backend: str, device: str, verifies: bool) -> None:
-    """With `verifies` each step also averages ones, which shows a result that is rubbish."""
+def train_converted(task: Task, backend: str) -> None:
+    gpu = torch.cuda.current_device() if backend == "nccl" else None
+    manager = es.init_process_group(backend, device_id=gpu)
+    model = es.DistributedDataParallel(manager, task.net)
+    optimizer = es.Optimizer(manager, task.optimizer)
+    for _ in manager.steps(STEPS_MAX):
+        optimizer.zero_grad()
+        task.backward(model)
+        if result := optimizer.step():
+            task.report(result.step, result.participants)
+
+
+def train_natively(task: Task, backend: str, device: str) -> None:
+    """Each step also averages ones, which shows a result that is rubbish."""
     with es.Manager(backend=backend, join="run_along") as manager:
         model = es.DistributedDataParallel(manager, task.net)
         optimizer = es.Optimizer(manager, task.optimizer)
         while True:
             optimizer.zero_grad()
             task.backward(model)
-            is_right = True
-            if verifies:
-                ones = torch.ones(KNOWN_NUMBERS, device=device)
-                manager.allreduce(ones).wait()
-                is_right = bool((ones - 1).abs().max() < 1e-5)
-            result = optimizer.step()
-            if result.committed:
+            ones = torch.ones(KNOWN_NUMBERS, device=device)
+            manager.allreduce(ones).wait()
+            is_right = bool((ones - 1).abs().max() < 1e-5)
+            if result := optimizer.step():
                 task.report(result.step, result.participants, is_right)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("way", choices=["ddp", "everstep"])
+    parser.add_argument("way", choices=["ddp", "everstep", "native"])
+    parser.add_argument("--model", choices=MODELS, default="gpt")
     parser.add_argument("--size", choices=SIZES, default="full")
     parser.add_argument("--checkpoint", type=Path)
     parser.add_argument("--shares-gpu", action="store_true")
-    parser.add_argument("--verify", action="store_true")
     devices.add_option(parser)
     options = parser.parse_args()
     number = int(os.environ["RANK" if options.way == "ddp" else "REPLICA_GROUP_ID"])
@@ -118,11 +154,13 @@ def main() -> None:
         devices.backend(options.device)
     if options.device == "cuda":
         torch.cuda.set_device(number % torch.cuda.device_count())
-    task = Task(options.size, options.device, number)
+    task = Task(options.model, options.size, options.device, number)
     if options.way == "ddp":
         train_with_ddp(task, backend, options.checkpoint)
+    elif options.way == "everstep":
+        train_converted(task, backend)
     else:
-        train_with_everstep(task, backend, options.device, options.verify)
+        train_natively(task, backend, options.device)
 
 
 if __name__ == "__main__":

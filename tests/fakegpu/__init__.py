@@ -90,6 +90,15 @@ def algorithms_connected() -> int:
     return _library().fakegpu_algorithms_connected()
 
 
+def communicators_made() -> int:
+    return _library().fakegpu_communicators_made()
+
+
+def nccl_calls() -> int:
+    """Return how many collectives this process has issued, on all its communicators."""
+    return _library().fakegpu_collectives_called()
+
+
 @functools.cache
 def _library() -> ctypes.CDLL:
     return ctypes.CDLL(os.environ["FAKEGPU_LIBRARY"])

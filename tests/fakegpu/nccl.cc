@@ -40,6 +40,8 @@ std::atomic<bool> is_network_down{false};
 std::atomic<const char*> last_error{""};
 std::atomic<int> spoiled_kernels{0};
 std::atomic<int> algorithms_connected{0};
+std::atomic<int> collectives_called{0};
+std::atomic<int> communicators_made{0};
 std::atomic<bool> are_aborts_held{false};
 std::atomic<int> aborts_waiting{0};
 std::atomic<ncclComm_t> newest{nullptr};
@@ -247,6 +249,7 @@ struct ncclComm {
   ncclResult_t launch(cudaStream_t handle, const void* input, size_t input_bytes, void* output,
                       size_t output_bytes, std::function<void(const std::vector<Bytes>&)> finish) {
     if (is_aborted) return ncclInvalidArgument;
+    collectives_called++;
     if (!is_connected[input_bytes >= kLargeBytes].exchange(true)) algorithms_connected++;
     Stream& stream = stream_of(handle);
     stream.issued++;
@@ -309,6 +312,10 @@ extern "C" {
 
 int fakegpu_algorithms_connected() { return algorithms_connected; }
 
+int fakegpu_collectives_called() { return collectives_called; }
+
+int fakegpu_communicators_made() { return communicators_made; }
+
 void fakegpu_hold_aborts(int are_held) { are_aborts_held = are_held; }
 
 int fakegpu_aborts_waiting() { return aborts_waiting; }
@@ -343,6 +350,7 @@ ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
 
 ncclResult_t ncclCommInitRankConfig(ncclComm_t* made, int size, ncclUniqueId id, int rank,
                                     ncclConfig_t* config) {
+  communicators_made++;
   *made = nullptr;
   if (is_network_down) {
     last_error = "NET/IB : No device found";

@@ -38,6 +38,8 @@ class Report:
     digest: str
     # How many of NCCL's algorithms were connected between `zero_grad()` and the end of `step()`.
     connections: int
+    # How many NCCL communicators its process has made so far.
+    communicators: int
     # The other workers' GPUs on which this one has a CUDA context.
     foreign_contexts: list[int]
     # How many of its kernels a peer's abort has ended with rubbish.

@@ -52,6 +52,16 @@ def test_a_group_that_returns_runs_along(
     assert job.has_run_along
 
 
+@pytest.mark.parametrize("join", ["wait", "run_along"])
+def test_a_kill_and_the_return_of_a_cold_group_cost_two_communicators(spawn, tmp_path, join):
+    with Job(spawn, tmp_path, "plain", groups=3, COLD_S="3", EVERSTEP_JOIN=join) as job:
+        job.until_whole()
+        job.kill(group=2)
+        job.until_whole()
+    made = [report.communicators for report in job.reports if report.group == 0]
+    assert made[-1] - made[0] == 2
+
+
 def test_a_compiled_model_trains_through_a_kill_and_the_return(spawn, tmp_path):
     with Job(spawn, tmp_path, "compiled", groups=2) as job:
         job.until_whole()

@@ -140,6 +140,7 @@ def test_ranks_that_fetch_slices_need_no_more_of_their_gpus_than_those_that_trai
     assert_same_weights([each.weights for each in seen])
     assert sum(joiner.fetched_states for joiner in joiners) <= states_max
     assert max(joiner.gpu_peak_bytes for joiner in joiners) <= 1.01 * member.gpu_peak_bytes
+    assert all(joiner.landed_in_place[0] for joiner in joiners)
 
 
 def test_a_relay_passes_on_what_has_landed_on_its_gpu(store: str) -> None:

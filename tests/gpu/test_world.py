@@ -6,10 +6,16 @@ from tests.gpu import EMULATED
 from tests.world.conftest import start
 from tests.world.jobs import SCRIPT
 from tests.world.test_failures import results_among
+from tests.world.test_forms import check_forms
 
 __all__ = ["start"]
 
 pytestmark = EMULATED
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_each_form_of_collective_gives_torchs_result_or_an_error(start, monkeypatch, ranks):
+    check_forms(start, monkeypatch, ranks)
 
 
 @pytest.mark.parametrize("ranks", [1, 2])

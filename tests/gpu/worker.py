@@ -70,6 +70,16 @@ def fill_cache() -> None:
     torch.empty(free_bytes - (32 << 20), dtype=torch.uint8, device="cuda")
 
 
+def make_first_pass_cold(net: Net, seconds: float) -> None:
+    """Let it take as long as one that loads and tunes its kernels."""
+
+    def load_kernels(*_) -> None:
+        hook.remove()
+        torch.cuda._sleep(int(seconds * CYCLES_PER_S))
+
+    hook = net.register_forward_hook(load_kernels)
+
+
 def follow_network(folder: Path) -> None:
     """Take the network down whenever the test says so. A joiner makes no steps to take orders in."""
     while True:
@@ -146,6 +156,8 @@ def main() -> None:
         if os.environ.get("CHECKPOINTS"):
             es.Checkpointer(manager, args.folder / "checkpoints")
         step_s = 0.0
+        if cold_s := os.environ.get("COLD_S"):
+            make_first_pass_cold(net, float(cold_s))
         for _ in sampler.epochs(1_000_000):
             for x, y in sampler.batches(loader):
                 x, y = x.cuda(), y.cuda()
@@ -168,6 +180,7 @@ def main() -> None:
                     "probe": local_part(net.probe.grad)[0].item() if result.committed else 0.0,
                     "digest": digest_of(net, optimizer),
                     "connections": fakegpu.algorithms_connected() - connected,
+                    "communicators": fakegpu.communicators_made(),
                     "foreign_contexts": sorted({*fakegpu.contexts()} - {x.device.index}),
                     "spoiled_kernels": fakegpu.spoiled_kernels(),
                     "waits": [wait.place for wait in waits],

@@ -17,6 +17,7 @@ from torch import nn
 from torch.distributed import broadcast_object_list, init_process_group
 
 import everstep as es
+from tests.fakegpu.batch_norm import sync_batch_norm
 
 RANK, WORLD_SIZE = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 
@@ -53,26 +54,15 @@ def mean_over_ranks(tensor):
     return total / WORLD_SIZE
 
 
-class Center(torch.autograd.Function):
-    """Reduces in the middle of both passes, as SyncBatchNorm does."""
-
-    @staticmethod
-    def forward(_, x):
-        return x - mean_over_ranks(x.mean(0))
-
-    @staticmethod
-    def backward(_, gradient):
-        return gradient - mean_over_ranks(gradient.mean(0))
-
-
 class Net(nn.Module):
     def __init__(self, width):
         super().__init__()
         self.first = nn.Sequential(nn.Linear(4, width), nn.BatchNorm1d(width), nn.Tanh())
+        self.norm = sync_batch_norm(width, device)
         self.last = nn.Sequential(nn.Linear(width, width), nn.Tanh(), nn.Linear(width, 1))
 
     def forward(self, x):
-        return self.last(Center.apply(self.first(x)))
+        return self.last(self.norm(self.first(x)))
 
 
 def collectives():

@@ -4,6 +4,9 @@ nccl_group.py makes its communicator and its stream through a `Gpu`, and learns 
 operation has ended. So its logic can be tested on a machine without a GPU.
 """
 
+import ctypes
+import functools
+import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -13,6 +16,7 @@ from torch import Tensor
 
 from everstep.collectives.torch_private import backends
 from everstep.collectives.torch_private.backends import Store, TorchNccl, TorchWork
+from everstep.collectives.torch_private.streams import OnStream
 from everstep.errors import ConfigError
 
 _DTYPES = frozenset(
@@ -36,6 +40,9 @@ _DTYPES = frozenset(
 # torch hands out streams round-robin from a pool of 32 for each priority. Scripts use priority 0
 # and FSDP uses -1, so with -2 we share no stream with them.
 _STREAM_PRIORITY = -2
+# These are cudaSuccess and cudaErrorNotReady.
+_SUCCESS = 0
+_NOT_READY = 600
 _SHORTEST_PAUSE_S = 30e-6
 _LONGEST_PAUSE_S = 500e-6
 
@@ -65,10 +72,39 @@ def end_on_gpu(work: TorchWork, stream: torch.cuda.Stream) -> Callable[[], bool]
     queries that event. The script does not use `stream`, so the wait holds up none of its work.
     """
     # A helper thread begins on GPU 0. The stream's block alone would make a CUDA context there.
-    with torch.cuda.device(stream.device), torch.cuda.stream(stream):
+    with OnStream(stream):
         work.wait()  # blocks that stream, not this thread
         end: torch.cuda.Event = stream.record_event()
-    return end.query
+    return functools.partial(is_reached, end)
+
+
+def is_reached(event: torch.cuda.Event) -> bool:
+    """Return `event.query()`, but without the GIL.
+
+    CUDA may block the query while another thread is within `cudaFree`. That call waits for all
+    kernels, also for one whose peer has died, and aborting that kernel needs the GIL.
+    """
+    runtime = _cuda_runtime()
+    if runtime is not None:
+        status = runtime.cudaEventQuery(ctypes.c_void_p(event.cuda_event))
+        if status == _SUCCESS:
+            return True
+        if status == _NOT_READY:
+            # CUDA keeps this status as the thread's last error, which torch would raise later.
+            runtime.cudaGetLastError()
+            return False
+    # torch turns any other status into its exception.
+    return bool(event.query())  # type: ignore[no-untyped-call]
+
+
+@functools.cache
+def _cuda_runtime() -> ctypes.CDLL | None:
+    """Return the library of CUDA's runtime that torch has loaded, or None if it has none."""
+    major = (torch.version.cuda or "").partition(".")[0]
+    try:
+        return ctypes.CDLL(f"libcudart.so.{major}", mode=os.RTLD_NOLOAD)
+    except OSError:
+        return None
 
 
 def free_cache(device: torch.device) -> None:

@@ -19,7 +19,7 @@ from torch import Tensor
 from everstep.collectives.gloo import GlooProcessGroup
 from everstep.collectives.membership import Membership
 from everstep.collectives.nccl import NcclProcessGroup
-from everstep.collectives.nccl_gpu import new_stream
+from everstep.collectives.nccl_gpu import is_reached, new_stream
 from everstep.collectives.nccl_group import NcclWork
 from everstep.collectives.process_group import Ended, ReduceOp, Work, nothing
 from everstep.collectives.torch_private.backends import (
@@ -27,6 +27,7 @@ from everstep.collectives.torch_private.backends import (
     averaging_scatter_options,
     broadcast_options,
 )
+from everstep.collectives.torch_private.streams import OnStream, current_stream
 from everstep.collectives.votes import ProcessGroupWithVotes, backends_work
 from everstep.collectives.wires import CONTENT_MAX
 
@@ -62,7 +63,7 @@ class WithinGroup:
         self.on_cpu = ProcessGroupWithVotes(self._gloo)
 
     def connect(self) -> None:
-        """Connect all ranks over Gloo. NCCL connects later, at the first operation on a GPU."""
+        """Connect all ranks over Gloo. NCCL connects in `connect_gpu`, or at its first operation."""
         self.on_cpu.configure(self._membership)
 
     def allreduce(self, tensor: Tensor, op: ReduceOp, what: str) -> Work:
@@ -77,7 +78,7 @@ class WithinGroup:
         """Average `rows` over all ranks. Rank r gets row r of that. Its other rows are undefined."""
         if rows.is_cuda:
             nccl = self._nccl_group(rows.device)
-            # torch before 2.13 has only the second name. The same holds in `all_gather`.
+            # torch before 2.13 has only the second name.
             start = getattr(nccl, "reduce_scatter_single", None) or nccl._reduce_scatter_base
             own_row = rows[self._membership.rank]
             return GpuWork(start(own_row.view(-1), rows.view(-1), averaging_scatter_options()))
@@ -117,8 +118,7 @@ class WithinGroup:
         own_row = rows[self._membership.rank]
         if rows.is_cuda:
             nccl = self._nccl_group(rows.device)
-            start = getattr(nccl, "all_gather_single", None) or nccl._allgather_base
-            return GpuWork(start(rows.view(-1), own_row.view(-1)))
+            return GpuWork(_start_all_gather(nccl, rows, self._membership.rank))
         # Small rows fit into one exchange over the direct connections. That call blocks, so the
         # returned Work has already ended.
         if rows.nbytes <= CONTENT_MAX:
@@ -126,9 +126,10 @@ class WithinGroup:
             return Ended()
         return _CombinedWork([self._gloo.broadcast(row, rank) for rank, row in enumerate(rows)])
 
-    def prepare_early_gathers(self, device: torch.device) -> None:
-        """Connect for `gather_early`. Call this before the reduction that it is to follow."""
+    def connect_gpu(self, device: torch.device) -> None:
+        """Make both communicators. Call this before a pass has let torch's cache take all memory."""
         if device.type == "cuda" and self._early_stream is None:
+            self._nccl_group(device)
             self._nccl_group(device, _EARLY)
             self._early_stream = new_stream(device)
 
@@ -143,16 +144,20 @@ class WithinGroup:
             return _CombinedWork([self._gloo.broadcast(it, rank) for rank, it in enumerate(parts)])
         stream = self._early_stream
         assert stream is not None
-        stream.wait_stream(torch.cuda.current_stream(rows.device))
+        stream.wait_stream(current_stream(rows.device))
         if after is not None and isinstance(kernel := backends_work(after), NcclWork):
             kernel.precede(stream)
         nccl = self._nccl_group(rows.device, _EARLY)
-        with torch.cuda.stream(stream):
-            works = [
-                nccl.broadcast([part], broadcast_options(rank))
-                for rank, part in enumerate(self._with_own(rows, own))
-            ]
-        return GpuWork(*works, reads=own)
+        rank = self._membership.rank
+        with OnStream(stream):
+            # The own row is needed again after a failure, so the gather goes into other memory.
+            # That is freed in the order of this stream, and serves the next bucket.
+            gathered = torch.empty_like(rows)
+            gathered[rank].copy_(torch.view_as_real(own) if own.is_complex() else own)
+            _start_all_gather(nccl, gathered, rank).wait()
+            rows[:rank].copy_(gathered[:rank])
+            rows[rank + 1 :].copy_(gathered[rank + 1 :])
+            return _StreamWork(stream.record_event(), reads=own)
 
     def _with_own(self, rows: Tensor, own: Tensor) -> list[Tensor]:
         parts = list(rows.unbind())
@@ -188,20 +193,39 @@ class WithinGroup:
         return self._nccl_by_name[name].torch_group
 
 
-class GpuWork:
-    """Operations on a GPU. `wait` makes the current stream wait for them, and returns at once."""
+def _start_all_gather(nccl: Any, rows: Tensor, rank: int) -> torch.distributed.Work:
+    # torch before 2.13 has only the second name.
+    start = getattr(nccl, "all_gather_single", None) or nccl._allgather_base
+    work: torch.distributed.Work = start(rows.view(-1), rows[rank].view(-1))
+    return work
 
-    def __init__(self, *works: torch.distributed.Work, reads: Tensor | None = None) -> None:
+
+class GpuWork:
+    """An operation on a GPU. `wait` makes the current stream wait for it, and returns at once."""
+
+    def __init__(self, work: torch.distributed.Work) -> None:
+        self._work = work
+
+    def wait(self, meanwhile: Callable[[], object] = nothing) -> None:  # noqa: ARG002
+        self._work.wait()
+
+    def is_completed(self) -> bool:
+        return self._work.is_completed()
+
+
+class _StreamWork:
+    """The work of another stream up to `end`. It waits as GpuWork does."""
+
+    def __init__(self, end: torch.cuda.Event, reads: Tensor) -> None:
         """`reads` is a tensor whose memory must not be freed before `wait`."""
-        self._works = works
+        self._end = end
         self._reads = reads
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:  # noqa: ARG002
-        for work in self._works:
-            work.wait()
+        current_stream(self._reads.device).wait_event(self._end)
 
     def is_completed(self) -> bool:
-        return all(work.is_completed() for work in self._works)
+        return is_reached(self._end)
 
 
 class _CombinedWork:

@@ -155,6 +155,8 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     # The process cannot know that its own state is the right one to begin with, since another
     # group may have loaded what it has not. No history begins without a group that knows.
     needs_founder: bool = False
+    # How long the others pause in all if this group is left out and joins again (rule G3b).
+    reentry_s: Seconds = 0.0
 
 
 class ClaimNumber(msgspec.Struct, frozen=True, tag="claim-number"):

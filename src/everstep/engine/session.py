@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import secrets
 
+from everstep.core.member.learners import NCCL_REENTRY_S
 from everstep.core.member.replica_config import ReplicaConfig
 from everstep.engine.joining.recovering import Recovery
 from everstep.engine.member.group_runtime import make_runtime
@@ -50,6 +51,7 @@ def connect(
     held_number: int | None,
 ) -> MemberRuntime:
     """Open this process's servers and its link to the lighthouse. The group joins only later."""
+    reentry_s = NCCL_REENTRY_S if settings.backend == "nccl" else 0.0
     config = ReplicaConfig(
         replica_id=settings.replica_group_id,
         nonce=secrets.token_hex(8),
@@ -62,5 +64,6 @@ def connect(
         start_step=start_step,
         proactive_recovery=settings.proactive_recovery,
         collective_timeout_s=settings.collective_timeout_s,
+        reentry_s=min(reentry_s, settings.collective_timeout_s / 2),
     )
     return make_runtime(settings, config, host).__enter__()

@@ -631,6 +631,9 @@ class Agent:
         rendezvous.on_fence = lambda worker: (
             self._workers[group].fence(worker) if group in self._workers else None
         )
+        rendezvous.on_cause = lambda worker, why: (
+            self._workers[group].note_cause(worker, why) if group in self._workers else None
+        )
         rendezvous.vouch = lambda worker: (
             self._workers[group].vouch(worker) if group in self._workers else ""
         )

@@ -68,6 +68,7 @@ class NodeClient:
 
     - `on_fence(worker)` kills a worker that the job has gone on without. The agent then reports its
       end with `worker_ended`, like any other.
+    - `on_cause(worker, why)` precedes `on_fence` if the worker is to die for another reason.
     - `vouch(worker)` is called when the lighthouse hears nothing from a worker's group. It returns
       the state of the worker's process: a letter as in /proc, or "" if the process is gone.
     - `on_spare(worker, seconds)` asks not to kill a worker as hung yet: the lighthouse times it.
@@ -83,6 +84,7 @@ class NodeClient:
     def __init__(self, target: LinkTarget, group: str, spec: NodeSpec) -> None:
         self.target = target
         self.on_fence: Callable[[str], object] = lambda _: None
+        self.on_cause: Callable[[str, str], object] = lambda _worker, _why: None
         self.on_spare: Callable[[str, float], object] = lambda _worker, _seconds: None
         self.vouch: Callable[[str], str] = lambda _: ""
         self.on_incident: Callable[[Incident], object] = lambda _: None
@@ -400,7 +402,9 @@ class NodeClient:
                     self.on_spare(self._local_names.get(worker, worker), spare_s)
                 process_state = self.vouch(self._local_names.get(worker, worker))
                 self._client.send(Vouched(worker, process_state))
-            case Fence(worker):
+            case Fence(worker, why):
+                if why:
+                    self.on_cause(self._local_names.get(worker, worker), why)
                 self.on_fence(self._local_names.get(worker, worker))
             case ShowLogs(number):
                 # This gets its own thread, since a hanging file system must not silence this node.

@@ -19,10 +19,10 @@ import msgspec
 import torch
 import xxhash
 
+from everstep.collectives.torch_private.streams import OnStream
 from everstep.errors import ConfigError
 from everstep.recovery.layout import CHUNK_BYTES, as_bytes, in_order, lay_out
 from everstep.recovery.manifest import CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, Chunks, Manifest, encode
-from everstep.recovery.staging import on_stream
 
 # How many bytes are hashed and moved at a time. They stay in a core's cache, and the other end does
 # not have to wait for a whole chunk.
@@ -162,7 +162,7 @@ class SideStream:
         sizes = [part.numel() for part in parts]
         whole = torch.empty(sum(sizes), dtype=torch.uint8, device="cpu", pin_memory=True)
         copies = torch.split(whole, sizes)
-        with on_stream(self._stream):
+        with OnStream(self._stream):
             self._stream.wait_event(self._ready)
             for copy, part in zip(copies, parts, strict=True):
                 copy.copy_(part, non_blocking=True)

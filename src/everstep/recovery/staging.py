@@ -4,26 +4,16 @@ A network writes to host memory only, and a GPU reads ordinary host memory sever
 pinned memory. So each chunk gets a pinned buffer, which is uploaded while the next ones arrive.
 """
 
-import contextlib
 import threading
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 import torch
 
+from everstep.collectives.torch_private.streams import OnStream
+
 # The maximum number of uploads in flight. The next one waits, which bounds the pinned memory.
 UPLOADS_MAX = 4
-
-
-@contextlib.contextmanager
-def on_stream(stream: torch.cuda.Stream) -> Iterator[None]:
-    """Queue the block's work on this stream. Any thread may use this.
-
-    A new thread is on GPU 0. `torch.cuda.stream` alone would return there, and so make a CUDA
-    context of some hundred MB on another worker's GPU.
-    """
-    with torch.cuda.device(stream.device), torch.cuda.stream(stream):
-        yield
 
 
 class Staging:
@@ -44,7 +34,7 @@ class Staging:
     def allocate(self, size: int) -> torch.Tensor | None:
         """Return `size` bytes of GPU memory, or None if the GPU is out of memory."""
         try:
-            with on_stream(self._stream):
+            with OnStream(self._stream):
                 return torch.empty(size, dtype=torch.uint8, device=self.device)
         except torch.OutOfMemoryError:
             return None
@@ -79,7 +69,7 @@ class Staging:
     def _copy(
         self, targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]
     ) -> torch.cuda.Event:
-        with on_stream(self._stream):
+        with OnStream(self._stream):
             for target, source in zip(targets, sources, strict=True):
                 if target is not source:
                     target.copy_(source, non_blocking=True)

@@ -56,10 +56,11 @@ class DistributedDataParallel(torch.nn.Module):
     With `reduce_dtype=torch.bfloat16` or `torch.float16`, the gradients travel between the groups
     in 16 bits. The default is the `reduce_dtype` of FSDP2's policy, or else their own dtype.
 
-    `options` are those of torch's class. `broadcast_buffers`, `forward_sync_buffers`, `init_sync`
-    and `device_ids` work as they do there, and among copies so does `gradient_as_bucket_view`.
-    Options that only tune torch's class, such as `find_unused_parameters`, are ignored. Any other
-    option raises ConfigError, and so does a module with nothing to train.
+    `options` are those of torch's class. `broadcast_buffers`, `forward_sync_buffers`, `init_sync`,
+    `bucket_cap_mb` and `device_ids` work as they do there, and among copies so does
+    `gradient_as_bucket_view`. Options that only tune torch's class, such as
+    `find_unused_parameters`, are ignored. Any other option raises ConfigError, and so does a module
+    with nothing to train.
 
     Copying or pickling the wrapper gives an `Unmanaged` module, which takes no part in the job.
     """
@@ -92,6 +93,7 @@ class DistributedDataParallel(torch.nn.Module):
             engine, module, name, init_sync=self._options.shares_initial_parameters
         )
         self._reducer.may_replace_gradients = self._options.may_replace_gradients
+        self._reducer.bucket_bytes = self._options.bucket_bytes
         if reduce_dtype is not None:
             self._reducer.reduce_as(reduce_dtype)
         # Buffers may be broadcast before each forward pass, and once before the first step.

@@ -11,6 +11,7 @@ member's script might read its rank before the failure, and another's after it.
 
 import dataclasses
 import datetime
+import functools
 import itertools
 import logging
 import secrets
@@ -174,6 +175,10 @@ class MembersGroup(torch.distributed.ProcessGroup):
     def allreduce(self, tensors: Any, opts: Any = None) -> "Work":  # type: ignore[override]
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         op = "sum" if opts is None else name_of_reduction(opts)
+        if any(tensor.is_sparse for tensor in tensors):
+            raise ConfigError(
+                "dist.all_reduce() of a sparse tensor is not supported: reduce `tensor.to_dense()`"
+            )
         return Work([self._reduce(tensor, op, "all_reduce") for tensor in tensors], tensors)
 
     allreduce_coalesced = allreduce
@@ -217,24 +222,50 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # noqa: ARG002
         members, my_rank = self._begin_step()
-        for each in outputs:
-            _check_count(len(each), members)
-        tables = [_make_rows(len(members), tensor, my_rank) for tensor in inputs]
+        works = []
+        for parts, source in zip(outputs, inputs, strict=True):
+            _check_count(len(parts), members)
+            _check_room(parts[my_rank], source, "all_gather")
+            # The members' tensors may differ in size, but their tables must not.
+            longest = max(part.nbytes for part in parts)
+            works.append(
+                self._gather(source, functools.partial(_copy_rows, outputs=parts), longest)
+            )
+        return Work(works, outputs)
+
+    def all_gather_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Work":  # noqa: ARG002
+        """As with NCCL, `output` may have any shape that has the right number of elements."""
+        members, _ = self._begin_step()
+        _check_room(output, source, "all_gather", len(members))
+
+        def copy_results(table: Tensor) -> None:
+            content = _contents_of(table)[:, : source.nbytes].contiguous()
+            output.copy_(content.view(-1).view(output.dtype).view(output.shape))
+
+        return Work([self._gather(source, copy_results)], [output])
+
+    def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":
+        pairs = zip(outputs, inputs, strict=True)
+        return Work([self.all_gather_single(*pair, opts) for pair in pairs], outputs)
+
+    def allgather_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":
+        """`outputs` has a list for each member here, whereas `allgather` has one for each input."""
+        return self.allgather(list(zip(*outputs, strict=True)), inputs, opts)
+
+    def _gather(
+        self, source: Tensor, copy_results: Callable[[Tensor], None], min_bytes: int = 0
+    ) -> "Work":
+        """Start to gather a table. The wait passes it to `copy_results`."""
+        members, my_rank = self._begin_step()
+        table = _make_rows(len(members), source, my_rank, min_bytes)
         if self._whole_call is not None:
-            for table in tables:
-                table[my_rank, :_HEADER_BYTES].view(torch.int64)[1] = self._sender_id
+            table[my_rank, :_HEADER_BYTES].view(torch.int64)[1] = self._sender_id
 
-        def copy_results() -> None:
-            for table, output in zip(tables, outputs, strict=True):
-                self._check_same_senders(table)
-                _copy_rows(table, output)
+        def check_and_copy() -> None:
+            self._check_same_senders(table)
+            copy_results(table)
 
-        return Work(
-            [self._reduce(table, "sum", "all_gather") for table in tables], outputs, copy_results
-        )
-
-    def all_gather_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Work":
-        return self.allgather([_split_evenly(output, self.size())], [source], opts)
+        return Work([self._reduce(table, "sum", "all_gather")], [], check_and_copy)
 
     def gather(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # type: ignore[override]
         """This is an all-gather whose result only the root keeps."""
@@ -242,6 +273,12 @@ class MembersGroup(torch.distributed.ProcessGroup):
         # Only the root passes outputs. The other members gather into these scratch tensors.
         scratch = [[torch.empty_like(tensor) for _ in members] for tensor in inputs]
         return self.allgather(outputs if any(map(len, outputs)) else scratch, inputs, opts)
+
+    def gather_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Work":
+        is_root = self.rank() == (0 if opts is None else opts.rootRank)
+        return self.gather(
+            [_split_elements(output, self.size()) if is_root else []], [source], opts
+        )
 
     def scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # type: ignore[override]
         """This is a broadcast of all parts, of which each member keeps its own."""
@@ -307,22 +344,35 @@ class MembersGroup(torch.distributed.ProcessGroup):
     def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # type: ignore[override]
         members, my_rank = self._begin_step()
         op = "sum" if opts is None else name_of_reduction(opts)
-        for parts in inputs:
+        for parts, output in zip(inputs, outputs, strict=True):
             _check_count(len(parts), members)
-        stacks = [torch.stack(parts) for parts in inputs]
+            _check_room(output, parts[my_rank], "reduce_scatter")
+        # The parts may differ in size.
+        flats = [torch.cat([part.detach().reshape(-1) for part in parts]) for parts in inputs]
 
         def copy_results() -> None:
-            for output, stack in zip(outputs, stacks, strict=True):
-                output.copy_(stack[my_rank].view(output.shape))
+            for output, flat, parts in zip(outputs, flats, inputs, strict=True):
+                begin = sum(part.numel() for part in parts[:my_rank])
+                output.copy_(flat[begin : begin + output.numel()].view(output.shape))
 
         return Work(
-            [self._reduce(stack, op, "reduce_scatter") for stack in stacks],
-            outputs,
-            copy_results,
+            [self._reduce(flat, op, "reduce_scatter") for flat in flats], outputs, copy_results
         )
 
     def reduce_scatter_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Work":
-        return self.reduce_scatter([output], [_split_evenly(source, self.size())], opts)
+        return self.reduce_scatter_single_coalesced([output], [source], opts)
+
+    def reduce_scatter_single_coalesced(
+        self, outputs: Any, inputs: Any, opts: Any = None
+    ) -> "Work":
+        parts = [_split_elements(source, self.size()) for source in inputs]
+        return self.reduce_scatter(outputs, parts, opts)
+
+    def _start_coalescing(self, *_: object) -> NoReturn:
+        raise ConfigError(
+            "this process group does not support batch_isend_irecv(), or a coalescing manager with "
+            "a device: call the collectives one by one, and dist.broadcast() in place of send and recv"
+        )
 
     def barrier(self, opts: Any = None) -> "Work":  # noqa: ARG002
         token = torch.zeros(1, device="cpu")
@@ -331,6 +381,9 @@ class MembersGroup(torch.distributed.ProcessGroup):
     # torch before 2.13 calls them by these names.
     _allgather_base = all_gather_single  # type: ignore[assignment]
     _reduce_scatter_base = reduce_scatter_single  # type: ignore[assignment]
+    allgather_into_tensor_coalesced = all_gather_single_coalesced  # type: ignore[assignment]
+    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced  # type: ignore[assignment]
+    gather_into_tensor = gather_single
     alltoall_base = all_to_all_single  # type: ignore[assignment]
 
     def _reduce(self, tensor: Tensor, op: str, name: str) -> "AllReduce | Work":
@@ -392,6 +445,19 @@ def _split_evenly(tensor: Tensor, size: int) -> list[Tensor]:
     return list(tensor.tensor_split(size))
 
 
+def _split_elements(tensor: Tensor, size: int) -> list[Tensor]:
+    """Split a tensor into one part for each member, whatever its shape, as NCCL does."""
+    return _split_evenly(tensor.view(-1) if tensor.is_contiguous() else tensor, size)
+
+
+def _check_room(output: Tensor, source: Tensor, name: str, senders: int = 1) -> None:
+    if output.nbytes != senders * source.nbytes:
+        raise ConfigError(
+            f"dist.{name}() has {source.numel()} numbers of {source.dtype} from {senders} of the "
+            f"ranks, and room for {output.numel()} of {output.dtype}: let the output match that"
+        )
+
+
 def _check_count(count: int, members: Sequence[object]) -> None:
     if count != len(members):
         raise ConfigError(
@@ -429,7 +495,9 @@ class Work(torch.distributed.Work):
     def get_future(self) -> Any:
         """Wait for the operation, and return a future that is complete."""
         self.wait()
-        future: torch.futures.Future[Any] = torch.futures.Future()
+        # With its GPUs named, the future makes whichever stream uses it wait for the current one.
+        gpus = {it.device for it in self._outputs if isinstance(it, Tensor) and it.is_cuda}
+        future: torch.futures.Future[Any] = torch.futures.Future(devices=list(gpus))
         future.set_result(self._outputs)
         return future
 
@@ -457,10 +525,18 @@ def _is_filled(row: Tensor) -> bool:
     return bool(int(row[0]))
 
 
+def _contents_of(rows: Tensor) -> Tensor:
+    """Return the rows without their headers. A failed member's gets the first filled row's bytes.
+
+    This does not make the host wait for a GPU.
+    """
+    contents = rows[:, _HEADER_BYTES:]
+    if len(rows) > 1:
+        first_filled = contents.index_select(0, rows[:, 0].argmax(0, keepdim=True))
+        torch.where(rows[:, :1] != 0, contents, first_filled, out=contents)
+    return contents
+
+
 def _copy_rows(rows: Tensor, outputs: Sequence[Tensor]) -> None:
-    """Copy each row to its output. For a failed member, copy the first filled row instead."""
-    first_filled = int(rows[:, 0].argmax())
-    for row, is_filled, output in zip(rows, rows[:, 0].tolist(), outputs, strict=True):
-        source = row if is_filled else rows[first_filled]
-        content = source[_HEADER_BYTES : _HEADER_BYTES + output.nbytes]
-        output.copy_(content.view(output.dtype).view(output.shape))
+    for content, output in zip(_contents_of(rows), outputs, strict=True):
+        output.copy_(content[: output.nbytes].view(output.dtype).view(output.shape))

@@ -24,6 +24,8 @@ class Seen:
     weights: list[torch.Tensor]
     fetched_states: float
     gpu_peak_bytes: int
+    # For each load of the job's state: whether the weights had landed in the module's own memory.
+    landed_in_place: list[bool]
 
 
 def train(run, device="cpu", on_save=lambda: None):
@@ -44,6 +46,12 @@ def train(run, device="cpu", on_save=lambda: None):
     run.manager.register_state_dict_fn("own", lambda state: own.copy_(state["own"]), save)
     torch.manual_seed(0)
     net = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS))).to(device)
+    landed_in_place = []
+    net.register_load_state_dict_pre_hook(
+        lambda _, state, *__: landed_in_place.append(
+            state["0.weight"].data_ptr() == net[0].weight.data_ptr()
+        )
+    )
     model, optimizer = wrap(run.manager, net, torch.optim.AdamW(net.parameters()))
     while run.manager.current_step() < run.end:
         run.note(make_step(model, optimizer, run.batch(2, WIDTH).to(device) + rank))
@@ -58,6 +66,7 @@ def train(run, device="cpu", on_save=lambda: None):
         weights=[weight.detach().cpu() for weight in net.parameters()],
         fetched_states=sum(map(int, re.findall(r"\bsent=(\d+)", lines))) / STATE_BYTES,
         gpu_peak_bytes=0 if device == "cpu" else torch.cuda.max_memory_allocated(),
+        landed_in_place=landed_in_place,
     )
 
 

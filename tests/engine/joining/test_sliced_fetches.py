@@ -15,6 +15,7 @@ def test_it_fetches_the_state_as_one_rank_would_and_each_rank_gets_its_own(ranks
     lives[0].assert_lost_no_step()
     assert_same_weights([life.seen.weights for life in lives])
     assert 1.0 <= sum(life.seen.fetched_states for life in lives[ranks:]) <= states_max
+    assert all(life.seen.landed_in_place[0] for life in lives[ranks:])
 
 
 @pytest.mark.soak

@@ -11,6 +11,8 @@ import ctypes
 import functools
 import itertools
 import os
+import threading
+import time
 import traceback
 import warnings
 
@@ -42,19 +44,36 @@ _queued = {}
 _numbers = itertools.count()
 
 
+class _Spent(threading.local):
+    """The processor time that a thread has spent in emulated operations."""
+
+    seconds = 0.0
+
+
+spent = _Spent()
+
+
 def install():
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # torch warns that its kernels are replaced
         for name in torch._C._dispatch_get_all_op_names():
             if _is_replaced(name):
-                _kernels.impl(name, functools.partial(_compute, name))
-        _kernels.impl("copy_", _copy)
+                _kernels.impl(name, functools.partial(_timed, _compute, name))
+        _kernels.impl("copy_", functools.partial(_timed, _copy))
     for kind in ("flash", "mem_efficient", "cudnn"):
         getattr(torch.backends.cuda, f"enable_{kind}_sdp")(False)
     torch.backends.cudnn.enabled = False
     torch.cuda._sleep = _occupy
     _runtime.fakegpu_compute_with(_compute_queued)
     atexit.register(_runtime.fakegpu_compute_with, None)
+
+
+def _timed(function, /, *args, **kwargs):
+    before, began_at = spent.seconds, time.thread_time()
+    try:
+        return function(*args, **kwargs)
+    finally:
+        spent.seconds = before + time.thread_time() - began_at
 
 
 def _is_replaced(name):

@@ -8,6 +8,7 @@ import pytest
 
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.lighthouse.state.job_config import JobConfig
+from everstep.core.member.learners import NCCL_REENTRY_S
 from tests.simulator.budgets import Faults
 from tests.simulator.process import Process
 from tests.simulator.schedules import LAN, at
@@ -21,6 +22,7 @@ A_KILL = (at("VoteCast", "kill", nth=60, seconds=0.1),)
 class Compiles(Process):
     """The first step of a process that was started again."""
 
+    compile_s = COMPILE_S
     steps_meanwhile = 0  # of the others
     _has_compiled = False
 
@@ -36,10 +38,23 @@ class Compiles(Process):
             self.steps_meanwhile = self._steps_of_all() - before
             then()
 
-        super().wait_for(what, COMPILE_S, compiled)
+        super().wait_for(what, self.compile_s, compiled)
 
     def _steps_of_all(self) -> int:
         return max(step for _, step in self._world.checkers.committed)
+
+
+class LoadsKernels(Compiles):
+    """The first step of a process on a GPU, which does not compile."""
+
+    compile_s = 5.0
+
+    def __init__(self, world, name, config, *more) -> None:
+        super().__init__(world, name, dataclasses.replace(config, reentry_s=NCCL_REENTRY_S), *more)
+
+
+class CompilesOnGpu(LoadsKernels):
+    compile_s = COMPILE_S
 
 
 class Lighthouse(LighthouseMachine):
@@ -58,7 +73,14 @@ class WaitsForNewcomers(Lighthouse):
         self._stuck._can_go_on_without = lambda newcomer: False
 
 
-def steps_while_one_compiles(seed: int, lighthouse: type[LighthouseMachine]) -> int:
+class IgnoresTheCostOfNccl(Lighthouse):
+    def __init__(self, *args: Any, **more: Any) -> None:
+        super().__init__(*args, **more)
+        judge = self._stuck._progress.judge_newcomer
+        self._stuck._progress.judge_newcomer = lambda *arguments: judge(*arguments[:-1])
+
+
+def steps_while_one_compiles(seed, lighthouse, process_type=Compiles) -> int:
     world = World(
         seed,
         groups=2 + seed % 2,
@@ -66,7 +88,7 @@ def steps_while_one_compiles(seed: int, lighthouse: type[LighthouseMachine]) -> 
         faults=Faults(),
         triggers=A_KILL,
         climate=LAN,
-        process_type=Compiles,
+        process_type=process_type,
         lighthouse_type=lighthouse,
     )
     world.proactive_recovery = True
@@ -85,3 +107,9 @@ def test_the_others_train_on_while_a_newcomer_compiles(seed: int) -> None:
 
 def test_without_that_rule_they_stand_still() -> None:
     assert steps_while_one_compiles(0, WaitsForNewcomers) == 0
+
+
+def test_with_nccl_they_wait_for_a_cold_step_but_not_for_a_compilation() -> None:
+    assert steps_while_one_compiles(0, Lighthouse, LoadsKernels) == 0
+    assert steps_while_one_compiles(0, Lighthouse, CompilesOnGpu) > 0
+    assert steps_while_one_compiles(0, IgnoresTheCostOfNccl, LoadsKernels) > 0

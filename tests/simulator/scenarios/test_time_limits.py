@@ -5,6 +5,7 @@ import dataclasses
 import msgspec
 import pytest
 
+from everstep.core.lighthouse.failures.agents import FROZEN_AFTER_S
 from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.member.replica import Replica
 from everstep.core.messages import Activity
@@ -137,6 +138,32 @@ def test_a_call_that_holds_the_gil_has_the_same_reprieve(held_s, lives, ranks):
     job.passes(55)
     assert job.victim.is_alive == lives
     job.all_train()
+
+
+class WaitsForTheFrozen(LighthouseMachine):
+    def start(self, now):
+        self._agents._is_frozen = lambda peer, silent_s, now: False
+        return super().start(now)
+
+
+@pytest.mark.parametrize(
+    ("lighthouse", "held_s", "lives"),
+    [
+        (LighthouseMachine, 250, True),
+        (LighthouseMachine, 9000, False),
+        (WaitsForTheFrozen, 9000, True),
+    ],
+    ids=["it thaws", "it stays frozen", "sabotaged"],
+)
+def test_a_last_survivor_that_holds_the_gil_is_killed_after_five_minutes(lighthouse, held_s, lives):
+    job = Job(lighthouse_type=lighthouse)
+    job.victim.hold(held_s)
+    for name in ("g0", "g1"):
+        job.processes[name].kill()
+    job.passes(FROZEN_AFTER_S - 10)
+    assert job.victim.is_alive
+    job.passes(60)
+    assert job.victim.is_alive == lives
 
 
 @RANKS

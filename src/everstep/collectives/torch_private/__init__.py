@@ -17,6 +17,7 @@ Manager needs is undone at its end, except for dcp_defaults.py.
     backward.py          callbacks at the end of a backward pass, and passes within passes
     modules.py           the parameters and the state of a module, also under FSDP1
     tensors.py           copies and moves tensors, and notices writes to them
+    streams.py           looks up and switches the current CUDA stream
     tracing.py           keeps our code out of `torch.compile` and of `torch.func` transforms
     dcp_metadata.py      an entry in the index of a torch.distributed.checkpoint
     dcp_calls.py         intercepts the script's `dcp.save` and `dcp.load`

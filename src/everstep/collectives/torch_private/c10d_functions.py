@@ -5,6 +5,7 @@ attribute would not reach it. But these functions are wrapped by torch's loggers
 finds the body in its closure.
 """
 
+import functools
 import inspect
 import threading
 from collections.abc import Callable
@@ -30,7 +31,8 @@ def replace_body(function: Callable[..., Any], body: Callable[..., Any]) -> Undo
     with _lock:
         uses = _cells.setdefault(function, [])
         (cell,) = uses[:1] or [it for it in wrapper.__closure__ if it.cell_contents is original]
-        cell.cell_contents = body
+        # When the body raises, torch's logger reads its name.
+        cell.cell_contents = functools.update_wrapper(functools.partial(body), original)
         uses.append(cell)
 
     def undo() -> None:

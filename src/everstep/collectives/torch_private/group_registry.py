@@ -15,7 +15,7 @@ would raise in a script that has no default group.
 """
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import FrameType
 from typing import Any
 
@@ -36,7 +36,10 @@ def name_of_reduction(options: Any) -> str:
     for name in ("sum", "avg", "min", "max"):
         if reduce_op == getattr(_c10d.ReduceOp, name.upper()):
             return name
-    raise ConfigError("process_group reduces with SUM, AVG, MIN or MAX only")
+    raise ConfigError(
+        f"ReduceOp.{getattr(reduce_op, 'op', reduce_op).name} is not supported: this process group "
+        "reduces with SUM, AVG, MIN or MAX only. Gather the values, and combine them on each rank"
+    )
 
 
 # `get_rank` calls `get_group_rank`, which calls a method of `_MemberRankTable`. So from that
@@ -87,6 +90,12 @@ def register_group(group: torch.distributed.ProcessGroup, name: str) -> None:
     _c10d._register_process_group(name, group)  # type: ignore[arg-type]  # a name is text
     world = torch.distributed.distributed_c10d._world
     world.pg_group_ranks[group] = _MemberRankTable(group)  # type: ignore[assignment]
+
+
+def set_ranks(group: torch.distributed.ProcessGroup, ranks: Iterable[int]) -> None:
+    """Say which ranks of the default group a registered group has, if those never change."""
+    world = torch.distributed.distributed_c10d._world
+    world.pg_group_ranks[group] = {rank: place for place, rank in enumerate(ranks)}
 
 
 def allow_get_rank() -> Undo:

@@ -25,6 +25,9 @@ LATE_MARGIN = 0.1
 # A member that has computed for less than this is never late. Stepping aside and joining again
 # would cost the others about as much time as they lose by waiting.
 LATE_FLOOR_S = 0.25
+# What it costs the others if a learner leaves and enters again, where each of the two builds an
+# NCCL communicator. A build takes seconds on a large job, and so does a first step on a GPU.
+NCCL_REENTRY_S = 10.0
 # The interval at which a learner checks whether it is late.
 LATENESS_CHECK_S = 0.01
 # With long steps, the interval is this share of the full members' computation.
@@ -90,12 +93,13 @@ class Setbacks:
         """
         return self._counts[Setback.UNSETTLED] > 0
 
-    def patience_s(self, pace_s: float) -> float:
+    def patience_s(self, pace_s: float, reentry_s: float) -> float:
         """Return how long this member may compute between two collectives of a cold step.
 
         `pace_s` is how long the full members compute. The margin and the floor double with each
         LATE setback, so that a group that never gets faster still joins in the end. With a `pace_s`
-        of 10 s, the result is 11 s at first, then 12 s, then 14 s.
+        of 10 s, the result is 11 s at first, then 12 s, then 14 s. The others also rather wait
+        than spend `reentry_s` on this member's leaving and entering again.
         """
         factor = 2.0 ** self._counts[Setback.LATE]
-        return max(pace_s * (1 + LATE_MARGIN * factor), LATE_FLOOR_S * factor)
+        return max(pace_s * (1 + LATE_MARGIN * factor), LATE_FLOOR_S * factor) + reentry_s

@@ -933,7 +933,8 @@ class Replica(ReplicaState):
         self._check_lateness_at = now + max(
             LATENESS_CHECK_S, LATENESS_CHECK_SHARE * self.plan.pace_s
         )
-        if self._computing_s(now) <= self.joining.setbacks.patience_s(self.plan.pace_s):
+        patience_s = self.joining.setbacks.patience_s(self.plan.pace_s, self.config.reentry_s)
+        if self._computing_s(now) <= patience_s:
             return []
         why = "its first steps are slow: the others continue, and it joins them when it is done"
         return self._step_aside(Setback.LATE, why, now)

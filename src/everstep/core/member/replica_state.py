@@ -453,6 +453,7 @@ class ReplicaState:
             round=self.round,
             hears_deaths=True,
             takes_reprieve=True,
+            reentry_s=config.reentry_s,
             tells_pauses=self.config.tells_pauses,
             lends_at=self.joining.serves_at if self.joining.runs_along else (),
         )

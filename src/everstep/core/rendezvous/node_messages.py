@@ -538,9 +538,10 @@ class VouchFor(msgspec.Struct, frozen=True, tag="vouch_for"):
 
 
 class Fence(msgspec.Struct, frozen=True, tag="fence"):
-    """The others went on without this worker: kill it."""
+    """Kill this worker, since the others have gone on without it, or else for this reason."""
 
     worker: str
+    why: str = ""
 
 
 class ShowLogs(msgspec.Struct, frozen=True, tag="show_logs"):

@@ -16,6 +16,7 @@ from everstep.core.member.replica_events import CollectiveFailed, StateRecovered
 from everstep.core.recovery import RecoveryReport
 from everstep.engine.joining.catching_up import CatchUp
 from everstep.engine.joining.fetch_watch import reporting_progress
+from everstep.engine.joining.first_weights import bytes_in
 from everstep.engine.joining.held_state import HeldState
 from everstep.engine.joining.quorum_transfers import QuorumTransfers, ms_since
 from everstep.engine.member.runtime import MemberRuntime
@@ -29,6 +30,8 @@ from everstep.recovery.relay import RelayedArrival
 # The pause after a failed fetch doubles with each failure, between these bounds.
 RETRY_PAUSE_MIN_S = 0.05
 RETRY_PAUSE_MAX_S = 2.0
+# A rank keeps its own state during a fetch up to this size. A node needs that for each of its ranks.
+SPARE_BYTES_MAX = 1 << 30
 
 
 class Fetcher:
@@ -130,7 +133,7 @@ class Fetcher:
         donor_names = {donor.address or donor.name: donor.name for donor in transfer.donors}
         runtime.log.info("copying the state of step %d", step)
         runtime.log.debug("recovering step=%d from=%s", step, ",".join(donor_names.values()))
-        is_in_place = self._may_overwrite(move)
+        is_in_place = self._may_overwrite(move, own_state)
         arrival = (
             RelayedArrival(
                 own_state,
@@ -162,19 +165,24 @@ class Fetcher:
         )
         self._fetched = (state, summary)
 
-    def _may_overwrite(self, move: Recover) -> bool:
+    def _may_overwrite(self, move: Recover, own_state: dict[str, object]) -> bool:
         """Return whether the fetch may write straight into this process's own tensors.
 
-        A failed transfer would leave them partly overwritten. So the answer is no in these cases:
+        A failed transfer would leave them partly overwritten. The answer is no if the job may need
+        them then, and the other state has to wait in host memory:
 
-        - The group has other ranks, and all must apply their parts together.
-        - The group was evicted. Its state was the job's once, and may be the only copy left.
-        - The history has just begun. If the donor dies, this group may have to begin the history
-          from its own initial state.
+        - The group was evicted, and its state was the job's once.
+        - The history has just begun. If the donor dies, this group may have to begin it.
+
+        A large state is overwritten even so, unless it is the only spare one. At worst its group
+        is then restarted.
         """
         view = self._runtime.view()
-        has_just_begun = move.lineage.step <= view.config.start_step
-        return self._runtime.group_size == 1 and view.evictions == 0 and not has_just_begun
+        was_evicted = view.evictions > 0
+        if was_evicted and len(move.donors) == 1:
+            return False
+        may_be_needed = was_evicted or move.lineage.step <= view.config.start_step
+        return not may_be_needed or bytes_in(own_state) > SPARE_BYTES_MAX
 
     def apply(self) -> None:
         """Apply the fetched state, now that every rank of this group has its part.

@@ -104,7 +104,7 @@ class FirstWeights:
         if not self._is_true_on_any_rank(may_fetch, "first weights"):
             return self._has_tried
         own_state = self._state.save()
-        if may_fetch and _bytes_in(own_state) > SMALL_STATE_BYTES:
+        if may_fetch and bytes_in(own_state) > SMALL_STATE_BYTES:
             self._fetch(own_state, self._ask_for_donor)
         return True
 
@@ -260,10 +260,10 @@ class FirstWeights:
         return view.donor if has_answer else None
 
 
-def _bytes_in(value: object) -> int:
+def bytes_in(value: object) -> int:
     """Return the size of the tensors and arrays in a state."""
     if isinstance(value, dict):
-        return sum(map(_bytes_in, value.values()))
+        return sum(map(bytes_in, value.values()))
     if isinstance(value, list | tuple):
-        return sum(map(_bytes_in, value))
+        return sum(map(bytes_in, value))
     return int(getattr(value, "nbytes", 0))

@@ -8,13 +8,15 @@ So before the training thread waits for other groups, it waits for its own GPU, 
 meanwhile. That costs no time, since the reduction cannot end before its input is computed.
 """
 
+import functools
 import time
 from collections.abc import Callable, Sequence
 
 import torch
 
-from everstep.collectives.nccl_gpu import pause_after
+from everstep.collectives import nccl_gpu
 from everstep.collectives.process_group import Work
+from everstep.collectives.torch_private.streams import current_stream
 from everstep.core.messages import Activity
 from everstep.engine.member.timekeeper import Timekeeper
 
@@ -71,11 +73,11 @@ class OwnGpu:
             if is_held_up != was_held_up:
                 was_held_up = is_held_up
                 self._timekeeper.mark(Activity.WAITING if is_held_up else Activity.COMPUTING)
-            time.sleep(pause_after(waited_s))
+            time.sleep(nccl_gpu.pause_after(waited_s))
         if was_held_up:
             self._timekeeper.mark(Activity.COMPUTING)
 
     def _mark_stream(self) -> Callable[[], bool]:
         """Return a function that says whether all that has been queued by now has ended."""
-        event: torch.cuda.Event = torch.cuda.current_stream(self._device).record_event()
-        return event.query
+        event: torch.cuda.Event = current_stream(self._device).record_event()
+        return functools.partial(nccl_gpu.is_reached, event)

@@ -142,7 +142,8 @@ class CopiedGradients:
             self._watch.note_of_rank(rows.as_real)
         with self._siblings.collectives(is_on_gpu=rows.as_real.is_cuda) as group:
             if gathers_early:
-                group.prepare_early_gathers(rows.as_real.device)
+                # The script may have moved the module since it has wrapped it.
+                group.connect_gpu(rows.as_real.device)
             # `what` labels the reduction. Only the first bucket of a pass has a label of its own.
             work = group.reduce_scatter(rows.as_real, what=bucket.what or "more gradients")
         self._pass.scattering = rows, work

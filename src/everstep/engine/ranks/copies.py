@@ -5,6 +5,7 @@ copied_gradients.py averages their gradients, and shared_buffers.py shares their
 siblings.py has the collectives among the ranks.
 """
 
+import itertools
 import logging
 from collections.abc import Iterable, Sequence
 
@@ -53,9 +54,13 @@ class Copies:
         return not self.siblings.is_closed
 
     def add(self, name: str, module: torch.nn.Module) -> None:
-        """Compare this module's weights from now on."""
+        """Compare this module's weights from now on, and get ready to average its gradients."""
         part = Part(name, module.state_dict, module.load_state_dict, module)
         self._copied.add(part, may_replace=True)
+        # NCCL takes its buffers from the driver. torch's DDP connects at this point, too.
+        for first in itertools.islice(module.parameters(), 1):
+            with self.siblings.collectives() as group:
+                group.connect_gpu(first.device)
 
     def make_equal(self, module: torch.nn.Module) -> bool:
         """Give all ranks the weights of rank 0. Return whether any weight differed."""
@@ -84,7 +89,7 @@ class Copies:
                 # Writing through `.data` keeps a retained autograd graph valid for another pass.
                 by_device.setdefault(tensor.device, []).append(tensor.data)
         for on_device in by_device.values():
-            self._broadcast(on_device)
+            self.broadcast(on_device)
 
     def reduce(self, tensor: torch.Tensor, op: ReduceOp) -> torch.Tensor:
         """Return a script's own tensor, combined over the ranks."""
@@ -144,8 +149,8 @@ class Copies:
             lowest, negated_highest = group.on_cpu.least(what, digest_and_negation, is_patient=True)
             return are_equal(lowest, negated_highest)
 
-    def _broadcast(self, tensors: Iterable[torch.Tensor]) -> None:
-        """Send the tensors as bytes, so that any dtype will do. All are on one device."""
+    def broadcast(self, tensors: Iterable[torch.Tensor]) -> None:
+        """Send rank 0's tensors as bytes. All are on one device, and of one size on all ranks."""
         packed = [(tensor, tensor.contiguous()) for tensor in tensors]
         for pieces in in_batches((as_bytes(values) for _, values in packed), PIECE_BYTES):
             flat = torch.cat(pieces)

@@ -9,8 +9,9 @@ from typing import TypeGuard
 
 import torch
 
+from everstep.collectives.torch_private.streams import current_stream
 from everstep.collectives.torch_private.tensors import copy_each, users_of_memory, writes_to
-from everstep.engine.reductions.buckets import Bucket, view_like
+from everstep.engine.reductions.buckets import Bucket, allocate_again, view_like
 from everstep.engine.reductions.upload import upload
 
 # Views and rows begin at multiples of this, as tensors of their own do. At other addresses torch
@@ -79,9 +80,8 @@ class Rows:
     @torch.no_grad()
     def fill(self) -> None:
         """Copy the parameters' `.grad` into the rows, unless it is a view of them."""
-        storage = self._flat.untyped_storage()
-        if not storage.nbytes():
-            storage.resize_(self._flat.nbytes)
+        if not self._flat.untyped_storage().nbytes():
+            allocate_again(self._flat)
             # The gaps between the views are summed too, and must not look like a NaN.
             self._flat.zero_()
         gradients = [parameter.grad for parameter in self._parameters]
@@ -105,7 +105,7 @@ class Rows:
                 sources.append(gradient)
                 if gradient.is_cuda:
                     # It may be freed before the copy has run, and another stream may have made it.
-                    gradient.record_stream(torch.cuda.current_stream(gradient.device))
+                    gradient.record_stream(current_stream(gradient.device))
         copy_each(targets, sources)
 
     def take_in(self, index: int) -> None:

@@ -113,7 +113,7 @@ class _Buffer:
         self._flat.untyped_storage().resize_(0)
 
     def allocate(self) -> None:
-        self._flat.untyped_storage().resize_(self._flat.nbytes)
+        allocate_again(self._flat)
 
     def fits(self, bucket: Bucket, header_numel: int) -> bool:
         """Return False if the module was moved or cast, or the quorum has outgrown this buffer."""
@@ -130,6 +130,14 @@ class _Buffer:
         self.header_room = self._flat[self._header_offset : end]
         in_use = self._flat[:end]
         self.reduced = torch.view_as_real(in_use) if in_use.is_complex() else in_use
+
+
+def allocate_again(flat: torch.Tensor) -> None:
+    """Give memory to a tensor whose storage was resized to nothing. Its content is undefined."""
+    # The storage's own `resize_` keeps the GIL. If the GPU's memory is full, torch frees its cache,
+    # and waits for all kernels. One may wait for a dead peer, and aborting that needs the GIL.
+    as_bytes = flat.new_empty(0, dtype=torch.uint8).set_(flat.untyped_storage())
+    as_bytes.resize_(flat.nbytes)
 
 
 def view_like(parameter: torch.Tensor, flat: torch.Tensor, offset: int) -> torch.Tensor:
@@ -353,6 +361,7 @@ def make_buckets(
     parameters: Sequence[torch.nn.Parameter],
     is_trained: Sequence[bool] = (),
     reduce_dtypes: Mapping[int, torch.dtype] | None = None,
+    bucket_bytes: int = BUCKET_BYTES,
 ) -> list[Bucket]:
     """Return the buckets of these parameters, each of one dtype and one device.
 
@@ -373,7 +382,7 @@ def make_buckets(
     for parameter in reversed(list(parameters)):
         key = (parameter.dtype, reduce_dtypes.get(id(parameter)), parameter.device)
         has_second_bucket = len(buckets) >= 2
-        limit = BUCKET_BYTES if has_second_bucket else FIRST_BUCKET_BYTES
+        limit = bucket_bytes if has_second_bucket else min(bucket_bytes, FIRST_BUCKET_BYTES)
         index = open_bucket.get(key)
         if index is None or (sizes[index] >= limit and bytes_left >= REMAINDER_MIN_BYTES):
             index = len(buckets)

@@ -75,6 +75,10 @@ class ModuleBuffers:
     def __len__(self) -> int:
         return len(self.places)
 
+    @property
+    def is_on_gpu(self) -> bool:
+        return self._device.type == "cuda"
+
     def without(self, left_out: Collection[Place]) -> "ModuleBuffers":
         places = (place for place in self.places if place not in left_out)
         return ModuleBuffers(place for place in places if place.tensor() is not None)

@@ -169,6 +169,14 @@ class ReductionLog:
     def awaits_optional(self) -> bool:
         return not self.is_given and self.units[-1].is_optional
 
+    @property
+    def is_next_for_hosts(self) -> bool:
+        """Whether the next unit is optional numbers of the hosts, which need not wait for a GPU."""
+        if self.is_given or not self.units[self.given].is_optional:
+            return False
+        (reduction,) = self.units[self.given].reductions
+        return isinstance(reduction, TensorReduction) and reduction.result().is_cpu
+
     def withdraw_optional(self) -> None:
         """Forget the optional unit that the script waits for, if there is one."""
         if self.awaits_optional:

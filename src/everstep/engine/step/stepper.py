@@ -8,9 +8,8 @@ the moves, and everything here runs on the training thread.
 The longer moves have files of their own: recovering.py settles, fetching.py recovers, voter.py
 votes, and unequal_digests.py compares. This file keeps the order of the moves, and the reductions.
 
-There is one kind of optional reduction: the broadcast of a module's buffers before a forward pass
-(shared_buffers.py). That broadcast works only while all members make the same number of forward
-passes.
+Optional reductions mainly serve to share a module's buffers before a forward pass
+(shared_buffers.py). That works only while all members make the same number of forward passes.
 
 `runtime.process_group` is the process group that connects this rank with the same rank of the
 other replica groups. But `runtime.group_rank` and `runtime.group_size` are about this replica
@@ -507,6 +506,8 @@ class Stepper:
     def _wait_for_own_gpu(self, next_move: Move) -> None:
         runtime = self._runtime
         if runtime.gpu is None:
+            return
+        if isinstance(next_move, Reduce) and self._reduction_log.is_next_for_hosts:
             return
         with runtime.parking:
             has_waited = runtime.gpu.wait(meanwhile=runtime.check)

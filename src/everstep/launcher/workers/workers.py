@@ -213,6 +213,12 @@ class GroupWorkers:
         workers = list(self._workers.values())
         return [worker for worker in workers if not worker.process.is_reaped]
 
+    def note_cause(self, name: str, why: str) -> None:
+        """Note why the named worker is about to be fenced."""
+        worker = self._workers.get(name)
+        if worker is not None:
+            worker.process.why_ended = why
+
     def fence(self, name: str) -> None:
         """Kill the named worker, if it belongs to this start: the job has gone on without it."""
         worker = self._workers.get(name)
@@ -235,7 +241,9 @@ class GroupWorkers:
                 self._node.settings.shutdown_timeout_s, worker.process.signal_group, signal.SIGKILL
             )
         else:
-            worker.process.why_ended = "it did not answer, and the others continued without it"
+            worker.process.why_ended = (
+                worker.process.why_ended or "it did not answer, and the others continued without it"
+            )
             worker.process.signal_group(signal.SIGKILL)
 
     def spare(self, name: str, seconds: float) -> None:

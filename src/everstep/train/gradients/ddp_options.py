@@ -4,6 +4,8 @@ An option takes effect, or is ignored because it only tunes torch's class, or ra
 """
 
 import dataclasses
+import math
+import numbers
 from collections.abc import Mapping
 from typing import Any
 
@@ -18,7 +20,6 @@ _IGNORED = (
     "find_unused_parameters",
     "static_graph",
     "skip_all_reduce_unused_params",
-    "bucket_cap_mb",
     "bucket_cap_mb_list",
     "batched_grad_copy",
     "delay_all_reduce_named_params",
@@ -33,6 +34,7 @@ _SUPPORTED = (
     "init_sync",
     "device_ids",
     "gradient_as_bucket_view",
+    "bucket_cap_mb",
 )
 # These options raise ConfigError, with the remedy that is given here. Only two values are accepted:
 # None, and a process group for which `_spans_all_members` is True.
@@ -55,6 +57,7 @@ class DdpOptions:
     # The tensors among the arguments of a forward pass are moved to this device.
     input_device: torch.device | None
     may_replace_gradients: bool
+    bucket_bytes: int | None
 
 
 def parse_options(options: Mapping[str, Any], module: torch.nn.Module) -> DdpOptions:
@@ -84,7 +87,16 @@ def parse_options(options: Mapping[str, Any], module: torch.nn.Module) -> DdpOpt
         shares_initial_buffers=init_sync and not skips_initial_buffers,
         input_device=_input_device(options.get("device_ids"), module),
         may_replace_gradients=bool(options.get("gradient_as_bucket_view")),
+        bucket_bytes=_bucket_bytes(options.get("bucket_cap_mb")),
     )
+
+
+def _bucket_bytes(megabytes: object) -> int | None:
+    if megabytes is None:
+        return None
+    if not isinstance(megabytes, numbers.Real) or not 0 <= float(megabytes) < math.inf:
+        raise ConfigError(f"bucket_cap_mb={megabytes!r} must be a size in MiB, such as 25")
+    return max(1, int(float(megabytes) * (1 << 20)))
 
 
 def check_reduce_dtype(dtype: object) -> None:

@@ -19,6 +19,7 @@ from torch.utils.hooks import RemovableHandle
 
 from everstep.collectives.torch_private.backward import backward_pass_id
 from everstep.collectives.torch_private.modules import flat_parameters
+from everstep.collectives.torch_private.streams import current_stream
 from everstep.collectives.torch_private.tracing import is_within_transform, untraced
 from everstep.core.types import Quorum
 from everstep.engine.engine import Engine
@@ -31,7 +32,7 @@ from everstep.engine.ranks.inner_parallelism import (
     parameters_in_order,
     redistribute_gradient,
 )
-from everstep.engine.reductions.buckets import GradientReduction
+from everstep.engine.reductions.buckets import BUCKET_BYTES, GradientReduction
 from everstep.engine.reductions.module_buffers import (
     Broadcast,
     ModuleBuffers,
@@ -47,6 +48,9 @@ from everstep.train.gradients.trained_parameters import TrainedParameters
 
 # A warning is logged when one step has had this many backward passes.
 WARN_AFTER_PASSES = 100
+# If a group's ranks hold copies, a bucket takes three collectives where torch's DDP has one, and each
+# rank reduces only a slice of it with the other groups. So on GPUs it is this many times as large.
+BUCKET_GROWTH = 3
 
 # The newest reducer of each module.
 _reducers: "weakref.WeakKeyDictionary[torch.nn.Module, weakref.ref[Reducer]]" = (
@@ -79,6 +83,8 @@ class Reducer:
         self._trained.reduce_as(fsdp2_reduce_dtypes(module))
         # Whether even a `.grad` that the script has set may be replaced by a view of a bucket.
         self.may_replace_gradients = False
+        # The size of a bucket, if the script has chosen one.
+        self.bucket_bytes: int | None = None
         # `_install_hooks` sets this.
         self._forward_hook: RemovableHandle | None = None
 
@@ -309,6 +315,9 @@ class Reducer:
         self._has_looked_for_copies = True
         self._copies = self._engine.rank_layout.begin_training(self._name)
         self._copied_gradients = self._new_copied_gradients()
+        is_on_gpu = any(parameter.is_cuda for parameter in self._parameters)
+        growth = BUCKET_GROWTH if self._copies is not None and is_on_gpu else 1
+        self._trained.resize_buckets(self.bucket_bytes or growth * BUCKET_BYTES)
 
     def _new_copied_gradients(self) -> CopiedGradients | None:
         if self._copies is None:
@@ -426,7 +435,7 @@ class Reducer:
                 self._engine.report_error(RuntimeError(why))
         backward.arrived.add(id(parameter))
         if parameter.is_cuda:
-            backward.streams.add(torch.cuda.current_stream(parameter.device))
+            backward.streams.add(current_stream(parameter.device))
         if copied is not None:
             copied.note_gradient(id(parameter))
         while self._overlaps and backward.has_complete_bucket:
@@ -464,6 +473,8 @@ class Reducer:
         """
         if self._copied_gradients is not None:
             self._copied_gradients.flush_last_bucket()
+        if self.buffers.is_spared:
+            self.buffers.send_with_gradients(self._copies)
         self._engine.complete_reductions()
         self._probes.pass_ended()
         if self._copied_gradients is not None:
@@ -483,7 +494,8 @@ class Reducer:
 
     def _reduce_next(self, backward: BackwardPass) -> None:
         for stream in backward.streams:
-            torch.cuda.current_stream(stream.device).wait_stream(stream)
+            if (current := current_stream(stream.device)) is not stream:
+                current.wait_stream(stream)
         if backward.launched == 0:
             # Other groups may make fewer backward passes in this step, and must learn of this one.
             self._engine.uneven_passes.pass_begins(self)

@@ -9,6 +9,10 @@ As under torch's DDP, each group has buffers of its own from one forward pass to
              broadcast once more. The others store these values, and write them into the module
              later, before a forward pass that cannot broadcast.
 
+On GPUs, a step's first broadcast is *spared* if the kept values are all that it would bring
+(known_buffers.py). The values to keep then travel with the gradients, so that the host waits only
+once in the step.
+
 The *wrapper* is es.DistributedDataParallel, and the *inner module* is the module that it wraps.
 The wrapper makes the broadcast before a pass. The broadcast waits for all ranks of all groups. The
 following kinds of forward pass cannot broadcast, and use the kept values instead:
@@ -36,6 +40,7 @@ from everstep.engine.engine import Engine
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.reductions.module_buffers import Broadcast, ModuleBuffers, Place, buffers_of
 from everstep.train.gradients.frozen_buffers import FrozenBuffers, version_of
+from everstep.train.gradients.known_buffers import KnownBuffers
 
 # A buffer up to this size counts as small (see `before_vote`).
 SMALL_BYTES = 64 << 10
@@ -69,6 +74,12 @@ class _Kept:
             self.first_groups_snapshot, skipped=written, unless_changed_since=self.own
         )
 
+    @property
+    def is_current(self) -> bool:
+        """Whether the values have arrived, and the script has not written to a buffer since."""
+        has_arrived = self.first_groups_snapshot is not None
+        return has_arrived and self.versions == _versions_of(self.buffers)
+
     def allow_apply_again(self) -> None:
         """Allow `apply` once more, after the buffers were rolled back for an aborted step."""
         self.is_applied = False
@@ -87,7 +98,7 @@ class _Step:
     sends_next: bool = True
     # A forward pass of this step has broadcast the buffers.
     has_sent: bool = False
-    # `before_vote` sets this. If the step commits, it becomes `SharedBuffers._kept`.
+    # `_send_to_keep` sets this. If the step commits, it becomes `SharedBuffers._kept`.
     to_keep: _Kept | None = None
 
 
@@ -101,6 +112,7 @@ class SharedBuffers:
         # The buffers that a validation usually needs: the small ones in the `state_dict()`.
         self._small = ModuleBuffers(filter(_is_small_and_persistent, self.all.places))
         self._frozen = FrozenBuffers(self.all)
+        self._known = KnownBuffers(engine, self.all, self._small)
         # Whether the buffers are broadcast in each step. This comes from DDP's options. Even if it
         # is False, the buffers are restored after an abort.
         self.are_shared = True
@@ -108,6 +120,8 @@ class SharedBuffers:
         self.are_shared_at_start = True
 
         self._step = _Step()
+        # Whether this step's latest pass that would have broadcast the buffers had no need to.
+        self.is_spared = False
         # The kept values, from the most recent step that has committed or that the script skipped.
         self._kept: _Kept | None = None
         # How the script calls the module, as far as this process has seen.
@@ -121,6 +135,7 @@ class SharedBuffers:
         self._step.rollback = None
         self._step.spares_frozen = False
         self._frozen.state_replaced()
+        self._known.forget()
         self._kept = None
         self._follows_rollout = False
 
@@ -148,8 +163,11 @@ class SharedBuffers:
         step = self._step
         just_saved = self._save_for_rollback()
         if step.sends_next:
-            own = self.all.snapshot() if just_saved is None else just_saved
-            self._send(own, copies)
+            self.is_spared = self._spares_broadcast(copies)
+            if self.is_spared:
+                step.has_sent = True
+            else:
+                self._send(self.all.snapshot() if just_saved is None else just_saved, copies)
         step.sends_next = is_syncing
         self._follows_rollout = False
 
@@ -206,6 +224,19 @@ class SharedBuffers:
     def _saved_in(self, step: _Step) -> ModuleBuffers:
         return self._frozen.others if step.spares_frozen else self.all
 
+    def _spares_broadcast(self, copies: Copies | None) -> bool:
+        """Apply the kept values, and return whether that has left a broadcast nothing to do."""
+        participant = self._engine.participant
+        is_only_rank = copies is None and participant.is_alone
+        if self._step.has_sent or not self.all.is_on_gpu or is_only_rank:
+            return False
+        kept = self._kept
+        has_values = not len(self._small)
+        if kept is not None and kept.is_current and not self._follows_rollout:
+            kept.apply()
+            has_values = True
+        return self._known.agree(copies, has_sent_values=has_values) and participant.makes_optional
+
     def _send(self, own: torch.Tensor, copies: Copies | None) -> None:
         """Broadcast the buffers from rank 0 within this group, and then from the first group."""
         # Each of these two broadcasts appends its result here, if it takes place. If both take
@@ -232,6 +263,7 @@ class SharedBuffers:
         elif received:
             self._step.has_sent = True
             self._write_broadcast(received[-1])
+            self._known.note_broadcast()
 
     def _write_broadcast(self, snapshot: torch.Tensor) -> None:
         """Write a broadcast's values into the module.
@@ -260,7 +292,11 @@ class SharedBuffers:
             self._kept.apply()
         self._follows_rollout = self._is_rollout
 
-    # ---- votes
+    # ---- the ends of a backward pass and of a step
+
+    def send_with_gradients(self, copies: Copies | None) -> None:
+        """Send the values to keep at the end of a backward pass. Call this if `is_spared`."""
+        self._send_to_keep(self._small, copies)
 
     def restore_nonfinite(self) -> None:
         """Undo this step in each submodule whose buffers it has made NaN or infinite.
@@ -270,6 +306,9 @@ class SharedBuffers:
         """
         if self._step.rollback is not None:
             self._saved_in(self._step).restore_nonfinite(self._step.rollback)
+        # What has travelled with the gradients may have the NaN.
+        self._step.to_keep = None
+        self._known.forget()
 
     def before_vote(self, copies: Copies | None) -> None:
         """Start the broadcast of the first group's buffers, for the others to keep.
@@ -278,7 +317,10 @@ class SharedBuffers:
         a validation usually needs is sent again: the small buffers in the `state_dict()`. So a
         large buffer, such as an attention mask, travels only as often as under torch's DDP.
         """
-        buffers = self._small if self._step.has_sent else self.all
+        if not self.is_spared:
+            self._send_to_keep(self._small if self._step.has_sent else self.all, copies)
+
+    def _send_to_keep(self, buffers: ModuleBuffers, copies: Copies | None) -> None:
         if not len(buffers) or not self.are_shared:
             return
         is_alone = self._engine.participant.is_alone
@@ -287,7 +329,10 @@ class SharedBuffers:
         own = buffers.snapshot()
         kept = _Kept(buffers, own, _versions_of(buffers))
         self._step.to_keep = kept
-        this_groups_snapshot = own if copies is None else _broadcast_from_rank_0(own, copies)
+        this_groups_snapshot = own
+        if copies is not None:
+            # Ranks that have spared a broadcast have found their buffers equal.
+            this_groups_snapshot = _broadcast_from_rank_0(own, copies, self.is_spared)
         if is_alone:
             kept.receive(this_groups_snapshot)
         else:
@@ -305,10 +350,12 @@ class SharedBuffers:
         """
         step = self._step
         self._step = _Step()
+        self.is_spared = False
         if keeps_buffers:
             self._kept = step.to_keep
         elif step.rollback is not None:
             self._saved_in(step).write(step.rollback)
+            self._known.forget()
             if self._kept is not None:
                 self._kept.allow_apply_again()
         if step.spares_frozen:
@@ -331,8 +378,13 @@ def _versions_of(buffers: ModuleBuffers) -> list[tuple[int, int]]:
     return list(map(version_of, buffers.places))
 
 
-def _broadcast_from_rank_0(own: torch.Tensor, copies: Copies) -> torch.Tensor:
+def _broadcast_from_rank_0(
+    own: torch.Tensor, copies: Copies, are_sizes_equal: bool = False
+) -> torch.Tensor:
     """Return the snapshot of rank 0 of this group."""
     snapshot = own.clone()
-    copies.share([snapshot])
+    if are_sizes_equal:
+        copies.broadcast([snapshot])
+    else:
+        copies.share([snapshot])
     return snapshot

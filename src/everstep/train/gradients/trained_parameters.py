@@ -12,7 +12,7 @@ import torch
 from torch.utils.hooks import RemovableHandle
 
 from everstep.collectives.torch_private.backward import put_last
-from everstep.engine.reductions.buckets import Bucket, make_buckets
+from everstep.engine.reductions.buckets import BUCKET_BYTES, Bucket, make_buckets
 
 _requires_grad = operator.attrgetter("requires_grad")
 
@@ -29,6 +29,7 @@ class TrainedParameters:
         # A cache of buckets. The key is the `requires_grad` flags of all parameters.
         self._buckets_for: dict[tuple[bool, ...], list[Bucket]] = {}
         self._reduce_dtypes: Mapping[int, torch.dtype] = {}
+        self._bucket_bytes = BUCKET_BYTES
         self._hooked_ids: set[int] = set()
         self._hooks: list[RemovableHandle] = []
 
@@ -40,7 +41,7 @@ class TrainedParameters:
             for parameter in trained:
                 self.hook(parameter)
             # The buckets get the flags, so that members can check that they froze the same layers.
-            buckets = make_buckets(trained, is_trained, self._reduce_dtypes)
+            buckets = make_buckets(trained, is_trained, self._reduce_dtypes, self._bucket_bytes)
             for bucket in buckets:
                 # A GPU's allocator hands memory out for free, whereas new pages of the host's cost
                 # more than the copy into them. So there a bucket stays, as those of torch's DDP do.
@@ -52,6 +53,11 @@ class TrainedParameters:
         """Let the gradients of the parameters with these ids travel in these dtypes."""
         self._reduce_dtypes = dtypes
         self._buckets_for.clear()
+
+    def resize_buckets(self, bucket_bytes: int) -> None:
+        if bucket_bytes != self._bucket_bytes:
+            self._bucket_bytes = bucket_bytes
+            self._buckets_for.clear()
 
     def hook(self, parameter: torch.Tensor) -> None:
         if id(parameter) in self._hooked_ids:

@@ -28,8 +28,8 @@ _OTHER_NUMBER = (
     "start the processes, in place of torch.multiprocessing"
 )
 _SUBGROUP = (
-    "after es.init_process_group(), dist.new_group() can only have all ranks, since each holds a "
-    f"copy of the model. {SHARD_WITHIN_A_GROUP}"
+    "after es.init_process_group(), dist.new_group() can only have all ranks, or the {} of one "
+    f"replica group, since each rank holds a copy of the model. {SHARD_WITHIN_A_GROUP}"
 )
 
 _torchs_broadcast = inspect.unwrap(dist.broadcast_object_list)
@@ -70,11 +70,19 @@ def _init_again(world: WorldGroup, rank: int = -1, world_size: int = -1, **_: ob
 
 def _new_group(
     world: WorldGroup, ranks: Sequence[int] | None = None, backend: str | None = None, **_: object
-) -> WorldGroup:
-    """Return a second group of all ranks, which scripts ask for to send CPU tensors."""
-    if ranks is not None and sorted(ranks) != list(range(world.size())):
-        raise ConfigError(_SUBGROUP)
-    return world.duplicate(backend or dist.get_backend())
+) -> object:
+    """Return a group of all ranks, as for CPU tensors, or of one replica group's, as for BatchNorm."""
+    backend = backend or dist.get_backend()
+    everybody = list(range(world.size()))
+    wanted = everybody if ranks is None else sorted(ranks)
+    if wanted == everybody:
+        return world.duplicate(backend)
+    size = world.ranks_per_group
+    if not wanted or wanted[0] % size or wanted != everybody[wanted[0] : wanted[0] + size]:
+        raise ConfigError(_SUBGROUP.format(size))
+    if world.rank() not in wanted:
+        return dist.GroupMember.NON_GROUP_MEMBER
+    return world.subgroup(wanted, backend)
 
 
 def broadcast_objects(

@@ -18,6 +18,7 @@ from everstep.engine.step.script_reductions import AllReduce
 from everstep.engine.world import World
 from everstep.errors import ConfigError
 from everstep.train.members_group import MembersGroup, Work
+from everstep.train.world.subgroup import Subgroup
 
 _SCALED = "a sum is scaled up, so that sum / world_size is the mean of the ranks that are there"
 _REDUCTION = f"covers the other ranks: {_SCALED}"
@@ -59,6 +60,15 @@ class WorldGroup(MembersGroup):
     def duplicate(self, backend: str) -> "WorldGroup":
         """Return another group of all ranks, which the script may destroy without ending the job."""
         group = WorldGroup(self._world)
+        self._engine.at_end(describe_group(group, backend))
+        return group
+
+    @property
+    def ranks_per_group(self) -> int:
+        return self._ranks.world_size // self._ranks.num_groups
+
+    def subgroup(self, own_groups_ranks: Sequence[int], backend: str) -> Subgroup:
+        group = Subgroup(self._world.engine, own_groups_ranks)
         self._engine.at_end(describe_group(group, backend))
         return group
 

@@ -27,6 +27,7 @@ from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.worker_book import WorkerBook
 from everstep.core.messages import SCRIPT_ACTIVITIES, Activity, Close, Effect, SendToNodes
 from everstep.core.rendezvous.node_messages import (
+    Fence,
     FromAgent,
     Vouched,
     VouchFor,
@@ -50,6 +51,15 @@ ALIVE_STATES = ("R", "S", "D")
 STOPPED_STATES = ("T",)
 # The process does not exist (""), is a zombie, or is dead.
 GONE_STATES = ("", "Z", "X", "x")
+# A member is taken for frozen if it holds the GIL for this long after a failure. It may have the
+# only state, so this is as long as a collective may take by default.
+FROZEN_AFTER_S = 300.0
+
+_FROZEN = (
+    "it has held the GIL for {seconds:.0f} s, while another group's failure was to be handled. On a "
+    "GPU that happens if its memory is full: torch frees its cache, which waits for a reduction with "
+    "the dead group. Leave more memory free"
+)
 
 
 class Agents:
@@ -233,6 +243,10 @@ class Agents:
         self._detector.heard(peer.member, now)
         beat = peer.heartbeat
         silent_s = now - peer.heard_at
+        if self._is_frozen(peer, silent_s, now):
+            why = _FROZEN.format(seconds=silent_s)
+            agents = ((worker, self._book.agent_of.get(worker)) for worker in peer.hello.workers)
+            return [SendToNodes(Fence(it, why), (link,)) for it, link in agents if link is not None]
         # If the member was computing or evaluating, assume that this activity goes on. Otherwise
         # assume that the member began to compute when it was last heard.
         if beat.activity in SCRIPT_ACTIVITIES:
@@ -242,3 +256,12 @@ class Agents:
                 beat, activity=Activity.COMPUTING, activity_s=silent_s
             )
         return self._stuck.judge(peer, assumed, now)
+
+    def _is_frozen(self, peer: Peer, silent_s: float, now: float) -> bool:
+        """Return whether a silent member holds up a round that no other member can end (G1d)."""
+        round_ = self._state.suspicions.round
+        if round_ is None or peer.member in round_.reports or peer.heartbeat.section:
+            return False
+        waited_s = min(silent_s, now - round_.opened_at)
+        is_member = self._state.quorums.is_current(peer.member)
+        return is_member and waited_s >= max(FROZEN_AFTER_S, peer.heartbeat.patience_s)

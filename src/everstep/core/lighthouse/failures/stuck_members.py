@@ -66,7 +66,7 @@ class StuckMembers:
         stuck = self._progress.verdict(member, now)
         if stuck is None:
             stuck = self._progress.judge_newcomer(
-                member, now, lambda: self._can_go_on_without(peer)
+                member, now, lambda: self._can_go_on_without(peer), peer.hello.reentry_s
             )
         if stuck is None:
             stuck = leaving.judge_delay_of_leavers(

@@ -228,11 +228,12 @@ class ProgressJudge:
         return kill_limit_s(self._wait_limit_s(laggard), self._kill_timeout_s)
 
     def judge_newcomer(
-        self, member: MemberId, now: float, can_go_on: Callable[[], bool]
+        self, member: MemberId, now: float, can_go_on: Callable[[], bool], reentry_s: float = 0.0
     ) -> Stuck | None:
         """Judge after a heartbeat whether the others wait too long for this member's first steps.
 
-        `can_go_on` returns whether enough other members remain to commit without this one.
+        `can_go_on` returns whether enough other members remain to commit without this one. To
+        leave it out and let it in again would cost them `reentry_s`.
         """
         laggard = self._laggards.get(member)
         if laggard is None or not self._learned.has_reports or len(self._laggards) > LAGGARDS_MAX:
@@ -248,7 +249,7 @@ class ProgressJudge:
         floor_s = max(NEWCOMER_S, self._recovery_s.get(member, 0.0))
         # Some newcomers never get faster, so the limit doubles whenever this member is left out.
         times = self._times_left_out.get(member.replica_id, 0)
-        limit = self._learned.seconds(NEWCOMER_FACTOR, floor_s) * 2**times
+        limit = self._learned.seconds(NEWCOMER_FACTOR, floor_s) * 2**times + reentry_s
         waited_s = now - self._awaited_since(laggard)
         if waited_s < limit or not can_go_on():
             return None

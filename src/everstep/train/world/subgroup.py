@@ -1,0 +1,49 @@
+"""What `dist.new_group()` returns for the ranks of one replica group.
+
+These ranks fail together, so their collectives need neither a rule for absent ranks nor a
+confirmation by the other groups. That makes it the cheap group for SyncBatchNorm.
+"""
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from everstep.collectives.torch_private.group_registry import set_ranks
+from everstep.collectives.torch_private.tracing import untraced
+from everstep.engine.engine import Engine
+from everstep.engine.step.script_reductions import AllReduce, checked_reduce_op
+from everstep.errors import ConfigError
+from everstep.train.members_group import MembersGroup, Work
+
+
+class Subgroup(MembersGroup):
+    """Has the ranks of this replica group. `job_ranks` are their numbers in the whole job."""
+
+    def __init__(self, engine: Engine, job_ranks: Sequence[int]) -> None:
+        self._own_rank, self._rank_count = engine.participant.group_place()
+        super().__init__(engine, self._own_rank, self._rank_count)
+        set_ranks(self, job_ranks)
+
+    def size(self) -> int:
+        return self._rank_count
+
+    def rank(self) -> int:
+        return self._own_rank
+
+    getSize = size  # noqa: N815 - torch's name
+    getRank = rank  # noqa: N815 - torch's name
+
+    def _begin_step(self) -> tuple[Sequence[object], int]:
+        return range(self.size()), self.rank()
+
+    @untraced
+    def _reduce(self, tensor: Tensor, op: str, name: str) -> AllReduce | Work:
+        if objection := self._objection_to(name):
+            raise ConfigError(objection)
+        reduce_op = checked_reduce_op(tensor, op)
+        siblings = self._engine.rank_layout.among_ranks
+        if siblings is not None:
+            reduced = siblings.reduce(tensor, reduce_op)
+            tensor.data.copy_(torch.div(reduced, self.size()) if op == "avg" else reduced)
+        return Work([], [tensor])
