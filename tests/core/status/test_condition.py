@@ -182,6 +182,14 @@ def test_a_job_that_hung_when_it_was_stopped_still_says_where(by_operator):
     assert "hangs" not in why(51)
 
 
+@pytest.mark.parametrize(("is_stopped", "word"), [(True, "STOPPING"), (False, "FINISHING")])
+def test_a_job_whose_steps_are_over_is_not_called_finished_while_its_agents_work(is_stopped, word):
+    book = book_of("0", "1")
+    book.is_stopped = is_stopped
+    shown = seen(job(agents=book.status(0.0), ended=True))
+    assert explanation.headline(shown).startswith(word)
+
+
 def test_a_stop_keeps_the_line_at_which_a_member_hung():
     orders = Orders(lambda order, links: None)
     orders.book = book_of("0", "1")

@@ -20,7 +20,7 @@ def run(
     named = []
     for second in range(minutes * 60 + 5):
         steps = second * 1000 // max(computes_ms)
-        for member, ms in zip(MEMBERS, computes_ms, strict=True):
+        for member, ms in zip(MEMBERS, computes_ms, strict=False):
             computed_ms = {LOADING: steps * (ms - 90), MODEL: steps * 90}
             beat = Heartbeat(steps=steps, computed_ms=computed_ms, slowest_rank=rank)
             for effect in stragglers.heard(member, beat, quorum, float(second)):
@@ -35,6 +35,11 @@ def test_a_group_that_computes_longer_than_the_others_for_a_minute_is_named_once
     assert run(stragglers, 100, 101, 130, 99) == ["c"]
     why = "it computes for 130 ms a step, the others for 100 ms, and wait for it; the difference is in loading data"
     assert stragglers.status() == {"c": why}
+
+
+def test_either_of_two_groups_is_named_after_the_first_window():
+    assert run(Stragglers(), 130, 100, minutes=1) == ["a"]
+    assert run(Stragglers(), 100, 130, minutes=1) == ["b"]
 
 
 def test_a_slow_group_is_named_when_a_step_takes_a_minute():

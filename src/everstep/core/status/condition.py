@@ -42,6 +42,9 @@ def condition(summary: Job, job: Job, states: Collection[GroupState]) -> dict[st
     headline = summary["state"].upper()
     if ending is not None:
         headline = ending["outcome"].upper()
+    elif summary["state"] == OverallState.FINISHED:
+        # The steps are over. But the agents have yet to say how the scripts have ended.
+        headline = "STOPPING" if agents.get("is_stopped") or _have_all_left(states) else "FINISHING"
     elif shortfalls:
         headline = f"DEGRADED: {', '.join(shortfalls)}"
     has_last_step = 0 < last_step < LAST_STEP_MAX and summary["step"] <= last_step
@@ -77,6 +80,11 @@ def _shortfalls(summary: Job, speed_share: float | None) -> list[str]:
     return shortfalls
 
 
+def _have_all_left(states: Collection[GroupState]) -> bool:
+    """Return whether groups have left the job, and none has finished its training."""
+    return GroupState.LEFT in states and GroupState.FINISHED not in states
+
+
 def _ending(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str, str] | None:
     """Return how the job has ended, or None while a group or an agent of it may go on."""
     agents = job.get("agents", {})
@@ -98,9 +106,8 @@ def _ending(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str,
     if last["exit_code"] == CODE_DRAINED:
         return {"outcome": "stopped", "why": last["why"] + stall}
     if last["exit_code"] == CODE_OK:
-        # A script also exits with 0 when its group is drained. So the job has only been stopped
-        # if groups have left, and none has finished its training.
-        if GroupState.LEFT in states and GroupState.FINISHED not in states:
+        # A script also exits with 0 when its group is drained.
+        if _have_all_left(states):
             return {"outcome": "stopped", "why": "its last group has left"}
         return {"outcome": "finished", "why": ""}
     # In a job without replica groups, the group's name is "".

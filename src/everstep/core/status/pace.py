@@ -281,6 +281,8 @@ class _Window(msgspec.Struct):
     section_ms: dict[str, float] = {}
     # The sum over all sections, or None if the window had too few steps.
     per_step_ms: float | None = None
+    # The whole duration of a step in that window. `per_step_ms` is only the computing in it.
+    step_ms: float = 0.0
     why_slow: str = ""
     # The member's steps in its latest heartbeat.
     latest_steps: int = 0
@@ -329,8 +331,8 @@ class Stragglers:
         steps = beat.steps - window.steps
         if now < window.began_at + WINDOW_S or steps < WINDOW_STEPS_MIN:
             return []
-        # `step_ms` is the whole duration of a step. `per_step_ms` is only the computing in it.
-        step_ms = (now - window.began_at) * 1e3 / steps
+        had_comparison = len(self._sorted_ms) > 1
+        window.step_ms = (now - window.began_at) * 1e3 / steps
         if window.per_step_ms is not None:
             del self._sorted_ms[bisect.bisect_left(self._sorted_ms, window.per_step_ms)]
         window.section_ms = {
@@ -343,18 +345,23 @@ class Stragglers:
         window.steps = beat.steps
         window.computed_ms = beat.computed_ms
         window.slowest_rank = beat.slowest_rank
+        # The first member to complete a window had nobody to be compared with.
+        judged = {member: window} if had_comparison else self._windows
+        return [event for each in judged.items() for event in self._judge(*each)]
+
+    def _judge(self, member: MemberId, window: _Window) -> list[Effect]:
         was_slow = bool(window.why_slow)
-        window.why_slow = self._why_slow(window, step_ms)
+        window.why_slow = self._why_slow(window)
         if was_slow or not window.why_slow:
             return []
         return [of_member(EventKind.GROUP_SLOW, member, evidence=window.why_slow)]
 
-    def _why_slow(self, window: _Window, step_ms: float) -> str:
+    def _why_slow(self, window: _Window) -> str:
         """Return why this member is slow, or "" if it is not or too little is known."""
         if window.per_step_ms is None or len(self._sorted_ms) < 2:
             return ""
         usual_ms = self._median_of_others(window.per_step_ms)
-        if window.per_step_ms - usual_ms < SLOW_SHARE * step_ms:
+        if window.per_step_ms - usual_ms < SLOW_SHARE * window.step_ms:
             return ""
         # The member is slow. Find the section in which it exceeds the others' median the most.
         peers = [
