@@ -4,7 +4,9 @@ A secret is recognized by its name, or by its place in a URL. Commands with hidd
 for people to paste, so harmless names such as `--eos-token` and `--text-key` must not match.
 """
 
+import hashlib
 import re
+import sys
 from collections.abc import Iterable
 
 SECRET = "SECRET"
@@ -62,3 +64,8 @@ def redacted_words(words: Iterable[str]) -> list[str]:
             shown.append(redacted(word))
         previous = word
     return shown
+
+
+def command_digest() -> str:
+    """Return a digest of this script's path and arguments, which tells two jobs apart."""
+    return hashlib.sha256(ascii(redacted_words(sys.argv)).encode()).hexdigest()[:16]

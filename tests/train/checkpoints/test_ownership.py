@@ -297,6 +297,25 @@ def test_a_successor_restarts_from_its_own_step_and_deletes_nothing_of_the_old_j
     assert (saved(tmp_path), step_of_next_start(tmp_path)) == ([2, 3, 9, 10], 10)
 
 
+def test_a_job_never_resumes_from_the_subfolder_of_another_command(tmp_path, start, monkeypatch):
+    def with_rate(rate):
+        monkeypatch.setattr("sys.argv", ["train.py", "--lr", rate])
+
+    with_rate("0.1")
+    owner = start().train_to(3)
+    with_rate("0.2")
+    start().train_to(6).end()
+    with_rate("0.1")
+    owner.end()
+    with_rate("0.3")
+    with pytest.raises(es.ConfigError, match=r'step 6, write es.Checkpointer\(manager, ".*/job-'):
+        step_of_next_start(tmp_path)
+    with_rate("0.2")
+    assert step_of_next_start(tmp_path) == 6
+    with_rate("0.1")
+    assert step_of_next_start(tmp_path) == 3
+
+
 def test_the_successor_of_a_running_successor_begins_at_its_step(successor, start):
     assert start().began_at == 6
 

@@ -17,7 +17,6 @@ import asyncio
 import contextlib
 import dataclasses
 import functools
-import hashlib
 import logging
 import os
 import sys
@@ -119,7 +118,7 @@ from everstep.net.descriptors import raise_descriptor_limit
 from everstep.recovery import Fetching, Place
 from everstep.recovery.transports import open_transport, transport_for
 from everstep.settings.config import ManagerSettings
-from everstep.settings.redaction import redacted_words
+from everstep.settings.redaction import command_digest
 
 log = logging.getLogger("everstep")
 
@@ -164,7 +163,7 @@ class MemberRuntime:
             config,
             workers=(self._worker_name,) if self._worker_name else (),
             script=script,
-            command=hashlib.sha256(ascii(redacted_words(sys.argv)).encode()).hexdigest()[:16],
+            command=command_digest(),
             releases=(__version__,),
             drain_grace_s=settings.drain_grace_s,
         )

@@ -133,6 +133,8 @@ class Proof(msgspec.Struct, frozen=True):
     is_first: bool = False
     # The step is a multiple of `keep_every`. So it is kept, even by a script without that argument.
     is_kept: bool = False
+    # A digest of the script's path and arguments. Release 0.4.0 wrote none.
+    command: str = ""
 
 
 class Rollback(msgspec.Struct, frozen=True):

@@ -19,6 +19,7 @@ from typing import BinaryIO, TypeVar
 import msgspec
 
 from everstep.errors import EverstepError
+from everstep.settings.redaction import command_digest
 from everstep.train.checkpoints import dcp_format, files
 from everstep.train.checkpoints.files import METADATA, Entry, Intent, Proof, Receipt
 from everstep.train.checkpoints.finite import describe_nonfinite
@@ -206,6 +207,7 @@ class Saving:
             nonfinite=tuple(nonfinite),
             is_first=not self._has_earlier_checkpoint(),
             is_kept=keep_every is not None and self._step % keep_every == 0,
+            command=command_digest(),
         )
         self._written.append(files.proof_name(name))
         self._put(files.proof_name(name), proof)

@@ -3,7 +3,8 @@
 The job that lives on is not always the folder's owner. It may have been started shortly before the
 owner was cancelled, or have lost the folder to a twin that has yielded since. So a subfolder takes
 precedence if its newest checkpoint has a later step than the folder's, and was also saved later.
-ownership.py says which subfolders count.
+ownership.py says which subfolders count. But the subfolder may also be that of a different job,
+which was given the same folder by mistake. The jobs' commands tell the two cases apart.
 
 Nobody asks whether the subfolder's job still runs. All groups must come to the same result, and a
 job that is about to replace a running one needs that one's checkpoint.
@@ -15,10 +16,18 @@ none of the former owner's checkpoints, and its own say where those before them 
 import contextlib
 from typing import NamedTuple
 
+from everstep.errors import ConfigError
+from everstep.settings.redaction import command_digest
 from everstep.train.checkpoints import files
 from everstep.train.checkpoints.ownership import possible_successors, subfolders_among
 from everstep.train.checkpoints.reading import Checkpoint
 from everstep.train.checkpoints.storage import Storage
+
+_CANNOT_TELL = (
+    "two jobs have saved to {folder}, and this command does not tell which of them to continue. To "
+    'continue the one at step {step}, write es.Checkpointer(manager, "{subfolder}"). For the other '
+    "one, move that subdirectory out of {folder}"
+)
 
 
 class _Newest(NamedTuple):
@@ -26,10 +35,14 @@ class _Newest(NamedTuple):
     step: int = -1
     saved_at: float = 0.0
     job: str = ""
+    command: str = ""
 
 
 def subfolder_by_step(storage: Storage) -> dict[int, str]:
-    """Return the steps, the newest first, each with its subfolder or "". Some may be unfinished."""
+    """Return the steps, the newest first, each with its subfolder or "". Some may be unfinished.
+
+    Raises ConfigError if a subfolder has got further, and may or may not be this job's.
+    """
     names = storage.list()
     places = dict.fromkeys(files.steps_among(names), "")
     subfolders = subfolders_among(names)
@@ -38,7 +51,8 @@ def subfolder_by_step(storage: Storage) -> dict[int, str]:
     leading = _newest_in(storage, "")
     others = [_newest_in(storage, subfolder) for subfolder in possible_successors(storage)]
     for other in sorted(others, key=lambda it: it.saved_at):
-        if other.step > leading.step and other.saved_at > leading.saved_at:
+        is_ahead = other.step > leading.step and other.saved_at > leading.saved_at
+        if is_ahead and _is_same_job(storage, other, leading):
             steps = files.steps_among(storage.list(other.subfolder))
             places |= {step: other.subfolder for step in steps if step > leading.step}
             leading = other
@@ -49,12 +63,23 @@ def subfolder_by_step(storage: Storage) -> dict[int, str]:
     return dict(sorted(places.items(), reverse=True))
 
 
+def _is_same_job(storage: Storage, other: _Newest, leading: _Newest) -> bool:
+    """Return whether `other` continues the job that this start would otherwise take from `leading`."""
+    own_command = command_digest()
+    if other.command and other.command in (own_command, leading.command):
+        return True
+    if other.command and leading.command == own_command:
+        return False
+    url = storage.url_of(other.subfolder)
+    raise ConfigError(_CANNOT_TELL.format(folder=storage.url, subfolder=url, step=other.step))
+
+
 def _newest_in(storage: Storage, subfolder: str) -> _Newest:
     for step in files.steps_among(storage.list(subfolder)):
         checkpoint = Checkpoint.at(storage, subfolder, step)
         if checkpoint.is_complete:
             with contextlib.suppress(files.Damaged):
                 if proof := checkpoint.unverified_proof:
-                    return _Newest(subfolder, step, proof.saved_at, proof.job)
+                    return _Newest(subfolder, step, proof.saved_at, proof.job, proof.command)
                 return _Newest(subfolder, step)
     return _Newest(subfolder)
