@@ -183,3 +183,32 @@ def test_how_long_workers_may_take_to_stop_is_said_as_ft_launcher_says_it() -> N
     assert (settings().shutdown_timeout_s, settings().options.term_timeout) == (30, None)
     with pytest.raises(ConfigError, match="--term-timeout='-1' must be a number of seconds"):
         settings("--term-timeout -1 x.py")
+
+
+def test_the_rarer_options_reach_the_monitor_and_the_node():
+    found = settings(
+        "--ft-kill-after 3 --ft-suspect-share 0.25 --ft-uninterruptible-timeout 90 "
+        "--max-node-failures 4 x.py"
+    )
+    assert found.monitor.kill_after_s == 3
+    assert (found.monitor.hang.soft_share, found.monitor.hang.uninterruptible_s) == (0.25, 90)
+    assert found.node.failures_max == 4
+    with pytest.raises(ConfigError, match="--ft-suspect-share must be above 0"):
+        settings("--ft-suspect-share 2 x.py")
+
+
+def test_a_file_without_the_section_is_refused_unless_that_is_allowed(tmp_path):
+    path = tmp_path / "ft.yaml"
+    path.write_text("trainer: {lr: 0.1}")
+    with pytest.raises(ConfigError, match="fault_tolerance"):
+        settings(f"--ft-cfg-path {path} x.py")
+    assert (
+        settings(f"--ft-cfg-path {path} --ft-ignore-missing-cfg x.py").monitor == settings().monitor
+    )
+
+
+@pytest.mark.parametrize(("value", "ranks"), [("true", "infrastructure"), ("false", "previous")])
+def test_nvidias_switch_for_group_ranks_means_a_value_of_rdzv_conf(value, ranks):
+    by_switch = settings(f"--ft-use-infra-group-rank {value} x.py", {"GROUP_RANK": "0"})
+    by_value = settings(f"--rdzv-conf ranks={ranks} x.py", {"GROUP_RANK": "0"})
+    assert by_switch.node == by_value.node
