@@ -13,7 +13,7 @@ OLDEST := .compat/oldest
 OLDEST_TESTS ?= tests/link tests/lighthouse tests/recovery tests/train/checkpoints tests/launcher/config/test_values.py tests/demo/test_demo.py
 # Written last, so a venv without it is half-made. Holds the checkout's path: a venv does not survive being moved.
 STAMP := $(VENV)/.installed
-SOAK_SEEDS ?= 0:60000
+SOAK_MINUTES ?= 60
 SOAK_TESTS ?=
 # `make compat COMPAT_PYTHONS=3.13 COMPAT_TORCH=2.6.0` runs one corner; without COMPAT_TORCH constraints.txt says which.
 COMPAT_PYTHONS ?= 3.10 3.11 3.12 3.13 3.14
@@ -25,7 +25,7 @@ DIST_PYTHON ?= $(PY)
 # `make gpu-emulated EMULATED_TORCHES=2.15.0` tries another release.
 EMULATED_TORCHES ?= 2.14.1 2.16.0
 
-.PHONY: help venv demo quick quick-tests test tests-alone test-extra test-oldest test-clusters extra-programs lint sim soak campaign bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
+.PHONY: help venv demo quick quick-tests test tests-alone test-extra extra-tests release-check test-oldest test-clusters extra-programs lint sim soak campaign bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -74,9 +74,16 @@ test: $(STAMP) ## lint, and every test but the soak
 tests-alone: $(STAMP)
 	$(PY) -m tests.side_by_side
 
-test-extra: $(TRAINERS)/.installed $(TRAINERS)/torch-tests extra-programs ## the tests that need more than Python: a browser, a terminal, trainers, etcd, Prometheus, clusters, emulated GPUs
-	$(TRAINERS)/bin/python -m pytest -m extra -o faulthandler_timeout=1800
+test-extra: extra-tests ## the tests that need more than Python: a browser, a terminal, trainers, etcd, Prometheus, clusters, emulated GPUs
 	$(MAKE) --no-print-directory test-oldest gpu-emulated
+
+extra-tests: $(TRAINERS)/.installed $(TRAINERS)/torch-tests extra-programs
+	$(TRAINERS)/bin/python -m pytest -m extra -o faulthandler_timeout=1800
+
+# `make release-check RELEASE_CHECK=--status` prints what is left; --help lists the other options.
+RELEASE_CHECK ?=
+release-check: $(STAMP) ## all that a release must pass, in parts; stop it at any time, and it goes on from there
+	$(PY) -m tests.release --torches $(EMULATED_TORCHES) $(RELEASE_CHECK)
 
 # Its venv has the oldest releases itself, and takes all else from .venv. `make compat` tries the oldest torch.
 test-oldest: $(STAMP) ## of those, the tests that use our dependencies, with the oldest release of each that pyproject.toml allows
@@ -146,8 +153,8 @@ SIM ?=
 sim: $(STAMP) ## the protocol in the simulator, a thousand schedules of failures; SEED=7: that one, event by event
 	$(PY) -m tests.simulator $(if $(SEED),--seed $(SEED) --trace,--seeds 0:1000) $(SIM)
 
-soak: $(STAMP) ## the soak tests, the others in both join modes, and beside them the simulator over SOAK_SEEDS (default 0:60000); several hours on 2 cores
-	$(PY) -m tests.soak --seeds $(SOAK_SEEDS) $(SOAK_TESTS)
+soak: $(STAMP) ## the soak tests, the others in both join modes, and beside them the simulator on fresh seeds for SOAK_MINUTES (default 60); several hours on 2 cores
+	$(PY) -m tests.soak --minutes $(SOAK_MINUTES) $(SOAK_TESTS)
 
 # Each gets a venv in .compat. Where torch has no CPU build for one, that is several GB of CUDA wheels.
 compat: ## the tests on each of COMPAT_PYTHONS that is installed (pythonX.Y, or under pyenv)

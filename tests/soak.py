@@ -1,11 +1,10 @@
-"""`make soak`: the soak tests, and beside them the simulator over many seeds (soak_seeds.py).
+"""`make soak`: the soak tests, and beside them the simulator on fresh seeds (soak_seeds.py).
 
 Then the tests of `make test` run once in each join mode. Under `make test` each of them meets only
 the mode that its script gets by default.
 """
 
 import argparse
-import os
 
 from tests import side_by_side
 
@@ -34,14 +33,14 @@ def in_join_mode(mode: str) -> side_by_side.Pass:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.soak", description=__doc__)
-    parser.add_argument("--seeds", default="0:60000", help="FROM:TO")
+    parser.add_argument("--minutes", default="60", help="for the simulator")
     parser.add_argument(
         "tests", nargs="*", help="what to give to pytest, for the soak tests only; default: all"
     )
     args = parser.parse_args()
     return side_by_side.run(
         tests=(*side_by_side.PYTEST, *side_by_side.NO_TIME_LIMIT, *SOAK, *args.tests),
-        simulator=("tests.soak_seeds", args.seeds, str(os.cpu_count() or 1)),
+        simulator=("tests.soak_seeds", "--minutes", args.minutes),
         then=[] if args.tests else [in_join_mode(mode) for mode in JOIN_MODES],
     )
 

@@ -26,7 +26,7 @@ SEEDS_FILE = Path(__file__).with_name("seeds.txt")
 def _regression_seeds() -> list[tuple[int, int, int, str]]:
     rows = []
     for line in SEEDS_FILE.read_text().splitlines():
-        if line and not line.startswith("#"):
+        if line and not line.startswith(("#", "--")):
             seed, groups, steps, what = line.split(maxsplit=3)
             rows.append((int(seed), int(groups), int(steps), what))
     return rows
@@ -41,6 +41,13 @@ def test_a_seed_that_once_failed_ends_well(
 ) -> None:
     outcome = World(seed, groups=groups, steps=steps, has_relays=has_relays).run()
     assert outcome.is_ok, f"{outcome} ({what})"
+
+
+@pytest.mark.parametrize(
+    "options", [line for line in SEEDS_FILE.read_text().splitlines() if line.startswith("--")]
+)
+def test_a_seed_of_another_kind_that_once_failed_ends_well(options):
+    assert main(options.partition("#")[0].split()) == 0
 
 
 @pytest.mark.parametrize("first", [0, pytest.param(40, marks=pytest.mark.soak)])

@@ -1,0 +1,180 @@
+"""`make release-check`: everything that a release must pass, in parts that are remembered.
+
+Each commit has a record in build/release-check, with every test that has passed. So the command
+can be stopped at any time, and goes on where it was. `--status` only prints what is left.
+
+After a late mend, `--since COMMIT --again PART...` takes the other parts over from that commit's
+record. The table then says so.
+"""
+
+import argparse
+import dataclasses
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from tests.release_plugin import PASSED_FILE_VARIABLE
+from tests.side_by_side import NO_TIME_LIMIT, PYTEST
+from tests.soak import SOAK, WITHOUT_GROUPS
+
+ROOT = Path(__file__).resolve().parents[1]
+RECORDS = ROOT / "build" / "release-check"
+SIMULATOR_MINUTES = 20
+# These parts of the tests are the same with any torch, since they never import it.
+WITHOUT_TORCH = ("checkers", "core", "fuzz", "link", "net", "simulator")
+
+
+@dataclasses.dataclass(frozen=True)
+class Part:
+    name: str
+    command: Sequence[str]
+    environment: Mapping[str, str] = dataclasses.field(default_factory=dict)
+
+
+def _make(*arguments: str) -> tuple[str, ...]:
+    return ("make", "--no-print-directory", *arguments)
+
+
+def _python(*arguments: str) -> tuple[str, ...]:
+    return (sys.executable, "-m", *arguments)
+
+
+def _ignoring(folders: Sequence[str]) -> list[str]:
+    return [f"--ignore=tests/{folder}" for folder in folders]
+
+
+def parts(emulated_torches: Sequence[str]) -> list[Part]:
+    """Return the parts, the quick ones first."""
+    on_newest = (
+        "COMPAT_PYTHONS=3.12",
+        f"COMPAT_TORCH={emulated_torches[-1]}",
+        "COMPAT_TESTS=" + " ".join([*PYTEST[1:], *_ignoring(WITHOUT_TORCH)]),
+    )
+    return [
+        Part("lint", _make("lint")),
+        # Three passes of `make test` meet both join modes, users' defaults, and two releases of torch.
+        Part("join-wait", _python(*PYTEST, *NO_TIME_LIMIT), {"EVERSTEP_JOIN": "wait"}),
+        Part(
+            "join-along",
+            _python(*PYTEST, *_ignoring(WITHOUT_GROUPS)),
+            {"EVERSTEP_JOIN": "run_along"},
+        ),
+        Part("newest-torch", _make("compat", *on_newest)),
+        Part("simulator", _python("tests.soak_seeds", "--minutes", str(SIMULATOR_MINUTES))),
+        Part("oldest", _make("test-oldest")),
+        *(
+            Part(f"gpu-{version}", _make("gpu-emulated", f"EMULATED_TORCHES={version}"))
+            for version in emulated_torches
+        ),
+        Part("extra", _make("extra-tests")),
+        Part("soak", _python(*PYTEST, *NO_TIME_LIMIT, *SOAK)),
+        Part("memory", (sys.executable, "bench/soak.py")),
+        Part("site", _make("site")),
+        Part("dist", _make("dist")),
+    ]
+
+
+class Record:
+    """What has passed on one commit."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._file = folder / "parts.json"
+        self.parts = json.loads(self._file.read_text()) if self._file.exists() else {}
+
+    def has_passed(self, part: Part) -> bool:
+        return self.parts.get(part.name, {}).get("result") == "passed"
+
+    def run(self, part: Part) -> None:
+        self._folder.mkdir(parents=True, exist_ok=True)
+        environment = {
+            **os.environ,
+            **part.environment,
+            "PYTEST_PLUGINS": "tests.release_plugin",
+            PASSED_FILE_VARIABLE: str(self._passed_file(part)),
+        }
+        began_at = time.monotonic()
+        result = "stopped"
+        try:
+            code = subprocess.run(part.command, cwd=ROOT, env=environment, check=False).returncode
+            result = "failed" if code else "passed"
+        finally:
+            minutes = self.parts.get(part.name, {}).get("minutes", 0)
+            minutes += (time.monotonic() - began_at) / 60
+            self.note(part, {"result": result, "minutes": round(minutes, 1)})
+
+    def note(self, part: Part, entry: Mapping[str, object]) -> None:
+        self.parts[part.name] = entry
+        self._folder.mkdir(parents=True, exist_ok=True)
+        draft = self._file.with_suffix(".new")
+        draft.write_text(json.dumps(self.parts, indent=1))
+        draft.replace(self._file)
+
+    def row_of(self, part: Part) -> str:
+        entry = self.parts.get(part.name, {"result": "left"})
+        details = [f"{entry['minutes']:g} min"] if "minutes" in entry else []
+        if self._passed_file(part).exists():
+            details.append(f"{len(self._passed_file(part).read_text().splitlines())} tests passed")
+        if "on" in entry:
+            details.append(f"on {entry['on']}")
+        return f"{part.name:<14}{entry['result']:<9}{', '.join(details)}".rstrip()
+
+    def _passed_file(self, part: Part) -> Path:
+        return self._folder / f"{part.name}.passed"
+
+
+def check(record: Record, all_parts: Sequence[Part], wanted: Sequence[str]) -> int:
+    """Run the wanted parts that have not passed. Return 0 if all parts have passed now."""
+    try:
+        for part in all_parts:
+            if part.name in wanted and not record.has_passed(part):
+                print(f"== {part.name}", flush=True)
+                record.run(part)
+    except KeyboardInterrupt:
+        print("\nstopped: the same command goes on from here")
+    print(*map(record.row_of, all_parts), sep="\n")
+    return int(not all(map(record.has_passed, all_parts)))
+
+
+def _git(*arguments: str) -> str:
+    return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True).strip()
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.release",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--torches", nargs="+", required=True, help="for the emulated GPUs")
+    parser.add_argument("--status", action="store_true")
+    parser.add_argument("--only", nargs="+", metavar="PART")
+    parser.add_argument("--since", metavar="COMMIT")
+    parser.add_argument("--again", nargs="+", metavar="PART", default=[])
+    args = parser.parse_args()
+    all_parts = parts(args.torches)
+    names = [part.name for part in all_parts]
+    if unknown := {*(args.only or ()), *args.again}.difference(names):
+        parser.error(f"no part is named {min(unknown)}: choose among {', '.join(names)}")
+    if bool(args.since) != bool(args.again):
+        parser.error("--since and --again belong together: name the parts that the mend touches")
+    if not args.status and _git("status", "--porcelain"):
+        parser.error("the checkout has changes, and a record is for a commit: commit them first")
+    commit = _git("rev-parse", "--short=12", "HEAD")
+    record = Record(RECORDS / commit)
+    if args.since:
+        since = _git("rev-parse", "--short=12", args.since)
+        earlier = Record(RECORDS / since)
+        for part in filter(earlier.has_passed, all_parts):
+            if part.name not in args.again and not record.has_passed(part):
+                record.note(part, {"on": since, **earlier.parts[part.name]})
+    print(f"commit {commit}")
+    return check(record, all_parts, [] if args.status else args.only or names)
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

@@ -1,0 +1,46 @@
+"""Notes each test that passes under `make release-check`, and leaves out those that have passed."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+PASSED_FILE_VARIABLE = "EVERSTEP_TESTS_PASSED_FILE"
+
+
+class Memory:
+    def __init__(self, file):
+        self._file = file
+        self._passed = set(file.read_text().splitlines()) if file.exists() else set()
+        self._failed = set()
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_collection_modifyitems(self, config, items):
+        left_out = [item for item in items if _name_of(item.nodeid) in self._passed]
+        items[:] = [item for item in items if _name_of(item.nodeid) not in self._passed]
+        config.hook.pytest_deselected(items=left_out)
+
+    def pytest_runtest_logreport(self, report):
+        # Under xdist the reports also reach the controller, which alone writes.
+        if "PYTEST_XDIST_WORKER" in os.environ:
+            return
+        if not report.passed:
+            self._failed.add(report.nodeid)
+        elif report.when == "teardown" and report.nodeid not in self._failed:
+            with self._file.open("a") as file:
+                file.write(f"{_name_of(report.nodeid)}\n")
+
+    def pytest_sessionfinish(self, session):
+        if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and self._passed:
+            session.exitstatus = pytest.ExitCode.OK
+
+
+def _name_of(nodeid):
+    return ascii(nodeid)
+
+
+def pytest_configure(config):
+    # A test may start pytest itself, for tests that are none of the release's.
+    is_started_by_test = "PYTEST_CURRENT_TEST" in os.environ
+    if PASSED_FILE_VARIABLE in os.environ and not is_started_by_test:
+        config.pluginmanager.register(Memory(Path(os.environ[PASSED_FILE_VARIABLE])))

@@ -1,0 +1,42 @@
+"""`make release-check` goes on where it was, and calls nothing passed that has not."""
+
+import sys
+
+from tests.release import Part, Record, check
+
+TESTS = """
+import pathlib
+HERE = pathlib.Path(__file__).parent
+
+def note(name):
+    with (HERE / "ran").open("a") as file:
+        file.write(name)
+
+def test_a():
+    note("a")
+
+def test_b():
+    note("b")
+    assert (HERE / "mended").exists()
+"""
+
+
+def test_a_second_run_repeats_only_what_has_not_passed(tmp_path, monkeypatch, capsys):
+    monkeypatch.delenv("PYTEST_CURRENT_TEST")
+    monkeypatch.delenv("PYTEST_XDIST_WORKER", raising=False)
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    (tmp_path / "test_two.py").write_text(TESTS)
+    parts = [
+        Part("tests", (sys.executable, "-m", "pytest", str(tmp_path))),
+        Part("other", (sys.executable, "-c", "")),
+    ]
+
+    def run(*wanted):
+        code = check(Record(tmp_path / "record"), parts, wanted)
+        rows = capsys.readouterr().out.splitlines()[-2:]
+        return code, [row.split()[1] for row in rows], (tmp_path / "ran").read_text()
+
+    assert run("tests") == (1, ["failed", "left"], "ab")
+    (tmp_path / "mended").touch()
+    assert run("tests") == (1, ["passed", "left"], "abb")
+    assert run("tests", "other") == (0, ["passed", "passed"], "abb")
