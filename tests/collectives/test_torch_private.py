@@ -10,6 +10,7 @@ import pkgutil
 from pathlib import Path
 
 import pytest
+import torch
 
 from everstep.collectives import torch_private
 from everstep.collectives.torch_private import numa
@@ -53,6 +54,8 @@ def misfits(source):
 def test_each_call_of_torch_fits_its_signature(file):
     if file.name == "numa.py":
         pytest.importorskip("torch.numa", reason="this torch cannot bind, as numa.py expects")
+    if file.name == "streams.py" and not torch.backends.cuda.is_built():
+        pytest.skip("this torch has no streams")
     assert misfits(file.read_text()) == []
 
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import queue
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -299,7 +300,7 @@ def test_a_successor_restarts_from_its_own_step_and_deletes_nothing_of_the_old_j
 
 def test_a_job_never_resumes_from_the_subfolder_of_another_command(tmp_path, start, monkeypatch):
     def with_rate(rate):
-        monkeypatch.setattr("sys.argv", ["train.py", "--lr", rate])
+        monkeypatch.setitem(vars(sys), "argv", ["train.py", "--lr", rate])
 
     with_rate("0.1")
     owner = start().train_to(3)

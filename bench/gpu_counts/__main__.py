@@ -1,6 +1,6 @@
 """What a steady step of a converted script costs on GPUs, in counts, beside torch's DDP.
 
-    .venv-gpu/2.14.1/bin/python -m tests.fakegpu bench/gpu_counts.py [--against REVISION] [--json]
+    .venv-gpu/2.14.1/bin/python -m tests.fakegpu bench/gpu_counts [--against REVISION] [--json]
 
 It runs on the emulated GPUs, which `make gpu-emulated` installs. The models have the layers of
 ResNet-50 and of Llama 3.2 1B at a sixteenth of their width, and all sizes of buckets shrink with
@@ -15,8 +15,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
-WORKER = ROOT / "bench/workers/gpu_counts_worker.py"
+ROOT = Path(__file__).resolve().parents[2]
+WORKER = Path(__file__).resolve().with_name("worker.py")
 MODELS = ("resnet", "llama")
 TORCHRUN = ("torch.distributed.run", "--standalone", "--local-addr=127.0.0.1")
 EVERSTEP = ("everstep.cli", "run", "--job-ranks", "--no-standby", "--replica-groups=2")

@@ -1,4 +1,4 @@
-"""One rank of bench/gpu_counts.py. Rank 0 writes the medians of its steady steps."""
+"""One rank of bench/gpu_counts. Rank 0 writes the medians of its steady steps."""
 
 import collections
 import functools
