@@ -77,3 +77,14 @@ def test_fsdp1_is_refused_with_the_remedy(spawn: Spawner, tmp_path: Path) -> Non
         spawn, tmp_path, gpus=1, groups=1, code=1, fsdp=True, fsdp_config={"version": 1}
     )
     assert "does not work with FSDP1: use FSDP2 instead" in log
+
+
+def test_exact_sharded_groups_match_the_plain_trainer_through_a_kill(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    settings = {"max_steps": 6, "gradient_accumulation_steps": 2}
+    failing = {"victim": "0-1", "dies_at": 2, "min_replicas": 1}
+    log = run_groups(spawn, tmp_path, options={"exact": True}, **failing, **FSDP, **settings)
+    assert "group 0 died" in log
+    run_plain(spawn, tmp_path / "plain", per_device_train_batch_size=4, **settings)
+    torch.testing.assert_close(final_weights(tmp_path), final_weights(tmp_path / "plain"))

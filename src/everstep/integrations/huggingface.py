@@ -15,6 +15,7 @@ This file replaces the Trainer's methods. The files whose names begin with `hugg
     totals     the counts of tokens and operations
     loggers    how a new main process opens them
     stream     how a streaming dataset is divided
+    exact      how a step is computed with `exact=True`
     fsdp       what differs under FSDP2, where the Trainer does know its group's other ranks
 """
 
@@ -34,6 +35,7 @@ from everstep.core.commands import everstep_command
 from everstep.engine.state.live_state import Checkpoints
 from everstep.errors import ConfigError, RecoveryFailed
 from everstep.integrations.accelerate import Accelerated
+from everstep.integrations.huggingface_exact import ExactLoader, ExactSteps
 from everstep.integrations.huggingface_fsdp import ShardedRanks, check_sharding, warn_of_grouping
 from everstep.integrations.huggingface_loggers import log_job_metrics, open_loggers
 from everstep.integrations.huggingface_progress import load_progress, progress_of
@@ -55,14 +57,25 @@ from everstep.integrations.trainer import (
     warn_of_diverged,
     write_on_main,
 )
+from everstep.settings.checks import check_flag
 from everstep.train.manager import Manager, engine_of
 
 
-def prepare(trainer: Any, *, skip_nonfinite: bool = False, **manager: Any) -> None:
+def prepare(
+    trainer: Any,
+    *,
+    skip_nonfinite: bool = False,
+    exact: bool = False,
+    global_batch_size: int | None = None,
+    **manager: Any,
+) -> None:
     """Let this `transformers.Trainer`, or a subclass, train as one replica group of the job.
 
     Call this before `trainer.train()`. `skip_nonfinite` is that of `es.Optimizer`, and `manager`
     holds arguments of `es.Manager`. The default backend is the one that the trainer's device needs.
+
+    With `exact=True` the weights do not depend on failures, as with `es.DistributedSampler`. Each
+    step then has `global_batch_size` samples, which by default is what all workers take together.
 
     Raises ConfigError for several GPUs in one process, FSDP1, DeepSpeed and `auto_find_batch_size`.
     Later, `trainer.train()` raises it for a sampler whose batches cannot be divided.
@@ -79,12 +92,16 @@ def prepare(trainer: Any, *, skip_nonfinite: bool = False, **manager: Any) -> No
             "everstep.integrations.huggingface does not work with auto_find_batch_size: switch it "
             "off"
         )
+    check_flag("exact", exact)
+    if global_batch_size is not None and not exact:
+        raise ConfigError("prepare() takes a global_batch_size only together with exact=True")
     check_sharding(trainer)
     if trainer.is_fsdp_enabled:
         warn_of_grouping(args)
     own_manager = make_manager(args.device, manager, is_sharded=trainer.is_fsdp_enabled)
+    exact_steps = ExactSteps(trainer, own_manager, global_batch_size) if exact else None
     # The _ReplicaGroup installs its methods in the trainer, so no other reference is needed.
-    _ReplicaGroup(trainer, own_manager, skip_nonfinite=skip_nonfinite)
+    _ReplicaGroup(trainer, own_manager, exact_steps, skip_nonfinite=skip_nonfinite)
 
 
 def _scheduled(event: str, args: Any, state: Any) -> Any:
@@ -102,9 +119,12 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     `Checkpoints`, to say which group is the first, and when this group leaves the job.
     """
 
-    def __init__(self, trainer: Any, manager: Manager, *, skip_nonfinite: bool) -> None:
+    def __init__(
+        self, trainer: Any, manager: Manager, exact: ExactSteps | None, *, skip_nonfinite: bool
+    ) -> None:
         super().__init__(trainer.accelerator, manager, skip_nonfinite=skip_nonfinite)
         self._trainer = trainer
+        self._exact = exact
         self._sharded = ShardedRanks(trainer, self) if trainer.is_fsdp_enabled else None
         self._loader: ReplicaGroupLoader | StreamLoader | None = None
         self._beginning = Beginning(manager, trainer.args)
@@ -189,7 +209,10 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             args = self._trainer.args
             seed = args.seed if args.data_seed is None else args.data_seed
             loader = self._undivided(original)
-            if isinstance(getattr(loader, "dataset", None), IterableDataset):
+            if self._exact is not None:
+                size = self._exact.global_batch_size
+                self._loader = ExactLoader(self.manager, loader, seed=seed, global_batch_size=size)
+            elif isinstance(getattr(loader, "dataset", None), IterableDataset):
                 self._loader = StreamLoader(self.manager, loader, args, seed=seed)
                 self._loader.check_stream()
             else:
@@ -222,6 +245,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         epochs, _, dataset_size, samples_in_run, batch_size, _, max_steps = original(args, loader)
         # The trainer has counted a step's samples for the processes that it knows of.
         batch_size *= announced_workers(self.manager) // args.world_size
+        if self._exact is not None:
+            batch_size = self._exact.global_batch_size
         if args.max_steps > 0 and isinstance(loader, StreamLoader):
             epochs = sys.maxsize
         elif args.max_steps > 0 and isinstance(loader, ReplicaGroupLoader):
@@ -529,6 +554,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         group_count = max(1, engine_of(self.manager).participant.num_participants())
         ranks_per_group = engine_of(self.manager).participant.ranks_per_group
         samples_per_step: int = samples_per_rank * group_count * ranks_per_group
+        if self._exact is not None:
+            samples_per_step = self._exact.global_batch_size
         samples_left = self._loader.samples_left(args.num_train_epochs)
         return self.manager.current_step() + math.ceil(samples_left / samples_per_step)
 

@@ -162,7 +162,8 @@ class ReplicaGroupLoader:
     # The sampler has batches that count for every group, in every step.
     is_idle = False
 
-    def __init__(self, manager: Manager, loader: Any, *, seed: int) -> None:
+    def __init__(self, manager: Manager, loader: Any, *, seed: int, **options: Any) -> None:
+        """`options` are further arguments of the DistributedSampler, for a plain order."""
         batch_sampler: Any = getattr(loader, "batch_sampler", None)
         if not hasattr(batch_sampler, "__len__") or isinstance(loader.dataset, IterableDataset):
             raise ConfigError(
@@ -178,7 +179,12 @@ class ReplicaGroupLoader:
             self._item_size = 1
             is_random = isinstance(batch_sampler.sampler, RandomSampler)
             self._sampler = DistributedSampler(
-                manager, loader.dataset, batch_size=self.batch_size, seed=seed, shuffle=is_random
+                manager,
+                loader.dataset,
+                batch_size=self.batch_size,
+                seed=seed,
+                shuffle=is_random,
+                **options,
             )
             self._dataloader = loader_like(loader, self._sampler)
         else:
@@ -203,11 +209,14 @@ class ReplicaGroupLoader:
         """
         for _ in self._epochs:
             is_empty = True
-            for batch in self._sampler.batches(self._dataloader):
+            for batch in self._of_epoch():
                 is_empty = False
                 yield batch
             if not is_empty:
                 return
+
+    def _of_epoch(self) -> Iterator[Any]:
+        return self._sampler.batches(self._dataloader)
 
     def up_to_end(self, epoch: Iterator[Any]) -> Iterator[Any]:
         """Yield from `epoch`, an iterator over this loader, and stop before it would be exhausted.

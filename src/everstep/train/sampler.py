@@ -511,6 +511,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         return self._blocks.is_at_end(self._loop_epoch)
 
     @property
+    def is_idle(self) -> bool:
+        """Whether the step at hand has too few batches for all ranks, so this one's do not count."""
+        return self._blocks.local_blocks == 0
+
+    @property
     def batches_drawn(self) -> int:
         """How many batches this group has drawn for the step at hand."""
         return len(self._blocks.used)

@@ -22,6 +22,7 @@ place = f"{os.environ.get('REPLICA_GROUP_ID', 'plain')}-{os.environ['RANK']}"
 samples, shards = settings.pop("samples", 48), settings.pop("shards", 0)
 min_replicas, resume = settings.pop("min_replicas", 2), settings.pop("resume", True)
 victim, dies_at = settings.pop("victim", ""), settings.pop("dies_at", 0)
+options, dropout = settings.pop("options", {}), settings.pop("dropout", 0.0)
 has_length = settings.pop("has_length", False)
 buffer_size = settings.pop("buffer_size", 0)
 # A group shares the state of its stream after so many steps.
@@ -137,6 +138,7 @@ if prepares:
             (folder / "cache").touch()
 torch.manual_seed(0)
 sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2}
+sizes["attention_dropout"] = dropout
 config = LlamaConfig(vocab_size=64, num_hidden_layers=1, attn_implementation="eager", **sizes)
 trainer = Watched(
     LlamaForCausalLM(config),
@@ -148,7 +150,7 @@ trainer = Watched(
 if place.startswith("plain"):
     trainer.train()
 else:
-    prepare(trainer, min_replicas=min_replicas)
+    prepare(trainer, min_replicas=min_replicas, **options)
     trainer.train(resume_from_checkpoint=resume)
 write(tokens=[trainer.state.num_input_tokens_seen, trainer._total_train_tokens])
 write(flos=trainer.state.total_flos, epoch=trainer.state.epoch)
