@@ -9,10 +9,9 @@ group takes over.
 
 This file replaces the Trainer's methods. The files whose names begin with `huggingface_` have:
 
-    progress   the Trainer's state, as a joiner gets it
+    progress   the Trainer's state, as a joiner gets it, with its counts of tokens and operations
     resume     the checkpoint from which the job begins
     requests   saves outside of the schedule, as by the clock or at a signal
-    totals     the counts of tokens and operations
     loggers    how a new main process opens them
     stream     how a streaming dataset is divided
     exact      how a step is computed with `exact=True`
@@ -38,7 +37,7 @@ from everstep.integrations.accelerate import Accelerated
 from everstep.integrations.huggingface_exact import ExactLoader, ExactSteps
 from everstep.integrations.huggingface_fsdp import ShardedRanks, check_sharding, warn_of_grouping
 from everstep.integrations.huggingface_loggers import log_job_metrics, open_loggers
-from everstep.integrations.huggingface_progress import load_progress, progress_of
+from everstep.integrations.huggingface_progress import Totals, load_progress, progress_of
 from everstep.integrations.huggingface_requests import News, SaveRequests, remove_jit_checkpoint
 from everstep.integrations.huggingface_resume import (
     POSITION_KEY,
@@ -47,7 +46,6 @@ from everstep.integrations.huggingface_resume import (
     RenamedWeights,
 )
 from everstep.integrations.huggingface_stream import StreamLoader
-from everstep.integrations.huggingface_totals import Totals
 from everstep.integrations.trainer import (
     NOT_FINITE,
     ReplicaGroupLoader,
