@@ -487,6 +487,8 @@ class Refused(msgspec.Struct, frozen=True, tag="refused"):
     incarnation: int = 0
     # If this is above 0, the evicted member is stuck. It must end unless it wakes up in this time.
     reprieve_s: Seconds = 0.0
+    # If `code` is DRAINED: the quorum that has released the member is not empty.
+    others_stay: bool = False
 
 
 ToLighthouse = (

@@ -114,10 +114,10 @@ def test_weights_that_the_last_comparison_finds_wrong_are_dropped_even_after_lea
     assert leader.lineage is None
 
 
-def leader_released_while_it_compares():
+def leader_released_while_it_compares(others_stay=False):
     leader = leader_that_has_voted()
     leader.receive(end_of_vote(leader, are_equal=False), NOW)
-    release = Refused(RefusalCode.DRAINED, "as requested", leader.member)
+    release = Refused(RefusalCode.DRAINED, "as requested", leader.member, others_stay=others_stay)
     assert not releases_followers(leader.receive(release, NOW))
     return leader
 
@@ -134,3 +134,10 @@ def test_that_release_takes_effect_when_the_comparison_fails() -> None:
     leader = leader_released_while_it_compares()
     assert releases_followers(leader.receive(CollectiveFailed(leader.quorum.id, None, "cut"), NOW))
     assert leader.step == 0
+
+
+def test_a_leaver_whose_last_vote_fails_still_learns_that_others_stay() -> None:
+    """Otherwise it would write the job's last checkpoint, while the job continues."""
+    leader = leader_released_while_it_compares(others_stay=True)
+    leader.receive(CollectiveFailed(leader.quorum.id, None, "cut"), NOW)
+    assert leader.departure.others_stay

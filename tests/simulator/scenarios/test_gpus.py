@@ -78,7 +78,6 @@ def test_a_group_that_is_released_while_it_compares_commits_its_last_step(leader
         outcome = world.run()
         assert outcome.is_ok, str(outcome)
         (leaver,) = world.leavers
-        # Only the vote that commits the step tells a leaver whether others stay.
-        return leaver.replica.departure.others_stay
+        return leaver.replica.vote is None
 
     assert all(map(leaves_with_the_step, range(8))) == is_sound

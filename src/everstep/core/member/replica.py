@@ -511,6 +511,8 @@ class Replica(ReplicaState):
             return [replica_log.refused(message), Exit(message.detail)]
         if message.code is RefusalCode.DRAINED and message.member == self.member:
             self.departure.has_left = True
+            # If this member's last vote has failed, nothing else tells it that.
+            self.departure.others_stay |= message.others_stay
             return []
         if message.code is RefusalCode.JOB_ENDED:
             return self._job_ended(message)

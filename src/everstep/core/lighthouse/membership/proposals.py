@@ -183,9 +183,8 @@ class Proposer:
             state.end_membership(member)
             state.evict(member)
             state.holders.note_gone(member.replica_id)
-            refusal = Refused(
-                RefusalCode.DRAINED, "the others continued without it, as requested", member
-            )
+            why = "the others continued without it, as requested"
+            refusal = Refused(RefusalCode.DRAINED, why, member, others_stay=bool(new.members))
             announcements += self._roster.send(refusal, [member])
         # Persist first: the journal must list joiners as members before they get the state.
         out += [state.persist(), *announcements]
