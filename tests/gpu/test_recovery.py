@@ -104,9 +104,12 @@ def test_a_joiner_that_must_keep_its_tensors_gets_no_second_copy_on_its_gpu(
     state = fetch("http", store, theirs, Arrival(own))
     assert_equal(state, theirs)
     assert_equal(own, make_state(2, has_stepped))
+    own_memory = {tensor.data_ptr() for tensor in tensors_of(own).values()}
+    kept = {path for path, tensor in tensors_of(state).items() if tensor.data_ptr() in own_memory}
+    assert "more.frozen" in kept
     on_gpu = {path for path, tensor in tensors_of(state).items() if tensor.is_cuda}
     new = {path for path, tensor in tensors_of(theirs).items() if tensor.is_cuda}
-    assert on_gpu == new - tensors_of(own).keys()
+    assert on_gpu - kept == new - tensors_of(own).keys()
 
 
 def test_a_few_chunks_of_pinned_memory_are_enough_while_the_gpu_is_busy() -> None:
