@@ -21,7 +21,6 @@ from everstep.collectives.votes import backends_work
 from everstep.collectives.wires import Wires
 from everstep.engine.member.own_gpu import OwnGpu
 from everstep.engine.reductions.reduction_log import ReductionLog
-from everstep.engine.step.voter import Voter
 from everstep.train.gradients.reducer import Reducer
 
 NARROWER = 16
@@ -92,12 +91,8 @@ def watch(has_siblings):
         works = map(backends_work, log.units[log.given].works)
         counts["exchanges"] += any(isinstance(work, NcclWork) for work in works) + has_siblings
 
-    def note_vote(*_):
-        counts["exchanges"] += has_siblings
-
     before(Wires, "exchange", note_exchange)
     before(ReductionLog, "wait_next", note_unit)
-    before(Voter, "vote", note_vote)
     # The emulation does not see a wait that polls.
     before(OwnGpu, "wait", lambda *_: torch.cuda.current_stream().synchronize())
     time_hooks()
@@ -134,6 +129,8 @@ def main():
         # The copy of the step header directly follows another wait, so the GPU is idle already.
         idle = [wait for wait in waits if wait.place != "header.py: read"]
         counts.update(waits=len(idle), nccl_calls=fakegpu.nccl_calls() - calls_before)
+        # The leader also waits for the ballots of its group.
+        counts["exchanges"] += layout == "several"
         found.append(counts.copy())
     if dist.get_rank() == 0:
         keys = ("waits", "exchanges", "nccl_calls", "hooks_ms")

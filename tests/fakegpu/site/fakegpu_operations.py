@@ -223,7 +223,8 @@ class _Call:
         def compute():
             results = tree_leaves(operation(*args, **kwargs))
             for position, output in new.items():
-                if results[position] is not None:
+                # Where a GPU's kernel has an unused output, the CPU's may have an empty one.
+                if results[position] is not None and results[position].numel():
                     output.copy_(results[position])
 
         _queue(compute)
