@@ -10,7 +10,6 @@ import pytest
 import torch
 
 import everstep as es
-from everstep.core.batches import read_trial
 from tests.kit.counting import Counting
 from tests.kit.groups import run_groups
 from tests.manual.test_docs import ROOT, fences
@@ -95,9 +94,8 @@ def test_every_sample_counts_once(kind: Callable[..., Any], tmp_path: Path) -> N
 
 
 def test_a_tar_file_that_is_cut_short_costs_only_its_own_samples(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(read_trial, "PATIENCE_S", 0.0)
     names, open_shard = webdataset(tmp_path)
     cut = Path(names[1])
     cut.write_bytes(cut.read_bytes()[:20_000])

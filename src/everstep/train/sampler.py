@@ -600,7 +600,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             # A script that takes its batches by `next()` is still within the last one.
             self._seeds.end()
 
-    def check(self, contributions: Contributions) -> str:
+    def objection_to(self, contributions: Contributions) -> str:
         """Return why these contributions must not commit together, or ""."""
         share = self._blocks.share
         if self._exactness is not None:
@@ -627,6 +627,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if may_be_last and self._progress.missing_blocks(contributions, share):
             return "the last step lacks the samples of a group that is gone; it is made again"
         return ""
+
+    # Earlier releases have this name.
+    check = objection_to
 
     def step_decided(self, decision: StepResult) -> None:
         if self._exactness is not None and not decision.is_left_out:

@@ -21,6 +21,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from everstep.core.batches.read_trial import OUTAGE_MAX_S
 from everstep.engine.loop.place import Tops
 from everstep.engine.reductions.header import IS_WAITING, Contribution, Contributions
 from everstep.engine.reductions.sample_sources import LeftOut
@@ -69,7 +70,8 @@ class ShardedLoader(Generic[Shard]):
     That happens on another thread, while the other groups train on.
 
     A read that raises is tried again, and the script does not get the error. The job skips only
-    what keeps failing while other data can be read: a batch, or else the rest of its shard.
+    what keeps failing while other data can be read: a batch, or else the rest of its shard. If
+    nothing can be read for `outage_timeout_s`, the script gets the error.
 
     The loop ends in all groups after the same step. Until then, a group that has no shard left gets
     a repeated batch, whose gradients are ignored.
@@ -97,8 +99,12 @@ class ShardedLoader(Generic[Shard]):
         *,
         batches_per_step: int | None = None,
         name: str | None = None,
+        outage_timeout_s: float = OUTAGE_MAX_S,
     ) -> None:
         engine = engine_of(manager, "ShardedLoader")
+        if not outage_timeout_s >= 0:
+            raise ConfigError(f"outage_timeout_s={outage_timeout_s!r} must be 0 or more seconds")
+        self._outage_timeout_s = outage_timeout_s
         _check_shards(shards)
         if not callable(open_shard):
             raise ConfigError(
@@ -318,7 +324,7 @@ class ShardedLoader(Generic[Shard]):
         readers = self._shard_readers
         if path:
             self._await_shard(path[0])
-        readers.raise_if_hopeless(is_job_idle=self._is_job_idle)
+        readers.raise_if_hopeless(self._outage_timeout_s, is_job_idle=self._is_job_idle)
         unready = [shard for shard, reader in readers.by_shard.items() if reader.opened is None]
         gathered = self._engine.participant.gather_in_group(msgspec.json.encode(unready))
         self._held_back = {shard for each in gathered for shard in msgspec.json.decode(each)}
@@ -492,7 +498,12 @@ class ShardedLoader(Generic[Shard]):
             further=self._drawn[1],
         )
 
-    def check(self, contributions: Contributions) -> str:
+    @staticmethod
+    def check(contributions: Contributions) -> str:
+        """Return why the members' batches may overlap, or ""."""
+        return find_overlap(contributions)
+
+    def objection_to(self, contributions: Contributions) -> str:
         """Return why the step must not commit: the members' batches may overlap, or are none."""
         # One group's objection is enough, so a group with a batch need not look.
         is_in_use = self._path is not None or not self._engine.samples.are_several

@@ -12,7 +12,6 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 import everstep as es
-from everstep.core.batches import read_trial
 from everstep.engine.member.rescue_need import STANDSTILL_S
 from everstep.engine.state.live_state import Election
 from everstep.train.checkpoints.election import Elections
@@ -283,7 +282,7 @@ def by_shards(manager, data):
     def read(shard):
         return (torch.stack([data[row] for row in range(6)]) for _ in range(1000))
 
-    return es.ShardedLoader(manager, range(8), read)
+    return es.ShardedLoader(manager, range(8), read, outage_timeout_s=0)
 
 
 def by_own_loader(manager, data):
@@ -305,9 +304,7 @@ def trains_until_the_data_fail(manager, group, folder, draw, fails=lambda group:
 
 
 @pytest.mark.parametrize("draw", [by_sampler, by_shards, by_own_loader])
-def test_an_exception_of_the_data_loader_saves_the_last_step_first(tmp_path, monkeypatch, draw):
-    # A ShardedLoader raises only when the outage has lasted this long.
-    monkeypatch.setattr(read_trial, "OUTAGE_MAX_S", 0.0)
+def test_an_exception_of_the_data_loader_saves_the_last_step_first(tmp_path, draw):
     with pytest.raises(OSError, match="cannot be read"), es.Manager() as manager:
         trains_until_the_data_fail(manager, 0, tmp_path, draw)
     # A shard has read one more batch ahead while its data could be read.

@@ -8,12 +8,9 @@ from collections import Counter
 import pytest
 import torch
 
-import everstep as es
-from everstep.core.batches import read_trial
 from everstep.integrations.datasets_stream import Guard, guarded
 from everstep.integrations.huggingface import prepare
 from everstep.recovery.packing import pack, unpack
-from everstep.train import sharded_loader
 from everstep.train.data.open_shard import digest_of
 
 pytestmark = pytest.mark.extra
@@ -23,13 +20,6 @@ pytest.importorskip("tqdm").tqdm.monitor_interval = 0  # else it leaves a thread
 
 FILES = 8
 ROWS = 40
-
-
-@pytest.fixture(autouse=True)
-def _short_pauses(monkeypatch):
-    monkeypatch.setattr(read_trial, "FIRST_PAUSE_S", 0.01)
-    monkeypatch.setattr(read_trial, "PATIENCE_S", 0.0)
-    monkeypatch.setattr(sharded_loader, "IDLE_WAIT_S", 0.2)
 
 
 def write_files(folder, broken=(), rows=ROWS):
@@ -211,10 +201,7 @@ def test_a_stream_without_files_gives_the_script_its_error_and_loses_nothing_in_
         trainer_of(tmp_path, Stream(), max_steps=20).train()
 
 
-def test_a_resume_reads_a_few_buffers_of_a_shuffled_stream_however_far_it_has_come(
-    tmp_path, monkeypatch
-):
-    monkeypatch.setattr(es.ShardedLoader, "STATE_EVERY", 5)
+def test_a_resume_reads_a_few_buffers_of_a_shuffled_stream_however_far_it_has_come(tmp_path):
     reads = Counter()
 
     def train(steps, **arguments):
@@ -229,8 +216,9 @@ def test_a_resume_reads_a_few_buffers_of_a_shuffled_stream_however_far_it_has_co
 
     whole = train(202)
     assert train(202, resume_from_checkpoint=str(tmp_path / "out/checkpoint-200")) == whole
-    # The library reads each of the ten files that it has open from its beginning.
-    assert reads.total() < 10 * ROWS + 400
+    # The library reads each of the ten files that it has open from its beginning. And the
+    # loader's state may be STATE_EVERY batches old.
+    assert reads.total() < 10 * ROWS + 400 + 16 * es.ShardedLoader.STATE_EVERY
 
 
 def test_the_position_of_0_4_0_in_a_shuffled_stream_opens(tmp_path):

@@ -14,7 +14,6 @@ from torch.utils.data import DataLoader
 
 import everstep as es
 from everstep.core.batches import read_trial
-from everstep.train import sharded_loader
 from everstep.train.data.read_errors import is_of_storage
 from tests.engine.suspects.spoilt import Numbers
 from tests.kit.counting import Counting
@@ -27,14 +26,6 @@ FIRSTS = range(0, SAMPLES, SHARD)
 
 def soak(*values):
     return pytest.param(*values, marks=pytest.mark.soak)
-
-
-@pytest.fixture(autouse=True)
-def _short_pauses(monkeypatch):
-    monkeypatch.setattr(read_trial, "FIRST_PAUSE_S", 0.005)
-    monkeypatch.setattr(read_trial, "PAUSE_MAX_S", 0.02)
-    monkeypatch.setattr(read_trial, "PATIENCE_S", 0.0)
-    monkeypatch.setattr(sharded_loader, "IDLE_WAIT_S", 0.02)
 
 
 def stream_of(read):
@@ -51,9 +42,11 @@ def indexed(read):
     return lambda first: DataLoader(Numbers(range(first, first + SHARD), read), batch_size=2)
 
 
-def train(manager, _, open_shard, batches_per_step=None, shards=FIRSTS):
+def train(manager, _, open_shard, batches_per_step=None, shards=FIRSTS, **options):
     script = Counting(manager, SAMPLES)
-    loader = es.ShardedLoader(manager, shards, open_shard, batches_per_step=batches_per_step)
+    loader = es.ShardedLoader(
+        manager, shards, open_shard, batches_per_step=batches_per_step, **options
+    )
     for batches in loader.steps():
         script.step(batches)
     return script, loader
@@ -102,6 +95,7 @@ def test_an_outage_of_the_server_ends_nobody_and_costs_no_sample(groups, kind, b
         assert all(script.sizes), "no step commits without a batch"
 
 
+@pytest.mark.soak
 def test_aborts_for_lack_of_data_do_not_end_the_job():
     aborts = []
 
@@ -162,6 +156,7 @@ def test_a_broken_sample_costs_its_batch_or_the_rest_of_its_file_which_the_log_n
     assert ("the rest of that shard" in line) == (kind is stream_of)
 
 
+@pytest.mark.soak
 def test_a_first_file_that_is_missing_costs_only_that_file(tmp_path):
     for first in FIRSTS[1:]:
         torch.save(torch.arange(first, first + SHARD), tmp_path / str(first))
@@ -174,8 +169,7 @@ def test_a_loader_that_can_read_nothing_gives_the_script_its_error_at_once():
         train(manager, 0, lambda _: {}["jpg"])
 
 
-def test_an_outage_without_end_gives_the_script_its_error(monkeypatch):
-    monkeypatch.setattr(read_trial, "OUTAGE_MAX_S", 0.1)
+def test_an_outage_without_end_gives_the_script_its_error():
     failures = []
 
     def read(index):
@@ -184,9 +178,10 @@ def test_an_outage_without_end_gives_the_script_its_error(monkeypatch):
             raise ConnectionError("no route")
 
     with es.Manager() as manager, pytest.raises(ConnectionError):
-        train(manager, 0, stream_of(read))
+        train(manager, 0, stream_of(read), outage_timeout_s=0.1)
 
 
+@pytest.mark.soak
 def test_with_max_skips_0_a_broken_file_stops_the_job():
     with pytest.raises(es.CannotTrain, match=r"max_skips=0.*batch 4 of shard 2"):
         run_groups(2, train, stream_of(truncated), max_skips=0)

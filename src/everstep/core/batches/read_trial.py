@@ -17,7 +17,7 @@ PATIENCE_WITH_STORAGE_S = 1800.0
 # A rank that can read nothing while other groups train ends after this time, so that another group
 # gets its shard.
 ALONE_IN_OUTAGE_MAX_S = 1800.0
-# An outage that stops all groups ends them after this time.
+# An outage that stops all groups ends them after this time, unless the script sets another.
 OUTAGE_MAX_S = 6 * 3600.0
 # The pause between two attempts doubles from the first value to the second. With 8,000 ranks, the
 # storage then gets about 2,000 reads a second.
@@ -59,7 +59,7 @@ class ReadTrial:
         has_lasted = now - self._first_proof_at >= self._patience_s
         self.is_broken = has_lasted and self._proofs >= PROOFS_NEEDED
 
-    def is_hopeless(self, now: float, others_train_since: float) -> bool:
+    def is_hopeless(self, now: float, others_train_since: float, outage_max_s: float) -> bool:
         """Return whether the rank has waited so long that its script should get the error."""
         alone_since = max(self._last_control_at, others_train_since)
-        return now - alone_since > ALONE_IN_OUTAGE_MAX_S or now - self._began_at > OUTAGE_MAX_S
+        return now - alone_since > ALONE_IN_OUTAGE_MAX_S or now - self._began_at > outage_max_s

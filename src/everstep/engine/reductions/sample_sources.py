@@ -50,7 +50,7 @@ class Samples(Protocol):
     def before_vote(self) -> None:
         """Issue the reductions that this source needs in this step."""
 
-    def check(self, contributions: Contributions) -> str:
+    def objection_to(self, contributions: Contributions) -> str:
         """Return why these contributions must not commit together, or ""."""
 
     def step_decided(self, decision: StepResult) -> None:
@@ -170,7 +170,7 @@ class SampleSources:
     def check(self, contributions: Contributions) -> str:
         """Return why the members' samples must not commit together, or ""."""
         reasons = (
-            source.check(self._drawn_from(name, contributions))
+            source.objection_to(self._drawn_from(name, contributions))
             for name, source in self._sources.items()
         )
         return next(filter(None, reasons), "")

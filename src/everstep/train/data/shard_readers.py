@@ -192,7 +192,7 @@ class ShardReaders:
             return Remedy.SKIP_BATCH
         return Remedy.SKIP_REST if self.may_skip_rest else None
 
-    def raise_if_hopeless(self, *, is_job_idle: bool) -> None:
+    def raise_if_hopeless(self, outage_max_s: float, *, is_job_idle: bool) -> None:
         """Give the script the error of a read that neither waiting nor skipping will cure."""
         now = time.monotonic()
         if is_job_idle:
@@ -202,6 +202,6 @@ class ShardReaders:
                 continue
             failure, trial = trouble
             cannot_skip = trial.is_broken and self._loss_of(failure) is None
-            if cannot_skip or trial.is_hopeless(now, others_train_since=self._job_was_idle_at):
+            if cannot_skip or trial.is_hopeless(now, self._job_was_idle_at, outage_max_s):
                 self.has_raised = True
                 raise failure.error
