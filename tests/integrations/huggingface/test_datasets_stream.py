@@ -8,6 +8,7 @@ from collections import Counter
 import pytest
 import torch
 
+import everstep as es
 from everstep.integrations.datasets_stream import Guard, guarded
 from everstep.integrations.huggingface import prepare
 from everstep.recovery.packing import pack, unpack
