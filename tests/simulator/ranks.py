@@ -75,6 +75,9 @@ class RankParty(GroupRank):
                 self.has_left = True
                 self.kill()
             return False
+        if replica.can_never_rejoin:
+            self.team.fail(self, "the script has ended on another rank")
+            return False
         if self._settling is not None:
             if replica.awaits_plan and replica.quorum.id == self._settling:
                 return False  # for the other ranks' barriers

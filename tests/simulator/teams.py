@@ -25,8 +25,6 @@ if TYPE_CHECKING:
 GROUP_ENDS_S = 2.0  # after the death of a rank, unless a rank is stopped or a channel stalls
 # until torchrun has ended the rest of the group, and starts it again
 AGENT_S = (0.1, 0.5, 3.0, 6.0)
-# Stands for ABANDONED_S of group_runtime.py, and is short enough for the world's limit of healing.
-ABANDONED_S = 10.0
 
 
 class Team:
@@ -195,26 +193,6 @@ class Team:
         if len(self._script_ends) > 1:
             ends = sorted(self._script_ends)
             raise Violation(f"the ranks of {self.name} leave at different (step, unit): {ends}")
-        if party is not self.leader:
-            self._watch_for_eviction(party.replica.evictions)
-
-    def _watch_for_eviction(self, evictions: int) -> None:
-        """A group that is evicted between the ends of two ranks' scripts can never rejoin, and fails.
-
-        The runtime ends every long wait for a rank whose script has ended. Here only this one ends,
-        so that any other shows as a job that is stuck.
-        """
-
-        def look() -> None:
-            leader = self.leader
-            if not leader.is_alive or leader.replica.have_all_scripts_ended:
-                return
-            if leader.replica.evictions > evictions and self.world.now >= leader.frozen_until:
-                self.fail(leader, "the script has ended on another rank")
-            else:
-                self._watch_for_eviction(evictions)
-
-        self.world.after(ABANDONED_S, look)
 
 
 class Script:

@@ -54,6 +54,12 @@ class LetsFollowersGoDuringAVote(Leader):
         return self.departure.has_left or super()._may_followers_leave
 
 
+class RejoinsWithoutARank(Leader):
+    """An evicted group joins again, although the script has ended on one of its ranks."""
+
+    can_never_rejoin = False
+
+
 class LeavesDuringAComparison(Leader):
     """Its release by the lighthouse ends the comparison that would commit the last step."""
 

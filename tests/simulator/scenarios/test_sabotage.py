@@ -361,6 +361,23 @@ CASES = {
         seeds=5,
         **(_UNITS_OF_RANKS | {"triggers": IS_DRAINED}),
     ),
+    "an evicted group rejoins without a rank whose script has ended": Sabotage(
+        leader=sabotaged_ranks.RejoinsWithoutARank,
+        expect="STUCK",
+        seed=1,
+        seeds=3,
+        groups=3,
+        ranks=2,
+        steps=8,
+        climate=LAN,
+        faults=Faults(),
+        triggers=(
+            # The group returns past its last step, and is evicted before its leader sees that.
+            Trigger(point="VoteEnded", by="g1", nth=2, fault="leave"),
+            Trigger(point="VoteEnded", by="g1", nth=3, fault="stop", victim="g1", seconds=6.0),
+            Trigger(point="StateRecovered", by="g1", nth=4, fault="stop", victim="g1", seconds=6.0),
+        ),
+    ),
     "a follower ballots once a step": Sabotage(
         follower=sabotaged_ranks.BallotsOnce,
         expect="STUCK",

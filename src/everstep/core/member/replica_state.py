@@ -174,6 +174,16 @@ class ReplicaState:
         return "the lighthouse" if self._waiting_for is None else self._waiting_for
 
     @property
+    def can_never_rejoin(self) -> bool:
+        """Whether this group has lost its state, and a rank that would have to fetch it has ended.
+
+        The group must then fail at once. The others would wait for that rank in their barrier.
+        """
+        has_lost_state = self.evictions > 0 and self.lineage is None
+        departure = self.departure
+        return has_lost_state and departure.has_some_script_ended and not departure.has_left
+
+    @property
     def is_in_doubt(self) -> bool:
         """Whether this member has reported a failure, or stepped aside, and awaits the decision."""
         return self._resend_failure_at is not None

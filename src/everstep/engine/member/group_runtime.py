@@ -61,6 +61,7 @@ _ABANDONED = (
     "the script has ended on another rank of this replica group, and this rank has waited "
     f"{ABANDONED_S:g} s for it: let all ranks make the same steps"
 )
+_EVICTED_AT_END = "this replica group was evicted, and cannot rejoin: the script has ended on another of its ranks"
 
 log = logging.getLogger("everstep")
 
@@ -136,6 +137,8 @@ class RankRuntime(MemberRuntime):
             self.wait_until(lambda _: self._has_everyone_left, math.inf)
 
     def check_not_abandoned(self) -> None:
+        if self.replica.can_never_rejoin:
+            raise GroupFailed(_EVICTED_AT_END)
         if self._is_abandoned():
             raise GroupFailed(_ABANDONED)
 
