@@ -16,7 +16,7 @@ from everstep.errors import (
     RendezvousTimedOut,
 )
 from everstep.lighthouse.app import Lighthouse
-from everstep.link.node import WARN_AFTER_S, NodeClient
+from everstep.link.node import SAY_AFTER_S, NodeClient
 from everstep.link.operate import job_status
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget
@@ -281,5 +281,5 @@ def test_without_a_lighthouse_a_join_says_so() -> None:
 def test_the_last_call_of_a_job_with_enough_nodes_gets_no_warning(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    nodes.round(*(nodes.start(name, 2, 8, last_call_s=WARN_AFTER_S + 1) for name in "ab"))
+    nodes.round(*(nodes.start(name, 2, 8, last_call_s=SAY_AFTER_S + 1) for name in "ab"))
     assert "waiting for other nodes" not in caplog.text

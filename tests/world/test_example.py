@@ -32,8 +32,7 @@ def test_the_port_trains_the_weights_that_the_plain_script_does_under_torchrun(
 ):
     log = start(PORTED, "--epochs=2", "--checkpoint", tmp_path / "ported.pt").wait().log
     under_torchrun(spawn, 2, PLAIN, "--epochs=2", "--checkpoint", tmp_path / "plain.pt")
-    # On a slow machine a group logs that it waits for the other.
-    assert [line for line in log.splitlines() if "WARNING" in line and "waiting:" not in line] == []
+    assert [line for line in log.splitlines() if "WARNING" in line] == []
     ported, plain = (torch.load(tmp_path / name) for name in ("ported.pt", "plain.pt"))
     torch.testing.assert_close(ported["model"], plain["model"])
     assert ported["scheduler"] == plain["scheduler"]

@@ -12,6 +12,7 @@ from everstep.core.rendezvous.node_messages import NodeSpec, Seat, SeatWish
 from everstep.link.node import NodeClient
 from everstep.link.node_advice import WAITING_PREFIX
 from everstep.link.websocket.dial import LinkTarget
+from everstep.logs import announce
 
 log = logging.getLogger("everstep.launcher")
 
@@ -39,18 +40,19 @@ class AssignmentClient(NodeClient):
 
     def wait_for_assignment(self) -> Seat:
         """Block until this node has a group assignment. Raises as `next_round` does."""
-        has_warned = False
+        has_said = False
         quiet_until = self._end_of_usual_wait()
         with self._changed:
             while (assignment := self.assignment) is None:
                 self._raise_if_ended_or_refused()
                 self._raise_if_closed()
-                # This returns False if nothing has changed for a while. That is warned of once.
+                # This returns False if nothing has changed for a while. That is said once.
                 has_news = self._wait_for_change()
                 is_overdue = not has_news and time.monotonic() >= quiet_until
-                if is_overdue and not has_warned and self.is_open:
-                    has_warned = True
-                    log.warning(
+                if is_overdue and not has_said and self.is_open:
+                    has_said = True
+                    announce(
+                        log,
                         "%s. If it takes longer, nodes are missing (this job needs %d; start it on "
                         "each, with the same --rdzv-id and address), or this node is a spare",
                         WAITING_PREFIX,

@@ -42,14 +42,14 @@ from everstep.core.rendezvous.node_messages import (
 )
 from everstep.core.types import RendezvousRound, worker_name
 from everstep.errors import LighthouseUnreachable, RendezvousEnded
-from everstep.link.node_advice import refusal_error, warn_who_is_missing
+from everstep.link.node_advice import refusal_error, say_who_is_missing
 from everstep.link.websocket import codec
 from everstep.link.websocket.client import LinkClient
 from everstep.link.websocket.dial import LinkTarget
 
 LEAVE_TIMEOUT_S = 2.0
-# A node that waits for a round logs a warning if nothing has changed for this long.
-WARN_AFTER_S = 2.0
+# A node that waits for a round says so if nothing has changed for this long.
+SAY_AFTER_S = 2.0
 
 log = logging.getLogger("everstep.rendezvous")
 
@@ -150,7 +150,7 @@ class NodeClient:
             self._raise_if_ended_or_refused()
             self._raise_if_closed()
             self._send(self._machine.join(restarts))
-            has_warned = False
+            has_said = False
             quiet_until = self._end_of_usual_wait()
             while True:
                 self._raise_if_ended_or_refused()
@@ -170,9 +170,9 @@ class NodeClient:
                 is_overdue = not has_changed and time.monotonic() >= quiet_until
                 # Without a link, LinkClient warns that the lighthouse is missing, which is more
                 # useful.
-                if is_overdue and not has_warned and self.is_open:
-                    warn_who_is_missing(self._machine.spec)
-                    has_warned = True
+                if is_overdue and not has_said and self.is_open:
+                    say_who_is_missing(self._machine.spec)
+                    has_said = True
 
     def _host_store(self, round_: RendezvousRound, open_store: Callable[[], str]) -> None:
         """Open the round's store, and tell the lighthouse its address.
@@ -188,30 +188,30 @@ class NodeClient:
         self._send(self._machine.hosted(round_, address))
 
     def _end_of_usual_wait(self) -> float:
-        """Return until when a wait that begins now deserves no warning.
+        """Return until when a wait that begins now deserves no line in the log.
 
         A job with a range of nodes waits through the last call even if it has enough of them.
         """
         spec = self._machine.spec
         last_call_s = spec.last_call_s if spec.min_nodes < spec.max_nodes else 0.0
-        return time.monotonic() + last_call_s + WARN_AFTER_S
+        return time.monotonic() + last_call_s + SAY_AFTER_S
 
     def _wait_for_change(self) -> bool:
-        """Wait for a change, for WARN_AFTER_S at most. Return whether there was one.
+        """Wait for a change, for SAY_AFTER_S at most. Return whether there was one.
 
         Raises LighthouseUnreachable if the lighthouse has been away for the whole join timeout.
         """
         # Without a lost link, either one is open, or the first one is still being opened.
         # LinkClient limits the wait for the first one, by the target's connect timeout.
         if self._link_lost_at is None or self.outwaits_lighthouse:
-            return self._changed.wait(WARN_AFTER_S)
+            return self._changed.wait(SAY_AFTER_S)
         remaining_s = self._link_lost_at + self._machine.spec.join_timeout_s - time.monotonic()
         if remaining_s <= 0:
             raise LighthouseUnreachable(
                 f"no lighthouse at {self.target.url} for {self._machine.spec.join_timeout_s:g} s "
                 "while this node waits for a round: start it again, or correct the endpoint"
             )
-        return self._changed.wait(min(WARN_AFTER_S, remaining_s))
+        return self._changed.wait(min(SAY_AFTER_S, remaining_s))
 
     def leave_round(self, reason: str = "") -> bool:
         """End this node's round, so that all may join the next. Return False without a link."""

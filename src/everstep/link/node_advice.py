@@ -1,4 +1,4 @@
-"""What a node says to people when it gets no place: a warning if it waits, an error if refused.
+"""What a node says to people when it gets no place: why it waits, or why it is refused.
 
 The rendezvous clients of a node (node.py, group_assignment.py) use these texts.
 """
@@ -9,45 +9,50 @@ import logging
 from everstep.core.rendezvous.node_messages import NodeRefusal, NodeRefused, NodeSpec
 from everstep.errors import ConfigError, NodeExcluded, NodeNeededElsewhere, RendezvousTimedOut
 from everstep.link.websocket.dial import LinkTarget
+from everstep.logs import announce
 
 # A newly started lighthouse keeps places free until the job's previous nodes have had time to
 # reconnect. A waiting node cannot tell whether that is why it waits, or whether it is a spare. So
-# its warnings begin with these words.
+# its lines begin with these words.
 WAITING_PREFIX = "waiting: this takes a few seconds if the lighthouse has just started or moved"
 
 log = logging.getLogger("everstep.rendezvous")
 
 
-def warn_who_is_missing(spec: NodeSpec) -> None:
+def say_who_is_missing(spec: NodeSpec) -> None:
     """Log why a node with these settings may still be waiting for a round."""
     # With `any_group`, the lighthouse may send this node to any group that lacks a node.
     if spec.any_group and spec.max_nodes == 1:
-        _warn_spare_once()
+        _say_spare_once()
     elif spec.any_group:
-        log.warning(
+        announce(
+            log,
             "%s. If it takes longer, nodes are missing (a replica group needs %d nodes), "
             "or all groups are complete and this one is a spare",
             WAITING_PREFIX,
             spec.min_nodes,
         )
     elif spec.min_nodes > 1:
-        log.warning(
-            "waiting for other nodes: this job needs %d; "
-            "start it on each, with the same --rdzv-id and address",
+        announce(
+            log,
+            "waiting for other nodes: this job needs %d; start it on each, with the same --rdzv-id "
+            "and address. If it has enough, this node is a spare",
             spec.min_nodes,
         )
     elif spec.max_nodes == 1:
-        log.warning(
+        announce(
+            log,
             "%s. If it takes longer, another node already runs these workers, and this one is "
             "its spare; a replica group of its own needs another --replica-group-id",
             WAITING_PREFIX,
         )
 
 
-# Each replica group of a node has its own client. The cache limits them to one warning in total.
+# Each replica group of a node has its own client. The cache limits them to one line in total.
 @functools.cache
-def _warn_spare_once() -> None:
-    log.warning(
+def _say_spare_once() -> None:
+    announce(
+        log,
         "%s. If it takes longer, this node is a spare, and replaces the first node that fails",
         WAITING_PREFIX,
     )

@@ -104,9 +104,9 @@ def test_the_native_example_shows_a_kill_a_drain_and_a_stop_as_they_happened(tmp
     for line in ours:
         assert events[0]["job_id"] not in line or "/jobs/" in line or "--job" in line
 
-    # The kill is the only trouble, unless one group has had to wait for the other to start.
+    # The kill is the only trouble.
     one(ours, r"INFO .* start again \(write --replica-groups auto to start only once\).*")
-    death = one(ours, r"(WARNING|ERROR) (?!.*step 0\] waiting: ).*")[0]
+    death = one(ours, r"(WARNING|ERROR) .*")[0]
     assert death.startswith("WARNING group 1 died (killed by `everstep kill`")
     assert death.endswith("0 steps lost; restart 1")
     assert [it["replica_id"] for it in events if it["kind"] == "group-failed"] == ["1"]

@@ -54,10 +54,9 @@ from everstep.engine.step.differing_scripts import agree_to_give_up_optional, bl
 from everstep.engine.step.running_along import RunningAlong
 from everstep.engine.step.unequal_digests import UnequalDigests
 from everstep.engine.step.voter import AttemptRecord, LoopPlace, Voter
+from everstep.engine.step.wait_log import WaitLog
 from everstep.errors import GroupDrained, OperationsDiffer, ReplicasDiffer, StepInterrupted
 
-# After a wait of this length, the log says what the script waits for.
-LOG_WAIT_AFTER_S = 1.0
 _GRADIENTS = (GradientReduction, ChangeReduction)
 
 _OTHER_FORWARD_PASSES = (
@@ -141,8 +140,7 @@ class Stepper:
         # This is set while the script runs its end-of-epoch code. An attempt that
         # begins meanwhile does not write the checkpoint that is due.
         self.postpones_checkpoint = False
-        # The most recently logged reason for the current wait. It is kept so as not to repeat it.
-        self._logged_wait = ""
+        self._wait_log = WaitLog(runtime.log)
         self._shown_pause: Pause | None = None
 
     # ---- what the Engine and the ScriptLoop call
@@ -575,12 +573,9 @@ class Stepper:
         now = time.monotonic()
         if since is None:
             since = now
-            self._logged_wait = ""
-        elif now - since >= LOG_WAIT_AFTER_S and move.why != self._logged_wait:
-            self._logged_wait = move.why
-            # The group's other ranks wait for the same thing, so only the leader logs it.
-            if self._runtime.group_rank == 0:
-                self._runtime.log.warning("waiting: %s", move.why)
+        # The group's other ranks wait for the same thing, so only the leader logs it.
+        if self._runtime.group_rank == 0:
+            self._wait_log.note(move.why, since, now)
         self._runtime.changed.wait(WAIT_SLICE_S)
         return since
 
