@@ -36,6 +36,7 @@ from everstep.launcher.hosting.failover import Access, access_to_lighthouse
 from everstep.launcher.hosting.failover_news import log_which_node_is_needed
 from everstep.launcher.reports.network_news import log_network
 from everstep.launcher.reports.notifier import Notifier
+from everstep.launcher.script import COMPILER
 from everstep.launcher.workers.starter import Standbys, Starter
 from everstep.launcher.workers.worker_variables import common_environment
 from everstep.link.group_assignment import AssignmentClient
@@ -233,10 +234,10 @@ def _check_script(path: str) -> None:
 def _make_starter(settings: JobSettings) -> Starter:
     """Return the Starter, with up to one standby (a preloaded interpreter) for each worker."""
     workers = settings.workers_on_node
-    preload = ["torch"]
+    # Every optimizer imports torch's compiler.
+    preload = ["torch", COMPILER]
     if settings.replica_groups:
-        # Workers of replica groups need these slow imports. Every optimizer imports torch._dynamo.
-        preload += ["everstep.train.manager", "torch._dynamo"]
+        preload.append("everstep.train.manager")
     is_script = settings.run_as is RunAs.SCRIPT
     search_path = str(Path(settings.options.script).resolve().parent) if is_script else os.getcwd()
     standbys = Standbys(

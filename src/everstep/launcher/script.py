@@ -15,7 +15,8 @@ The agent and this process talk over a SOCK_SEQPACKET socket, the channel:
     IMPORTED  to the agent    The script is importing torch. The message names the environment
                               variables that the script has changed so far. If one of them may
                               affect the import, the next start uses no standby: a standby imports
-                              torch before the script has set the variable.
+                              torch before the script has set the variable. A second IMPORTED says
+                              the same for torch's compiler, which every optimizer imports.
     PROBLEM   to the agent    The script or program could not be run. The message says why.
 """
 
@@ -56,6 +57,9 @@ PROBLEM = b"E"
 GO_DESCRIPTORS = 4
 MESSAGE_BYTES_MAX = 65536
 PROBLEM_BYTES_MAX = 4096
+
+# This takes as long to import as the rest of torch.
+COMPILER = "torch._dynamo"
 
 # These are values of `settings.RunAs`. Importing that module would cost each worker 0.1 s.
 MODULE = "module"
@@ -184,26 +188,34 @@ def send_problem(channel: socket.socket, text: str) -> None:
 
 
 class _TorchImportHook:
-    """An import hook that tells the agent when the script imports torch.
+    """An import hook that tells the agent when the script imports torch, and then its compiler.
 
-    It stands first in `sys.meta_path` until then, and never finds a module itself.
+    It stands in `sys.meta_path` until then, and never finds a module itself.
     """
 
     def __init__(self, channel: socket.socket) -> None:
         self._channel = channel
         self._pid = os.getpid()
         self._variables_at_start = dict(os.environ)
+        self._has_reported_torch = False
 
     def find_spec(self, name: str, *_: object) -> importlib.machinery.ModuleSpec | None:
         # Libraries look for "torch" just to see whether it is installed. A submodule is looked for
         # only when torch is really imported.
-        if name.startswith("torch."):
-            sys.meta_path.remove(self)
-            # A forked child sends nothing, since its variables may differ from the worker's.
-            if os.getpid() == self._pid:
-                _send_imported(self._channel, self._changed_variables())
+        if name.startswith("torch.") and not self._has_reported_torch:
+            self._has_reported_torch = True
+            self._report()
+        elif name == COMPILER:
+            # The import system is iterating over the list, perhaps on several threads.
+            sys.meta_path = [finder for finder in sys.meta_path if finder is not self]
+            self._report()
             self._channel.close()
         return None
+
+    def _report(self) -> None:
+        # A forked child sends nothing, since its variables may differ from the worker's.
+        if os.getpid() == self._pid:
+            _send_imported(self._channel, self._changed_variables())
 
     def _changed_variables(self) -> list[str]:
         names = {*self._variables_at_start, *os.environ}

@@ -94,6 +94,38 @@ def test_variables_that_a_script_sets_before_it_imports_torch_are_heeded_at_ever
         starter.close()
 
 
+CONFIGURES_COMPILER = """
+import os, signal, sys
+had_torch, had_compiler = "torch" in sys.modules, "torch._dynamo" in sys.modules
+import torch
+os.environ["{variable}"] = "1"
+import torch._dynamo
+print(had_torch, had_compiler, torch._dynamo.config.disable)
+signal.pause()
+"""
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("variable", "second_start"),
+    [("TORCH_COMPILE_DISABLE", "True False True"), ("HF_HOME", "True True False")],
+)
+def test_a_standby_has_torchs_compiler_unless_the_script_configures_that(
+    scripts, variable, second_start
+):
+    def has_settled():
+        threads = {thread.name for thread in threading.enumerate()}
+        return starter.standby_pids and "everstep-standby" not in threads
+
+    starter = Starter(standbys=Standbys(count=1, preload=("torch", "torch._dynamo"), after_s=0.0))
+    launch = scripts.script(CONFIGURES_COMPILER.format(variable=variable))
+    with contextlib.closing(starter):
+        with Worker(starter, launch):
+            wait_until(has_settled, 4 * DEADLINE_S)
+        with Worker(starter, launch) as worker:
+            assert worker.read_line() == second_start
+
+
 def test_a_standby_with_other_variables_is_not_taken(scripts: Scripts) -> None:
     starter = Starter(standbys=Standbys(count=1, preload=(), after_s=3600.0))
     starter.prepare_standby(environment(LANG="C", RANK="0"))

@@ -6,7 +6,8 @@ standby.
 The first start of a script always gets a new interpreter, since the script may set environment
 variables before it imports torch. When the script imports torch, the worker reports which variables
 the script has changed. If none of them can affect an import (see LATE_READ_PREFIXES), a standby is
-prepared. The worker's next start uses that standby, which saves several seconds.
+prepared. The worker's next start uses that standby, which saves several seconds. Standbys also
+import torch's compiler, unless a worker reports that it has set one of the compiler's variables.
 
 interpreter.py starts either kind of interpreter, and makes a worker of it.
 """
@@ -63,6 +64,8 @@ LATE_READ_PREFIXES = (
     "TOKENIZERS_PARALLELISM",
     "WANDB_",
 )
+# The prefixes of the variables that torch's compiler reads when it is imported.
+COMPILER_PREFIXES = ("TORCH", "INDUCTOR", "AOT", "TRITON")
 
 log = logging.getLogger("everstep.launcher")
 
@@ -204,25 +207,30 @@ class Starter:
         Each worker has a thread that runs this.
         """
         with channel:
-            try:
-                message = channel.recv(script.MESSAGE_BYTES_MAX)
-            except OSError:
-                message = b""
-        if not message.startswith(script.IMPORTED):
-            # The worker has ended without ever importing torch.
-            return
-        changed_variables = json.loads(message.removeprefix(script.IMPORTED))
-        affecting_imports = sorted(
-            name for name in changed_variables if not name.startswith(LATE_READ_PREFIXES)
-        )
-        if affecting_imports:
-            log.debug(
-                "the script sets %s before it imports torch: each attempt needs a new interpreter",
-                ", ".join(affecting_imports),
-            )
-            return
-        if self._is_closed.wait(self._settings.after_s):
-            return
+            before_torch = _variables_before_import(channel)
+            if before_torch:
+                log.debug(
+                    "the script sets %s before it imports torch: each attempt needs a new "
+                    "interpreter",
+                    ", ".join(before_torch),
+                )
+            if before_torch != [] or self._is_closed.wait(self._settings.after_s):
+                return
+            self._load_standby(launch)
+            before_compiler = _variables_before_import(channel) or []
+        if any(name.startswith(COMPILER_PREFIXES) for name in before_compiler):
+            self._stop_preloading_compiler()
+            self._load_standby(launch)
+
+    def _stop_preloading_compiler(self) -> None:
+        with self._loading_lock:
+            preload = self._settings.preload
+            if script.COMPILER in preload:
+                others = tuple(module for module in preload if module != script.COMPILER)
+                self._settings = dataclasses.replace(self._settings, preload=others)
+                self._end_standbys()
+
+    def _load_standby(self, launch: Launch) -> None:
         if not self._loader_slots.acquire(blocking=False):
             return
         try:
@@ -245,3 +253,18 @@ class Starter:
         if self._may_imports_read_ranks and differing & {"RANK", "WORLD_SIZE"}:
             return False
         return all(name.startswith(LATE_READ_PREFIXES) for name in differing)
+
+
+def _variables_before_import(channel: socket.socket) -> list[str] | None:
+    """Wait for a worker's next IMPORTED, and return the changed variables that an import may read.
+
+    Return None if the worker will send no more, as when it has ended without that import.
+    """
+    try:
+        message = channel.recv(script.MESSAGE_BYTES_MAX)
+    except OSError:
+        return None
+    if not message.startswith(script.IMPORTED):
+        return None
+    changed = json.loads(message.removeprefix(script.IMPORTED))
+    return sorted(name for name in changed if not name.startswith(LATE_READ_PREFIXES))
