@@ -22,6 +22,8 @@ class Relay:
         self._is_passing = threading.Event()
         self._is_passing.set()
         self._is_refusing = False
+        # The first bytes of each direction of each connection.
+        self.first_bytes: list[bytes] = []
 
     def __enter__(self) -> "Relay":
         self._run(self._accept)
@@ -98,6 +100,7 @@ class Relay:
 
     def _pass(self, source: socket.socket, sink: socket.socket) -> None:
         with contextlib.suppress(OSError):
+            self.first_bytes.append(source.recv(CHUNK_BYTES, socket.MSG_PEEK))
             while data := source.recv(CHUNK_BYTES):
                 self._is_passing.wait()
                 sink.sendall(data)

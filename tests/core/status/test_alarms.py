@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from everstep.core.status.alarms import HOUR_S, AlarmCause, Alarms, Ask
+from everstep.core.status.alarms import GOODPUT_MIN, HOUR_S, AlarmCause, Alarms, Ask
 
 WELL = {
     "state": "training",
@@ -46,7 +46,7 @@ class Night:
             Ask(**{"receiver": "chat", "knows_checkpoints": True} | ask), summary
         )
 
-    def passes(self, seconds, *, goodput=1.0, speed=1.0, **state):
+    def passes(self, seconds, *, goodput=1.0, speed=1.0, goodput_min=GOODPUT_MIN, **state):
         """Return the alarms of that time. Two agents ask."""
         told = []
         for _ in range(int(seconds / 10)):
@@ -54,7 +54,8 @@ class Night:
             self._job["step"] += round(40 * speed)
             self._job["wall_s"] += 10
             self._job["lost_s"] += 10 * (1 - goodput)
-            told += [alarm for asker in "ab" for alarm in self.ask(state, asker=asker).alarms]
+            for asker in "ab":
+                told += self.ask(state, asker=asker, goodput_min=goodput_min).alarms
         return told
 
 
@@ -114,6 +115,14 @@ def test_a_bad_hour_is_told_however_good_the_hours_before_were(bad, title):
     (alarm,) = night.passes(HOUR_S, **bad)
     assert alarm.cause is AlarmCause.LOW_GOODPUT
     assert re.fullmatch(title, alarm.title)
+
+
+@pytest.mark.parametrize(
+    ("goodput", "goodput_min", "is_told"), [(0.9, 0.95, True), (0.5, 0.4, False), (0.1, 0.0, False)]
+)
+def test_the_user_says_which_goodput_is_bad(goodput, goodput_min, is_told):
+    told = Night().passes(HOUR_S, goodput=goodput, goodput_min=goodput_min)
+    assert causes(told) == [AlarmCause.LOW_GOODPUT] * is_told
 
 
 def test_a_resume_and_the_end_are_told_once():

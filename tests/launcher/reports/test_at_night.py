@@ -4,6 +4,7 @@ import contextlib
 import os
 import re
 import signal
+import urllib.parse
 
 import pytest
 
@@ -20,6 +21,7 @@ from tests.launcher.workers.test_step_watch import (
     summary_when,
     wait_for,
 )
+from tests.support.relay import Relay
 from tests.support.waiting import wait_until
 from tests.support.webhook import SECRET, webhook
 
@@ -170,6 +172,16 @@ def test_one_of_the_agents_tells_that_the_lighthouse_is_gone(spawn, tmp_path):
     text = (tmp_path / "mail").read_text()
     assert text.count("Everstep: the lighthouse has been gone") == 1
     assert text.count("Everstep: the job was stopped") == 1
+
+
+def test_notify_goodput_reaches_the_lighthouse_that_judges_the_hour(spawn, tmp_path):
+    server = spawn(["-m", "everstep.cli", "lighthouse", "--port", "0"], until_teardown=True)
+    address = server.expect_line("listening", PATIENCE_S).split()[-1].removeprefix("http://")
+    options = ("--notify", "cat", "--notify-goodput", "0.95", "--no-python", "true")
+    with Relay(address) as relay:
+        agent = start(spawn, tmp_path, target(lighthouse=relay.address, job_id="plain"), *options)
+        assert agent.wait(PATIENCE_S) == 0
+    assert '"goodput_min":0.95' in urllib.parse.unquote(b"".join(relay.first_bytes))
 
 
 def test_a_lighthouse_tells_of_a_job_whose_only_node_has_died(spawn, tmp_path):
