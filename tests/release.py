@@ -3,14 +3,15 @@
 Each commit has a record in build/release-check, with every test that has passed. So the command
 can be stopped at any time, and goes on where it was. `--status` only prints what is left.
 
-After a late mend, `--since COMMIT --again PART...` takes the other parts over from that commit's
-record. The table then says so.
+After a late mend, `--since COMMIT --again PART...` takes over what has passed on that commit,
+except in the parts that the mend touches. A mend of tests alone touches none. The table says so.
 """
 
 import argparse
 import dataclasses
 import json
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -103,9 +104,18 @@ class Record:
             code = subprocess.run(part.command, cwd=ROOT, env=environment, check=False).returncode
             result = "failed" if code else "passed"
         finally:
-            minutes = self.parts.get(part.name, {}).get("minutes", 0)
-            minutes += (time.monotonic() - began_at) / 60
-            self.note(part, {"result": result, "minutes": round(minutes, 1)})
+            entry = self.parts.get(part.name, {})
+            minutes = entry.get("minutes", 0) + (time.monotonic() - began_at) / 60
+            self.note(part, {**entry, "result": result, "minutes": round(minutes, 1)})
+
+    def take_over(self, part: Part, earlier: "Record") -> None:
+        """Count what has passed on an earlier commit, unless this one has begun the part."""
+        if part.name in self.parts or part.name not in earlier.parts:
+            return
+        entry = earlier.parts[part.name]
+        self.note(part, {**entry, "since": entry.get("since", earlier._folder.name)})
+        if earlier._passed_file(part).exists():
+            shutil.copy(earlier._passed_file(part), self._passed_file(part))
 
     def note(self, part: Part, entry: Mapping[str, object]) -> None:
         self.parts[part.name] = entry
@@ -119,8 +129,8 @@ class Record:
         details = [f"{entry['minutes']:g} min"] if "minutes" in entry else []
         if self._passed_file(part).exists():
             details.append(f"{len(self._passed_file(part).read_text().splitlines())} tests passed")
-        if "on" in entry:
-            details.append(f"on {entry['on']}")
+        if "since" in entry:
+            details.append(f"wholly or partly on earlier commits, since {entry['since']}")
         return f"{part.name:<14}{entry['result']:<9}{', '.join(details)}".rstrip()
 
     def _passed_file(self, part: Part) -> Path:
@@ -154,24 +164,23 @@ def main() -> int:
     parser.add_argument("--status", action="store_true")
     parser.add_argument("--only", nargs="+", metavar="PART")
     parser.add_argument("--since", metavar="COMMIT")
-    parser.add_argument("--again", nargs="+", metavar="PART", default=[])
+    parser.add_argument("--again", nargs="*", metavar="PART")
     args = parser.parse_args()
     all_parts = parts(args.torches)
     names = [part.name for part in all_parts]
-    if unknown := {*(args.only or ()), *args.again}.difference(names):
+    if unknown := {*(args.only or ()), *(args.again or ())}.difference(names):
         parser.error(f"no part is named {min(unknown)}: choose among {', '.join(names)}")
-    if bool(args.since) != bool(args.again):
+    if bool(args.since) != (args.again is not None):
         parser.error("--since and --again belong together: name the parts that the mend touches")
     if not args.status and _git("status", "--porcelain"):
         parser.error("the checkout has changes, and a record is for a commit: commit them first")
     commit = _git("rev-parse", "--short=12", "HEAD")
     record = Record(RECORDS / commit)
     if args.since:
-        since = _git("rev-parse", "--short=12", args.since)
-        earlier = Record(RECORDS / since)
-        for part in filter(earlier.has_passed, all_parts):
-            if part.name not in args.again and not record.has_passed(part):
-                record.note(part, {"on": since, **earlier.parts[part.name]})
+        earlier = Record(RECORDS / _git("rev-parse", "--short=12", args.since))
+        for part in all_parts:
+            if part.name not in args.again:
+                record.take_over(part, earlier)
     print(f"commit {commit}")
     return check(record, all_parts, [] if args.status else args.only or names)
 

@@ -31,12 +31,17 @@ def test_a_second_run_repeats_only_what_has_not_passed(tmp_path, monkeypatch, ca
         Part("other", (sys.executable, "-c", "")),
     ]
 
-    def run(*wanted):
-        code = check(Record(tmp_path / "record"), parts, wanted)
+    def run(*wanted, commit="first"):
+        code = check(Record(tmp_path / commit), parts, wanted)
         rows = capsys.readouterr().out.splitlines()[-2:]
         return code, [row.split()[1] for row in rows], (tmp_path / "ran").read_text()
 
     assert run("tests") == (1, ["failed", "left"], "ab")
+    Record(tmp_path / "second").take_over(parts[0], Record(tmp_path / "first"))
     (tmp_path / "mended").touch()
     assert run("tests") == (1, ["passed", "left"], "abb")
     assert run("tests", "other") == (0, ["passed", "passed"], "abb")
+
+    # A later commit goes on from the same place, and its table says so.
+    assert run("tests", commit="second") == (1, ["passed", "left"], "abbb")
+    assert Record(tmp_path / "second").row_of(parts[0]).endswith("earlier commits, since first")
