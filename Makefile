@@ -126,7 +126,7 @@ $(TRAINERS)/.installed: $(STAMP) bench/rivals/constraints.txt
 	chmod +x $(TRAINERS)/bin/everstep  # it starts scripts with the trainers
 	$(TRAINERS)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt \
 	  transformers accelerate peft bitsandbytes lightning torchdata datasets webdataset tyro einops tensorboard triton wandb \
-	  expecttest s3fs 'moto[s3]' flask flask-cors
+	  deepspeed expecttest s3fs 'moto[s3]' flask flask-cors
 	$(TRAINERS)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -c bench/rivals/constraints.txt \
 	  --no-deps torchtitan spmd_types torch_checkpointing torchft  # by what they declare they do not go with the others
 	touch $@

@@ -45,6 +45,7 @@ nav:
       - docs/restart-in-process.md
   - "Guides: your job":
       - docs/run.md
+      - docs/restart-on-spares.md
       - docs/gpu.md
       - docs/slurm.md
       - docs/kubernetes.md
