@@ -3,7 +3,7 @@
 import pytest
 import torch
 import torch.distributed as dist
-from torch.distributed import new_group
+from torch.distributed import monitored_barrier, new_group
 
 import everstep as es
 from tests.kit.agents import script
@@ -116,7 +116,7 @@ def test_a_second_start_only_checks_its_numbers(manager):
 
 
 def test_a_monitored_barrier_is_accepted_on_every_group_of_all_ranks(manager):
-    dist.monitored_barrier()
+    monitored_barrier()
     dist.monitored_barrier(new_group(backend="gloo"), wait_all_ranks=True)
 
 

@@ -49,10 +49,14 @@ def allow_monitored_barrier() -> Undo:
 
     Since torch 2.14 that function refuses a group whose `_device_types` lack the CPU. Our group
     must not list it, or `dcp.async_save` would make collectives from another thread. The function
-    has no wrapper, so a script that has imported it by name keeps torch's.
+    has no wrapper, so its code is replaced, which also reaches a script that has imported it by name.
     """
-    return replace(dist, "monitored_barrier", lambda _: _plain_barrier)
+    function = inspect.unwrap(dist.monitored_barrier)
+    return replace(function, "__code__", lambda _: _plain_barrier.__code__)
 
 
-def _plain_barrier(group: dist.ProcessGroup | None = None, *_: object, **__: object) -> None:
-    dist.barrier(group)
+def _plain_barrier(group: Any, timeout: object, wait_all_ranks: bool) -> None:  # noqa: ARG001
+    # This runs with the globals and the default arguments of torch's function.
+    import torch.distributed
+
+    torch.distributed.barrier(group)

@@ -4,6 +4,7 @@ Several Managers may run in one process, on several threads, and end in any orde
 """
 
 import dataclasses
+import inspect
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -29,7 +30,7 @@ def replace(owner: object, name: str, make: Callable[[Any], object]) -> Undo:
     """
     with _lock:
         if not is_replaced(owner, name):
-            original = vars(owner)[name]
+            original = _own(owner, name)
             replacement = make(original)
             setattr(owner, name, replacement)
             _patches[owner, name] = _Patch(original, replacement)
@@ -42,10 +43,15 @@ def replace(owner: object, name: str, make: Callable[[Any], object]) -> Undo:
             if patch.users == 0:
                 del _patches[owner, name]
                 # Another library may have wrapped our function since, and must keep its patch.
-                if vars(owner)[name] is patch.replacement:
+                if _own(owner, name) is patch.replacement:
                     setattr(owner, name, patch.original)
 
     return undo
+
+
+def _own(owner: object, name: str) -> object:
+    """Return what a module or a class itself holds under this name, or a function's attribute."""
+    return getattr(owner, name) if inspect.isfunction(owner) else vars(owner)[name]
 
 
 def is_replaced(owner: object, name: str) -> bool:

@@ -13,6 +13,7 @@ from pathlib import Path
 NICER_BY = 5
 # The kernel takes a session's nice value from a user without privileges only so often.
 _SESSION_PAUSE_S = 0.1
+_SESSION_TRIES = 100
 
 
 @contextlib.contextmanager
@@ -41,7 +42,7 @@ def low_priority(pid: int) -> Iterator[None]:
 
 def _set_session_niceness(pid: int, niceness: int) -> None:
     """With autogroups the kernel shares the cores among sessions first, and each child has its own."""
-    while True:
+    for _ in range(_SESSION_TRIES):
         try:
             Path(f"/proc/{pid}/autogroup").write_text(str(niceness), encoding="ascii")
         except BlockingIOError:
