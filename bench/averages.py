@@ -16,13 +16,12 @@ import random
 import signal
 import socket
 import sys
-import tempfile
 import time
-from pathlib import Path
 
 import devices
 import torch
-from throughput import LOG_CHARS, Job, Step
+from throughput import PATIENCE_S, Step, Steps
+from workers.job import LOG_CHARS, Job
 
 import everstep as es
 from everstep.collectives.sockets import find_sockets, sever
@@ -82,32 +81,32 @@ def work(options: argparse.Namespace) -> None:
                 sys.stdout.write(json.dumps(dataclasses.asdict(step)) + "\n")
 
 
-def until_all_step(job: Job) -> float:
+def until_all_step(steps: Steps) -> float:
     """Read on until every group has made some more steps with all others. Return a step's time."""
     began_at = time.monotonic()
-    ends: dict[int, list[float]] = {worker: [] for worker in range(job.workers)}
+    ends: dict[int, list[float]] = {worker: [] for worker in range(steps.workers)}
 
     def is_enough(step: Step) -> bool:
-        if step.at > began_at and step.participants == job.workers:
+        if step.at > began_at and step.participants == steps.workers:
             ends[step.worker].append(step.at)
         return min(map(len, ends.values())) >= STEPS_BETWEEN_FAULTS
 
-    job.until(is_enough)
+    steps.until(is_enough)
     return ends[0][-1] - ends[0][-2]
 
 
-def strike(job: Job, kills: int, cuts: int) -> None:
+def strike(steps: Steps, kills: int, cuts: int) -> None:
     chance = random.Random(0)
     faults = [signal.SIGKILL] * kills + [signal.SIGUSR1] * cuts
     chance.shuffle(faults)
     for fault in faults:
-        time.sleep(chance.uniform(0.0, until_all_step(job)))
-        victim, late = chance.sample(sorted(job.pids.values()), 2)
+        time.sleep(chance.uniform(0.0, until_all_step(steps)))
+        victim, late = chance.sample(sorted(steps.pids.values()), 2)
         os.kill(late, signal.SIGSTOP)
         os.kill(victim, fault)
         time.sleep(LATE_S)
         os.kill(late, signal.SIGCONT)
-    until_all_step(job)
+    until_all_step(steps)
 
 
 def main() -> None:
@@ -131,16 +130,15 @@ def main() -> None:
     command = [sys.executable, "-m", "everstep.cli", "run", "--replica-groups", str(groups)]
     command += ["--max-restarts", "1000", *(["--share-devices"] if gpus == 1 else [])]
     command += [__file__, *sys.argv[1:], "--worker", *(["--shares-gpu"] if gpus == 1 else [])]
-    with (
-        tempfile.TemporaryDirectory(prefix="everstep-bench-") as folder,
-        Job(command, groups, Path(folder)) as job,
-    ):
-        strike(job, options.kills, options.cuts)
-        wrong = sum(not step.is_right for step in job.steps)
+    with Job(PATIENCE_S) as job:
+        launcher = job.launch("the launcher", command)
+        steps = Steps(job, launcher, groups)
+        strike(steps, options.kills, options.cuts)
+        wrong = sum(not step.is_right for step in steps.heard)
         if wrong:
-            print(job.log()[-LOG_CHARS:])
+            print(launcher.log()[-LOG_CHARS:])
     found = {"groups": groups, "kills": options.kills, "cuts": options.cuts}
-    found |= {"reductions": len(job.steps) * REDUCTIONS_PER_STEP, "wrong_steps": wrong}
+    found |= {"reductions": len(steps.heard) * REDUCTIONS_PER_STEP, "wrong_steps": wrong}
     print(json.dumps(found))
     sys.exit(1 if wrong else 0)
 

@@ -18,9 +18,7 @@ import os
 import random
 import secrets
 import signal
-import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -29,8 +27,9 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parent))
 
 import torch.distributed as dist
-from steady_state import BLOCK_S, GROUPS, SIZES, WARM_UP_STEPS, Block, figures, free_port
-from workers.campaign import cell, spread
+from steady_state import BLOCK_S, GROUPS, SIZES, WARM_UP_STEPS, Block, figures
+from workers.figures import cell, spread
+from workers.job import Job, Process, Report, free_port
 
 SCRIPT = Path(__file__).resolve().parent / "workers" / "converted_worker.py"
 EVERSTEP = ("everstep", "run", "--job-ranks")
@@ -42,53 +41,69 @@ STEPS_AROUND_A_KILL = 60
 Commands = Sequence[Sequence[str]]
 
 
-class Job:
-    """Orders the epochs of workers/converted_worker.py, and reads their reports."""
+class Epochs:
+    """Orders the epochs of workers/converted_worker.py in a store, and finds their reports."""
 
-    def __init__(self) -> None:
-        timeout = datetime.timedelta(seconds=PATIENCE_S)
-        self.store = dist.TCPStore(
-            "127.0.0.1", 0, is_master=True, wait_for_workers=False, timeout=timeout
-        )
+    def __init__(self, job: Job, store: dist.TCPStore, launchers: list[Process]) -> None:
+        self._job = job
+        self._store = store
+        self._launchers = launchers
         self._epoch = -1
 
-    def begin_epoch(self, steps: int) -> None:
+    def begin(self, steps: int) -> None:
         """With 0 steps the script ends."""
         self._epoch += 1
-        self.store.set(f"steps {self._epoch}", str(steps))
+        self._store.set(f"steps {self._epoch}", str(steps))
 
-    def report(self, rank: int) -> dict[str, Any]:
-        return json.loads(self.store.get(f"report {self._epoch} {rank}"))
+    def report(self, rank: int) -> Report:
+        def find() -> Report | None:
+            reports = (it for launcher in self._launchers for it in launcher.reports)
+            return next(
+                (it for it in reports if (it["epoch"], it["rank"]) == (self._epoch, rank)), None
+            )
 
-    def train(self, steps: int) -> dict[str, Any]:
-        self.begin_epoch(steps)
+        return self._job.until(find, f"rank {rank} ends epoch {self._epoch}")
+
+    def train(self, steps: int) -> Report:
+        self.begin(steps)
         return self.report(0)
 
+    def train_until_whole(self, groups: int) -> None:
+        """Train until all groups have taken part in a whole epoch."""
+        self._job.until(
+            lambda: min(self.train(WARM_UP_STEPS)["groups"]) >= groups,
+            "all groups train",
+            every_s=0,
+        )
+
+    def pid(self, rank: int) -> int:
+        return int(self._store.get(f"pid {rank}"))
+
 
 @contextlib.contextmanager
-def running(launchers: Commands, *arguments: str) -> Iterator[Job]:
-    job = Job()
-    script = (str(SCRIPT), str(job.store.port), *arguments)
+def running(commands: Commands, *arguments: str) -> Iterator[Epochs]:
+    timeout = datetime.timedelta(seconds=PATIENCE_S)
+    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False, timeout=timeout)
+    script = (str(SCRIPT), str(store.port), *arguments)
     variables = {"OMP_NUM_THREADS": "1", "EVERSTEP_TOKEN": secrets.token_hex(16)}
-    with contextlib.ExitStack() as stack:
-        processes = []
-        for launcher in launchers:
-            process = subprocess.Popen(
-                [sys.executable, "-m", *launcher, *script],
-                cwd=stack.enter_context(tempfile.TemporaryDirectory()),
-                env=os.environ | variables,
-                stdout=sys.stderr,
+    with Job(PATIENCE_S) as job:
+        launchers = []
+        for node, command in enumerate(commands):
+            folder = job.folder / f"node-{node}"
+            folder.mkdir()
+            launchers.append(
+                job.launch(
+                    f"node {node}", [sys.executable, "-m", *command, *script], variables, folder
+                )
             )
-            processes.append(stack.enter_context(process))
-            stack.callback(process.terminate)
-        yield job
-        job.begin_epoch(0)
-        if any(process.wait(PATIENCE_S) for process in processes):
-            sys.exit("error: a job of the benchmark has failed; its reason is above")
+        epochs = Epochs(job, store, launchers)
+        yield epochs
+        epochs.begin(0)
+        job.until_done(*launchers)
 
 
 @contextlib.contextmanager
-def both_jobs(size: str, ranks: int, *options: str) -> Iterator[dict[str, Job]]:
+def both_jobs(size: str, ranks: int, *options: str) -> Iterator[dict[str, Epochs]]:
     launchers: Commands = [(*EVERSTEP, f"--nproc-per-node={GROUPS}")]
     if ranks > 1:
         rendezvous = ("--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{free_port()}")
@@ -100,17 +115,8 @@ def both_jobs(size: str, ranks: int, *options: str) -> Iterator[dict[str, Job]]:
         running(launchers, size, "converted", *options) as converted,
     ):
         plain.train(WARM_UP_STEPS)
-        train_until_whole(converted, GROUPS, WARM_UP_STEPS)
+        converted.train_until_whole(GROUPS)
         yield {"plain": plain, "converted": converted}
-
-
-def train_until_whole(job: Job, groups: int, steps: int) -> dict[str, Any]:
-    """Return the report of the first epoch in which all groups have taken part."""
-    deadline = time.monotonic() + PATIENCE_S
-    while min((report := job.train(steps))["groups"]) < groups:
-        if time.monotonic() > deadline:
-            sys.exit("error: a group has not joined; its log is above")
-    return report
 
 
 def measure_steps(size: str, ranks: int, count: int) -> dict[str, Any]:
@@ -136,21 +142,21 @@ def measure_kills(kills: int) -> dict[str, Any]:
     *survivors, victim = range(groups)
     rng = random.Random(0)
     times_ms, steps_ms, lost = [], [], 0
-    with running([(*EVERSTEP, f"--nproc-per-node={groups}")], "0.1", "converted") as job:
+    with running([(*EVERSTEP, f"--nproc-per-node={groups}")], "0.1", "converted") as epochs:
         for _ in range(kills):
-            train_until_whole(job, groups, WARM_UP_STEPS)
-            step_s = job.train(STEPS_AROUND_A_KILL)["seconds"]
+            epochs.train_until_whole(groups)
+            step_s = epochs.train(STEPS_AROUND_A_KILL)["seconds"]
             steps_ms.append(1e3 * step_s)
-            pid = int(job.store.get(f"pid {victim}"))
-            job.begin_epoch(STEPS_AROUND_A_KILL)
+            pid = epochs.pid(victim)
+            epochs.begin(STEPS_AROUND_A_KILL)
             time.sleep(rng.uniform(3, 6) * step_s)
             killed_at = time.monotonic()
             os.kill(pid, signal.SIGKILL)
-            reports = [job.report(rank) for rank in survivors]
+            reports = [epochs.report(rank) for rank in survivors]
             ended_at = max(it["ends"][it["groups"].index(groups - 1)] for it in reports)
             times_ms.append(1e3 * (ended_at - killed_at))
             lost += max(it["groups"].count(0) for it in reports)
-        train_until_whole(job, groups, WARM_UP_STEPS)
+        epochs.train_until_whole(groups)
     return {"without_it_ms": spread(times_ms), "usual_step_ms": spread(steps_ms), "lost": lost}
 
 

@@ -17,7 +17,6 @@ import json
 import os
 import platform
 import signal
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -26,96 +25,91 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parent))
 
 import devices
-from workers.campaign import Campaign, Group, cell, spread
+from workers.figures import cell, spread
+from workers.groups import Groups, training
 
 GROUPS = 3
 STUCK_TIMEOUT_S = 2.0
 SUBSCRIBER = """
-import sys, time, everstep as es
+import json, sys, time, everstep as es
 with es.subscribe_failures(lighthouse=sys.argv[1]) as failures:
     for event in failures:
-        print(event.kind.value, time.monotonic(), flush=True)
+        print(json.dumps({"kind": event.kind.value, "at": time.monotonic()}), flush=True)
 """
 
 
 def silence(times: int, timeout_s: float) -> list[float]:
     found = []
-    with Campaign(GROUPS, heartbeat_timeout_s=timeout_s) as job:
+    with training(GROUPS, heartbeat_timeout_s=timeout_s) as groups:
         for _ in range(times):
-            job.until_whole()
-            job.clear()
-            job.pause(job.rng.uniform(0.0, 0.5))
-            victim = job.draw_victim()
+            groups.until_whole()
+            groups.clear()
+            groups.job.pause(groups.rng.uniform(0.0, 0.5))
+            victim = groups.take_victim()
             stopped_at = time.monotonic()
-            victim.process.send_signal(signal.SIGSTOP)
-            found.append(resumed_after(job, stopped_at))
+            os.kill(victim.process.pid, signal.SIGSTOP)
+            found.append(resumed_after(groups, stopped_at))
             victim.process.kill()
-            victim.process.wait()
-            job.start(victim.number)
+            groups.bring_back(victim)
     return found
 
 
 def hang(times: int, device: str) -> list[float]:
     """Seconds beyond the limit."""
     found = []
-    with Campaign(
+    with training(
         GROUPS,
-        device=device,
+        options=["--device", device],
         stuck_timeout_s=STUCK_TIMEOUT_S,
         stuck_kill_timeout_s=2 * STUCK_TIMEOUT_S,
-    ) as job:
+    ) as groups:
         for _ in range(times):
-            job.until_whole()
-            job.until(
-                lambda: min(len(group.commits) for group in job.groups.values()) > 20,
+            groups.until_whole()
+            groups.job.until(
+                lambda: min(len(group.commits) for group in groups.members.values()) > 20,
                 "enough steps",
             )
-            job.clear()
-            victim = job.draw_victim()
-            victim.order("hang 0")
-            job.until(
+            groups.clear()
+            victim = groups.take_victim()
+            victim.process.order("hang 0")
+            groups.job.until(
                 lambda victim=victim: any(r["event"] == "hung" for r in victim.reports), "it hangs"
             )  # type: ignore[misc]
             hung_at = next(r["at"] for r in victim.reports if r["event"] == "hung")
-            found.append(resumed_after(job, hung_at) - STUCK_TIMEOUT_S)
-            victim.process.wait()
-            job.start(victim.number)
+            found.append(resumed_after(groups, hung_at) - STUCK_TIMEOUT_S)
+            groups.bring_back(victim)
     return found
 
 
 def notice(times: int) -> list[float]:
     """Milliseconds."""
     found = []
-    with Campaign(GROUPS) as job:
-        reader = subprocess.Popen(
-            [sys.executable, "-c", SUBSCRIBER, job.address], stdout=subprocess.PIPE, text=True
+    with training(GROUPS) as groups:
+        job = groups.job
+        subscriber = job.start(
+            "the subscriber", [sys.executable, "-c", SUBSCRIBER, groups.lighthouse]
         )
-        assert reader.stdout is not None
-        try:
-            assert reader.stdout.readline().startswith("resync")
-            for _ in range(times):
-                job.until_whole()
-                job.clear()
-                victim: Group = job.draw_victim()
-                victim.process.kill()
-                got_at = float(reader.stdout.readline().split()[1])
-                decided_at = next(at for at, event in job.said.lines if event == "member failed")
-                found.append((got_at - decided_at) * 1e3)
-                victim.process.wait()
-                job.start(victim.number)
-        finally:
-            reader.kill()
-            reader.wait()
-            reader.stdout.close()
+        assert job.next_report(subscriber)["kind"].startswith("resync")
+        for _ in range(times):
+            groups.until_whole()
+            groups.clear()
+            victim = groups.take_victim()
+            victim.process.kill()
+            got_at = job.next_report(subscriber)["at"]
+            decided_at = next(
+                at for at, event in groups.lighthouse_events if event == "member failed"
+            )
+            found.append((got_at - decided_at) * 1e3)
+            groups.bring_back(victim)
     return found
 
 
-def resumed_after(job: Campaign, fault_at: float) -> float:
+def resumed_after(groups: Groups, fault_at: float) -> float:
     """Seconds to the slowest survivor's first commit without the victim."""
-    job.survivors_go_on()
+    groups.until_survivors_go_on()
     first = [
         next(c["at"] for c in group.commits if c["at"] > fault_at and c["participants"] < GROUPS)
-        for group in job.groups.values()
+        for group in groups.members.values()
     ]
     return max(first) - fault_at
 

@@ -33,62 +33,55 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from workers.campaign import WORKER, Campaign, Group, spread
+from workers.figures import spread
+from workers.groups import Group, Groups, training
 
 GOODPUT_MIN = 0.95
 UNDISTURBED_S = 30.0
 
 
-class GoodputCampaign(Campaign):
-    """Its groups compute as if on accelerators of their own."""
-
-    def __init__(self, groups: int, seed: int, compute_s: float) -> None:
-        super().__init__(groups, seed)
-        self._compute_s = compute_s
-
-    def command_of(self, _number: int) -> list[str]:
-        return [sys.executable, str(WORKER), "--compute-s", str(self._compute_s)]
-
-
-def run(minutes: float, every_s: float, groups: int, seed: int, compute_s: float) -> dict[str, Any]:
-    died_at: dict[int, float] = {}  # by the victim's place in job.started
-    with GoodputCampaign(groups, seed, compute_s) as job:
-        job.until_whole()
+def run(minutes: float, every_s: float, size: int, seed: int, compute_s: float) -> dict[str, Any]:
+    died_at: dict[int, float] = {}  # by the victim's place in groups.started
+    with training(size, seed, ["--compute-s", str(compute_s)]) as groups:
+        groups.until_whole()
         before = (time.monotonic(), time.monotonic() + UNDISTURBED_S)
-        job.pause(UNDISTURBED_S)
-        undisturbed_lost, job.lost = job.lost, 0
+        groups.job.pause(UNDISTURBED_S)
+        undisturbed_lost, groups.lost = groups.lost, 0
         begun_at = time.monotonic()
         kills = round(minutes * 60 / every_s)
         late = 0
         kill_at = begun_at
         for _ in range(kills):
-            job.pause(max(0.0, kill_at - time.monotonic()))
-            job.until(lambda: len(live(job)) > groups // 2, "more than half of the groups are back")
+            groups.job.pause(max(0.0, kill_at - time.monotonic()))
+            groups.job.until(
+                lambda: len(live(groups)) > size // 2, "more than half of the groups are back"
+            )
             late += time.monotonic() > kill_at + every_s / 10
-            victim = job.rng.choice(live(job))
+            victim = groups.rng.choice(live(groups))
             kill_at = time.monotonic()
-            died_at[job.started.index(victim)] = kill_at
+            died_at[groups.started.index(victim)] = kill_at
             kill_at += every_s
-            del job.groups[victim.number]
+            groups.take_victim(victim.number)
             victim.process.kill()
-            victim.process.wait()
-            job.start(victim.number)
+            groups.bring_back(victim)
         under = (begun_at, kill_at)
-        job.pause(max(0.0, under[1] - time.monotonic()))
-        lives = [(group, died_at.get(index, under[1])) for index, group in enumerate(job.started)]
+        groups.job.pause(max(0.0, under[1] - time.monotonic()))
+        lives = [
+            (group, died_at.get(index, under[1])) for index, group in enumerate(groups.started)
+        ]
         quiet, hurt = rate(lives, before), rate(lives, under)
         quiet_job, hurt_job = job_rate(lives, before), job_rate(lives, under)
-        returns = [g.commits[0]["at"] - g.started_at for g in job.started[groups:] if g.commits]
+        returns = [g.commits[0]["at"] - g.started_at for g in groups.started[size:] if g.commits]
         return {
             "minutes": minutes,
             "every_s": every_s,
-            "groups": groups,
+            "groups": size,
             "compute_s": compute_s,
             "kills": kills,
             "postponed": late,
-            "lost": job.lost,
+            "lost": groups.lost,
             "lost_undisturbed": undisturbed_lost,
-            "why_lost": job.why_lost,
+            "why_lost": groups.why_lost,
             "rate": [round(quiet, 4), round(hurt, 4)],
             "goodput": round(hurt / quiet, 4),
             "job_rate": [round(quiet_job, 4), round(hurt_job, 4)],
@@ -98,8 +91,8 @@ def run(minutes: float, every_s: float, groups: int, seed: int, compute_s: float
         }
 
 
-def live(job: Campaign) -> list[Group]:
-    return [group for group in job.groups.values() if group.commits]
+def live(groups: Groups) -> list[Group]:
+    return [group for group in groups.members.values() if group.commits]
 
 
 def rate(lives: list[tuple[Group, float]], window: tuple[float, float]) -> float:

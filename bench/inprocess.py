@@ -13,9 +13,6 @@ import contextlib
 import json
 import os
 import platform
-import socket
-import statistics
-import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -23,6 +20,8 @@ from importlib.util import find_spec
 from typing import Any
 
 import devices
+from workers.figures import spread
+from workers.job import Job, JobTimedOut, free_port, report
 
 DEADLINE_S = 300.0
 WARM_UP = 5  # attempts
@@ -133,35 +132,32 @@ def work(name: str, times: int, device: str) -> None:
             last_call_wait=soon,
         )
     if int(os.environ["RANK"]) == CULPRIT:
-        print(json.dumps(took_ms), flush=True)
+        report("measured", took_ms=took_ms)
 
 
 def measure(name: str, ranks: int, times: int, device: str) -> tuple[list[float], float]:
     """How long a restart took, and by how much the memory grew."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    place = {"WORLD_SIZE": str(ranks), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
-    workers = [
-        subprocess.Popen(
-            [sys.executable, __file__, "--worker", name, "--times", str(times), "--device", device],
-            env=os.environ | QUIET | place | {"RANK": str(rank), "LOCAL_RANK": str(rank)},
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-            text=True,
-        )
-        for rank in range(ranks)
+    place = {"WORLD_SIZE": str(ranks), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+    command = [
+        sys.executable,
+        __file__,
+        "--worker",
+        name,
+        "--times",
+        str(times),
+        "--device",
+        device,
     ]
-    try:
-        said, _ = workers[CULPRIT].communicate(timeout=DEADLINE_S)
-        *took_ms, grown_mib = json.loads(said.splitlines()[-1])
-        for worker in workers:
-            worker.wait(DEADLINE_S)
-    finally:
-        for worker in workers:
-            worker.kill()
-            worker.communicate()
-    three = min(took_ms), statistics.median(took_ms), max(took_ms)
-    return [round(value, 1) for value in three], round(grown_mib, 1)
+    with Job(DEADLINE_S) as job:
+        workers = [
+            job.start(
+                f"rank {it}", command, QUIET | place | {"RANK": str(it), "LOCAL_RANK": str(it)}
+            )
+            for it in range(ranks)
+        ]
+        job.until_done(*workers)
+        *took_ms, grown_mib = job.next_report(workers[CULPRIT])["took_ms"]
+    return spread(took_ms), round(grown_mib, 1)
 
 
 def main() -> None:
@@ -188,7 +184,7 @@ def main() -> None:
         for name in names:
             times = args.times if name != WRAPPER else min(args.times, 3)  # it takes seconds
             three, grown, shown = None, None, f"> {DEADLINE_S:g} s"
-            with contextlib.suppress(subprocess.TimeoutExpired):
+            with contextlib.suppress(JobTimedOut):
                 three, grown = measure(name, ranks, times, args.device)
                 shown = f"{' / '.join(map(str, three))}; grown MiB: {grown}"
             result[f"{name}, {ranks} ranks"] = three

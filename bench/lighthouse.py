@@ -14,8 +14,6 @@ import json
 import os
 import platform
 import resource
-import statistics
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -45,6 +43,8 @@ from everstep.link.websocket.dial import LinkTarget, dial
 sys.path.insert(0, str(Path(__file__).parent))
 
 from workers.counters import processor_s
+from workers.figures import spread
+from workers.job import Job
 
 HEARTBEAT_S = 0.5
 BEAT = Heartbeat(
@@ -223,10 +223,6 @@ def memory_of(pid: int) -> int:
         return int(file.read().split()[1]) * resource.getpagesize()
 
 
-def spread(values: list[float]) -> list[float]:
-    return [round(v, 1) for v in (min(values), statistics.median(values), max(values))]
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -244,35 +240,15 @@ def main() -> None:
         resource.RLIMIT_NOFILE, (min(hard, max(soft, options.members * 2 + 100)), hard)
     )
     cores = sorted(os.sched_getaffinity(0))
-    command = [
-        sys.executable,
-        "-m",
-        "everstep.cli",
-        "lighthouse",
-        "--port",
-        "0",
-        "--heartbeat-timeout",
-        "10",
-    ]
-    server = subprocess.Popen(
-        command,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
-        preexec_fn=lambda: os.sched_setaffinity(0, cores[:1]),
-    )
-    try:
-        assert server.stdout is not None
-        address = server.stdout.readline().decode().split()[-1]
-        if len(cores) > 1:
-            os.sched_setaffinity(0, cores[1:])
+    with Job() as job:
+        # The lighthouse inherits the first core, and the members get the others.
+        os.sched_setaffinity(0, cores[:1])
+        address, pid = job.start_lighthouse_process("--heartbeat-timeout", "10")
+        os.sched_setaffinity(0, cores[1:] or cores)
+        bench = Bench(options.members)
         found = uvloop.run(
-            Bench(options.members).run(
-                address, server.pid, options.failures, options.quiet_s, options.pages
-            )
+            bench.run(address, pid, options.failures, options.quiet_s, options.pages)
         )
-    finally:
-        server.terminate()
-        server.wait(10)
     if options.json:
         print(json.dumps({"benchmark": "lighthouse"} | found))
         return

@@ -31,6 +31,7 @@ import argparse
 import contextlib
 import datetime
 import json
+import multiprocessing
 import os
 import platform
 import random
@@ -52,7 +53,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 from rivals.rival_transfer import NAMES as RIVALS
 from workers import first_step, return_cost
 from workers.group_transfer import GroupDonor, GroupJoiner
-from workers.join_pause import pauses, spawn
+from workers.join_pause import pauses
 
 from everstep.core.types import QuorumId
 from everstep.net.call import Call, complete
@@ -64,6 +65,8 @@ from everstep.recovery.snapshot import memory_of
 
 if TYPE_CHECKING:
     from rivals.rival_transfer import Receiver
+
+spawn = multiprocessing.get_context("spawn")
 
 KEY = "bench"
 TENSORS = 64

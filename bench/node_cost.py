@@ -16,14 +16,13 @@ steady_state.py and sharded.py measure the time of a whole step.
 """
 
 import argparse
-import concurrent.futures
 import contextlib
 import dataclasses
 import json
 import multiprocessing
+import signal
 import statistics
 import sys
-import tempfile
 import time
 from pathlib import Path
 from typing import Any
@@ -41,6 +40,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 from rivals import rival
 from workers.counters import PeakMemory, between_groups, count_served, received_bytes
+from workers.job import Job, report
 
 GROUPS = 2
 WIDTH = 1024
@@ -49,6 +49,7 @@ LAYER_BYTES = 4 * WIDTH * WIDTH
 WARM_UP_STEPS = 3
 # For each rank of a group. It is long enough for two cores to move a layer's gradients meanwhile.
 LAYER_S = 0.0125
+PATIENCE_S = 3600.0
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -84,7 +85,9 @@ CASES = {
 
 
 @dataclasses.dataclass(frozen=True)
-class Job:
+class Setup:
+    """What each rank of one row's job is told."""
+
     case: Case
     contender: str
     ranks: int
@@ -110,10 +113,10 @@ class Activations(torch.autograd.Function):
 
 
 class Layer(nn.Linear):
-    def __init__(self, job: Job) -> None:
-        super().__init__(WIDTH, WIDTH, bias=job.case.is_frozen)
-        self._activation_bytes = 3 * LAYER_BYTES // job.ranks if job.case.is_sharded else 0
-        if job.case.is_frozen:
+    def __init__(self, setup: Setup) -> None:
+        super().__init__(WIDTH, WIDTH, bias=setup.case.is_frozen)
+        self._activation_bytes = 3 * LAYER_BYTES // setup.ranks if setup.case.is_sharded else 0
+        if setup.case.is_frozen:
             values = self.weight.detach()
             del self.weight
             self.register_buffer("weight", values)
@@ -122,32 +125,34 @@ class Layer(nn.Linear):
         return Activations.apply(x + 0.1 * super().forward(x), self._activation_bytes)  # type: ignore[no-untyped-call]
 
 
-def make_net(job: Job) -> nn.Module:
+def make_net(setup: Setup) -> nn.Module:
     torch.manual_seed(0)
-    net = nn.Sequential(*(Layer(job) for _ in range(job.layers)))
-    if job.case.is_sharded:
-        both = init_device_mesh("cpu", (GROUPS, job.ranks), mesh_dim_names=("groups", "ranks"))
-        mesh = both if job.contender == "torch" else both["ranks"]
-        dtype = torch.bfloat16 if job.case.is_compressed else None
+    net = nn.Sequential(*(Layer(setup) for _ in range(setup.layers)))
+    if setup.case.is_sharded:
+        both = init_device_mesh("cpu", (GROUPS, setup.ranks), mesh_dim_names=("groups", "ranks"))
+        mesh = both if setup.contender == "torch" else both["ranks"]
+        dtype = torch.bfloat16 if setup.case.is_compressed else None
         for part in (*net, net):
             fully_shard(part, mesh=mesh, mp_policy=MixedPrecisionPolicy(reduce_dtype=dtype))
     return net
 
 
-def wrap(job: Job, net: nn.Module, adamw: Any, stack: contextlib.ExitStack) -> tuple[Any, Any]:
+def wrap(setup: Setup, net: nn.Module, adamw: Any, stack: contextlib.ExitStack) -> tuple[Any, Any]:
     """Return the model and the optimizer as the contender's users write them."""
-    case = job.case
-    group, rank = divmod(dist.get_rank(), job.ranks)
+    case = setup.case
+    group, rank = divmod(dist.get_rank(), setup.ranks)
     options: dict[str, Any] = {"gradient_as_bucket_view": True, "forward_sync_buffers": False}
     model: Any
-    if job.contender == "torchft":
+    if setup.contender == "torchft":
         import torchft
 
         store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         stack.callback(lambda: store)
-        its = stack.enter_context(rival.manager(job.lighthouse, group, store.port, init_sync=False))
+        its = stack.enter_context(
+            rival.manager(setup.lighthouse, group, store.port, init_sync=False)
+        )
         return torchft.DistributedDataParallel(its, net, **options), torchft.Optimizer(its, adamw)
-    if job.contender == "torch":
+    if setup.contender == "torch":
         if case.is_sharded:
             return net, adamw
         model = nn.parallel.DistributedDataParallel(net, **options)
@@ -157,16 +162,18 @@ def wrap(job: Job, net: nn.Module, adamw: Any, stack: contextlib.ExitStack) -> t
         return model, adamw
 
     manager = es.Manager(
-        lighthouse=job.lighthouse,
+        lighthouse=setup.lighthouse,
         replica_group_id=group,
         replica_groups=None if case.join else GROUPS,
         join=case.join,
         group_rank=rank,
-        group_size=job.ranks,
+        group_size=setup.ranks,
     )
     stack.enter_context(manager)
     if case.saves:
-        es.Checkpointer(manager, f"{job.folder}/saved", every_steps=WARM_UP_STEPS + case.steps + 1)
+        es.Checkpointer(
+            manager, f"{setup.folder}/saved", every_steps=WARM_UP_STEPS + case.steps + 1
+        )
     if case.is_diloco:
         options = {"ranks": "copies", "should_quantize": case.is_compressed}
         return net, es.DiLoCo(manager, net, adamw, sync_every=1, **options)
@@ -177,7 +184,7 @@ def wrap(job: Job, net: nn.Module, adamw: Any, stack: contextlib.ExitStack) -> t
     return model, es.Optimizer(manager, adamw)
 
 
-def watch_late(job: Job, net: nn.Module, adamw: Any) -> list[tuple[int, float]]:
+def watch_late(setup: Setup, net: nn.Module, adamw: Any) -> list[tuple[int, float]]:
     """Return a list that gets each step's bytes and seconds from the last gradient to the update."""
     late = []
     at_last_gradient = []
@@ -192,17 +199,17 @@ def watch_late(job: Job, net: nn.Module, adamw: Any) -> list[tuple[int, float]]:
 
     parameters: list[Any] = list(net.parameters())
     for parameter in parameters:
-        parameter.register_hook(lambda _: time.sleep(LAYER_S * job.ranks))
+        parameter.register_hook(lambda _: time.sleep(LAYER_S * setup.ranks))
     parameters[0].register_hook(note_last_gradient)
     adamw.register_step_pre_hook(note_update)
     return late
 
 
-def time_slice_copy(job: Job) -> float:
+def time_slice_copy(setup: Setup) -> float:
     """Return the seconds of the one copy that Everstep can make only once the average is final."""
-    source, target = torch.ones(2, job.layers * LAYER_BYTES // job.ranks, dtype=torch.uint8)
+    source, target = torch.ones(2, setup.layers * LAYER_BYTES // setup.ranks, dtype=torch.uint8)
     times = []
-    for _ in range(job.case.steps):
+    for _ in range(setup.case.steps):
         dist.barrier(dist.group.WORLD)
         began_at = time.perf_counter()
         target.copy_(source)
@@ -218,14 +225,14 @@ def make_step(model: Any, optimizer: Any) -> Any:
     return optimizer.step()
 
 
-def count_return(job: Job, net: nn.Module, adamw: Any) -> dict[str, Any]:
+def count_return(setup: Setup, net: nn.Module, adamw: Any) -> dict[str, Any]:
     """Let the second group join once the first has a state, and return what the first has served."""
-    is_donor = dist.get_rank() < job.ranks
+    is_donor = dist.get_rank() < setup.ranks
     sent = count_served() if is_donor else []
     with contextlib.ExitStack() as stack:
         if not is_donor:
             dist.barrier(dist.group.WORLD)
-        model, optimizer = wrap(job, net, adamw, stack)
+        model, optimizer = wrap(setup, net, adamw, stack)
         if is_donor:
             make_step(model, optimizer)
             dist.barrier(dist.group.WORLD)
@@ -234,22 +241,22 @@ def count_return(job: Job, net: nn.Module, adamw: Any) -> dict[str, Any]:
     return {"fetched": sum(sent)}
 
 
-def run_rank(job: Job, number: int) -> dict[str, Any]:
+def measure_rank(setup: Setup, number: int) -> dict[str, Any]:
     torch.set_num_threads(1)
-    meeting = f"file://{job.folder}/meeting"
-    dist.init_process_group("gloo", meeting, rank=number, world_size=GROUPS * job.ranks)
+    meeting = f"file://{setup.folder}/meeting"
+    dist.init_process_group("gloo", meeting, rank=number, world_size=GROUPS * setup.ranks)
     # What torch allocates once for its kernels does not count.
-    Layer(job)(torch.ones(2, WIDTH)).sum().backward()
+    Layer(setup)(torch.ones(2, WIDTH)).sum().backward()
     # Counting the memory slows allocations down.
-    memory = None if job.case.sleeps or job.case.join else PeakMemory()
-    net = make_net(job)
+    memory = None if setup.case.sleeps or setup.case.join else PeakMemory()
+    net = make_net(setup)
     torch.manual_seed(number)
     adamw = torch.optim.AdamW(net.parameters(), lr=1e-4, fused=True)
-    if job.case.join:
-        return count_return(job, net, adamw)
-    late = watch_late(job, net, adamw) if job.case.sleeps else []
+    if setup.case.join:
+        return count_return(setup, net, adamw)
+    late = watch_late(setup, net, adamw) if setup.case.sleeps else []
     with contextlib.ExitStack() as stack:
-        model, optimizer = wrap(job, net, adamw, stack)
+        model, optimizer = wrap(setup, net, adamw, stack)
 
         def train(steps: int) -> dict[tuple[int, int], int]:
             for _ in range(steps):
@@ -260,36 +267,41 @@ def run_rank(job: Job, number: int) -> dict[str, Any]:
 
         before = train(WARM_UP_STEPS)
         if memory is None:
-            train(job.case.steps)
-            return {"late": late[WARM_UP_STEPS:], "copy": time_slice_copy(job)}
+            train(setup.case.steps)
+            return {"late": late[WARM_UP_STEPS:], "copy": time_slice_copy(setup)}
         memory.reset()
-        after = train(job.case.steps)
+        after = train(setup.case.steps)
         peak = memory.read()
-        if job.case.saves:
+        if setup.case.saves:
             # The checkpoint of the first of these steps is copied as the second begins.
             train(2)
             return {"saved": memory.read() - peak}
-        received = {ports: after[ports] - before.get(ports, 0) for ports in after}
+        received = [(*ports, after[ports] - before.get(ports, 0)) for ports in after]
         return {"peak": peak, "received": received}
+
+
+def run_rank(setup: Setup, number: int) -> None:
+    report("measured", found=measure_rank(setup, number))
+    # The other ranks may still need this one's connections.
+    signal.pause()
 
 
 # ---- the table
 
 
 def measure(case: Case, contender: str, ranks: int, layers: int) -> dict[str, float]:
-    count = GROUPS * ranks
-    with contextlib.ExitStack() as stack:
+    with Job(PATIENCE_S) as job:
         if contender == "torchft":
-            address = stack.enter_context(rival.lighthouse(min_replicas=GROUPS))
+            address = rival.start_lighthouse(job, min_replicas=GROUPS)
         else:
             wait_s = 0.1 if case.join else 300
-            settings = es.LighthouseSettings(port=0, heartbeat_timeout_s=60, join_timeout_s=wait_s)
-            address = stack.enter_context(es.Lighthouse.in_thread(settings)).address
-        folder = stack.enter_context(tempfile.TemporaryDirectory())
-        job = Job(case, contender, ranks, layers, address, folder)
-        context = multiprocessing.get_context("forkserver")
-        with concurrent.futures.ProcessPoolExecutor(count, context) as pool:
-            results = list(pool.map(run_rank, [job] * count, range(count)))
+            address = job.start_lighthouse(heartbeat_timeout_s=60, join_timeout_s=wait_s)
+        setup = Setup(case, contender, ranks, layers, address, str(job.folder))
+        processes = [
+            job.call(f"rank {number}", run_rank, setup, number, method="forkserver")
+            for number in range(GROUPS * ranks)
+        ]
+        results = [job.next_report(process)["found"] for process in processes]
     size = layers * LAYER_BYTES
     if case.saves or case.join:
         # The state is the weights and AdamW's two moments.
@@ -301,9 +313,10 @@ def measure(case: Case, contender: str, ranks: int, layers: int) -> dict[str, fl
             "late_ms": 1e3 * statistics.median(late_s),
             "copy_ms": 1e3 * statistics.median(result["copy"] for result in results),
         }
+    received = [{(own, peer): count for own, peer, count in it["received"]} for it in results]
     return {
         "peak": max(result["peak"] for result in results) / size,
-        "between": between_groups([it["received"] for it in results], ranks) / case.steps / size,
+        "between": between_groups(received, ranks) / case.steps / size,
     }
 
 

@@ -34,55 +34,57 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 import devices
 from rivals.rival import require
-from workers.campaign import Campaign, CampaignWithAgents, cell, spread
+from workers.figures import cell, spread
+from workers.groups import Groups, training
 from workers.training_worker import POINTS
 
 COLUMNS = ("next_commit", "seen", "notified", "granted", "reconfigured", "without_it")
 
 
 def measure(
-    groups: int, kills: int, seed: int, points: Sequence[str], device: str, has_agents: bool
+    size: int, kills: int, seed: int, points: Sequence[str], device: str, has_agents: bool
 ) -> list[dict[str, Any]]:
     """One row for each point ("random": SIGKILL from outside at a random moment)."""
     rows = []
-    campaign = CampaignWithAgents if has_agents else Campaign
-    with campaign(groups, seed, device) as job:
+    with training(size, seed, ["--device", device], has_agents) as groups:
         for point in points:
             found: dict[str, list[float]] = {name: [] for name in (*COLUMNS, "rejoin_s")}
-            job.lost = job.moved = 0
+            groups.lost = groups.moved = 0
             for _ in range(kills):
-                times = kill_one(job, point)
+                times = kill_one(groups, point)
                 for name, values in found.items():
                     values.append(times[name])
             row: dict[str, Any] = {
-                "groups": groups,
+                "groups": size,
                 "agents": has_agents,
                 "point": point,
                 "kills": kills,
-                "lost": job.lost,
+                "lost": groups.lost,
             }
-            row["moved"] = job.moved
+            row["moved"] = groups.moved
             rows.append(row | {name: spread(values) for name, values in found.items()})
     return rows
 
 
-def kill_one(job: Campaign, point: str) -> dict[str, float]:
-    job.until_whole()
-    job.clear()
+def kill_one(groups: Groups, point: str) -> dict[str, float]:
+    groups.until_whole()
+    groups.clear()
     if point == "random":
-        job.pause(job.rng.uniform(0.0, 0.15))
-        victim = job.draw_victim()
+        groups.job.pause(groups.rng.uniform(0.0, 0.15))
+        victim = groups.take_victim()
         fault_at = time.monotonic()
         victim.kill_worker()
     else:
-        victim = job.draw_victim()
-        victim.order(f"die {point} 0")
-        job.until(lambda: any(r["event"] == "died" for r in victim.reports), "the victim dies")
+        victim = groups.take_victim()
+        victim.process.order(f"die {point} 0")
+        groups.job.until(
+            lambda: any(r["event"] == "died" for r in victim.reports), "the victim dies"
+        )
         fault_at = next(r["at"] for r in victim.reports if r["event"] == "died")
-    job.survivors_go_on()
-    times = job.times_after(fault_at)
-    returned = job.bring_back(victim)
-    job.until(lambda: bool(returned.commits), "it comes back")
+    groups.until_survivors_go_on()
+    times = groups.times_after(fault_at)
+    returned = groups.bring_back(victim)
+    groups.job.until(lambda: bool(returned.commits), "it comes back")
     return times | {"rejoin_s": returned.commits[0]["at"] - returned.started_at}
 
 

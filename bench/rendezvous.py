@@ -16,22 +16,18 @@ import os
 import platform
 import select
 import signal
-import socket
-import statistics
-import subprocess
-import sys
 import time
-from collections.abc import Iterator
 from typing import Any
 
 import torch
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import create_backend
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import create_handler as create_c10d
+from workers.figures import spread
+from workers.job import Job, free_port
 
 from everstep.integrations.torchrun import create_handler
 
-START_S = 30.0
 DEADLINE_S = 180.0
 HOST = "127.0.0.1"
 
@@ -115,7 +111,7 @@ class Rounds:
 
     def _nodes(self, count: int, least: int) -> list[Node]:
         self._count += 1
-        endpoint = self._endpoint or f"{HOST}:{_free_port()}"
+        endpoint = self._endpoint or f"{HOST}:{free_port()}"
         params = {
             "endpoint": endpoint,
             "run_id": f"bench{self._count}",
@@ -149,47 +145,20 @@ class Rounds:
                 node.end()
 
 
-@contextlib.contextmanager
-def lighthouse() -> Iterator[str]:
-    command = [sys.executable, "-m", "everstep.cli", "lighthouse", "--port", "0"]
-    process = subprocess.Popen(
-        command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
-    )
-    try:
-        assert process.stdout is not None
-        ready, _, _ = select.select([process.stdout], [], [], START_S)
-        if not ready:
-            raise SystemExit(f"the lighthouse did not start within {START_S:g} s")
-        yield process.stdout.readline().rpartition(" ")[2].strip()
-    finally:
-        process.kill()
-        process.wait()
-
-
-def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind((HOST, 0))
-        port: int = probe.getsockname()[1]
-        return port
-
-
 def measure(nodes: int, times: int, torch_times: int) -> dict[str, dict[str, list[float]]]:
     found: dict[str, dict[str, list[float]]] = {}
-    with lighthouse() as endpoint:
+    with Job() as job:
+        endpoint, _ = job.start_lighthouse_process()
         for rounds, repeats in (
             (Rounds("everstep", endpoint), times),
             (Rounds("c10d", ""), torch_times),
         ):
             if repeats:
                 found[rounds.backend] = {
-                    "join_ms": _three([rounds.join(nodes) for _ in range(repeats)]),
-                    "loss_ms": _three([rounds.lose_one() for _ in range(repeats)]),
+                    "join_ms": spread([rounds.join(nodes) for _ in range(repeats)]),
+                    "loss_ms": spread([rounds.lose_one() for _ in range(repeats)]),
                 }
     return found
-
-
-def _three(values: list[float]) -> list[float]:
-    return [round(value, 1) for value in (min(values), statistics.median(values), max(values))]
 
 
 def main() -> None:

@@ -14,23 +14,16 @@ import contextlib
 import json
 import os
 import platform
-import select
 import shutil
 import signal
-import statistics
-import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
-DEADLINE_S = 120.0
+from workers.figures import spread
+from workers.job import EVERSTEP, Job, JobFailed, Process, Report
 
-
-class Unfinished(Exception):
-    """The workers did not come so far: a launcher that gave up, or the deadline."""
-
+QUIET = {"OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR", "GLOO_SOCKET_IFNAME": "lo"}
 
 SCRIPT = """
 import os, signal, time
@@ -40,13 +33,13 @@ import torch.distributed as dist
 dist.init_process_group("gloo")
 dist.all_reduce(torch.ones(1))
 reduced_at = time.monotonic()
-said = open(os.environ["SAY_TO"], "a")
-said.write(f"{os.environ['RANK']} {os.getpid()} {first_at} {reduced_at}\\n")
-said.flush()
+import json
+said = {"pid": os.getpid(), "first_at": first_at, "reduced_at": reduced_at}
+os.write(1, json.dumps(said).encode() + b"\\n")
 signal.pause()
 """
 HOLDER = """
-import os, time
+import json, os, time
 import torch
 import everstep as es
 model = torch.nn.Linear(8, 1)
@@ -55,92 +48,36 @@ manager = es.Manager()
 manager.start()
 ddp = es.DistributedDataParallel(manager, model)
 optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), 0.01))
-said = open(os.environ["SAY_TO"], "a")
 for step in range(1_000_000):
     optimizer.zero_grad()
     ddp(torch.ones(4, 8)).sum().backward()
     optimizer.step()
     if step == 20:
-        said.write(f"{os.environ['REPLICA_GROUP_ID']} {os.getpid()} 0 0\\n")
-        said.flush()
+        said = {"group": os.environ["REPLICA_GROUP_ID"], "pid": os.getpid()}
+        os.write(1, json.dumps(said).encode() + b"\\n")
     time.sleep(0.01)
 """
 
 
-class Launched:
-    """A launcher and what its workers say, one line each; everything ends with the block."""
-
-    def __init__(self, command: list[str], folder: Path, script: str, **environment: str) -> None:
-        self._said = folder / "said"
-        self._said.touch()
-        (folder / "script.py").write_text(script)
-        quiet = {"OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR", "GLOO_SOCKET_IFNAME": "lo"}
-        self.process = subprocess.Popen(
-            [*command, str(folder / "script.py")],
-            env={**os.environ, **quiet, **environment, "SAY_TO": str(self._said)},
-            stdout=subprocess.DEVNULL,
-            stderr=(folder / "log").open("wb"),
-            start_new_session=True,
-        )
-        self._log = folder / "log"
-
-    def lines(self, count: int) -> list[tuple[str, int, float, float]]:
-        """The first `count` of them, as (rank or group, pid, first line at, reduced at)."""
-        deadline = time.monotonic() + DEADLINE_S
-        while True:
-            rows = [
-                line.split() for line in self._said.read_text().splitlines() if line.count(" ") == 3
-            ]
-            if len(rows) >= count:
-                return [
-                    (who, int(pid), float(first), float(reduced))
-                    for who, pid, first, reduced in rows[:count]
-                ]
-            if self.process.poll() is not None or time.monotonic() > deadline:
-                raise Unfinished(
-                    f"{count} lines were awaited, {len(rows)} came:\n{self._log.read_text()[-2000:]}"
-                )
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self.process.wait(0.01)
-
-    def standbys(self, count: int) -> list[int]:
-        """The interpreters that wait for a restart, once there are so many."""
-        deadline = time.monotonic() + DEADLINE_S
-        while time.monotonic() < deadline:
-            with contextlib.suppress(OSError):  # a thread or a process ended meanwhile: look again
-                names = {
-                    pid: Path(f"/proc/{pid}/cmdline").read_bytes()
-                    for pid in _descendants(self.process.pid)
-                }
-                found = [pid for pid, name in names.items() if name.startswith(b"everstep-standby")]
-                if len(found) >= count:
-                    return found
-            time.sleep(0.1)
-        raise Unfinished(f"{count} standbys were awaited")
-
-    def end(self) -> None:
-        self.process.send_signal(signal.SIGTERM)
-        try:
-            self.process.wait(10)
-        except subprocess.TimeoutExpired:
-            os.killpg(self.process.pid, signal.SIGKILL)
-            self.process.wait()
+def launch(job: Job, command: list[str], script: str, **variables: str) -> Process:
+    """Start a launcher on a script that is given as text."""
+    path = job.folder / "script.py"
+    path.write_text(script)
+    return job.launch("the launcher", [*command, path], QUIET | variables)
 
 
-@contextlib.contextmanager
-def launched(command: list[str], script: str, **environment: str) -> Iterator[Launched]:
-    with tempfile.TemporaryDirectory(prefix="everstep-bench-") as folder:
-        run = Launched(command, Path(folder), script, **environment)
-        try:
-            yield run
-        finally:
-            run.end()
+def next_reports(job: Job, launcher: Process, count: int) -> list[Report]:
+    return [job.next_report(launcher) for _ in range(count)]
+
+
+def until_standbys(job: Job, launcher: Process, count: int) -> None:
+    job.until(lambda: len(launcher.standbys()) >= count, f"{count} standbys wait", every_s=0.1)
 
 
 def launchers() -> dict[str, list[str]]:
     options = ["--standalone", "--nproc-per-node", "2", "--max-restarts", "3"]
     found = {
-        "everstep run": [sys.executable, "-m", "everstep.cli", "run", *options],
+        "everstep run": [*EVERSTEP, "run", *options],
         "torchrun": [sys.executable, "-m", "torch.distributed.run", *options],
     }
     ft_launcher = shutil.which("ft_launcher", path=str(Path(sys.executable).parent))
@@ -151,16 +88,17 @@ def launchers() -> dict[str, list[str]]:
 
 def restart(command: list[str]) -> tuple[float, float]:
     """Milliseconds from the kill to the restarted script's first line, and to its first allreduce."""
-    with launched(command, SCRIPT) as run:
-        _, pid, _, _ = run.lines(2)[1]
+    with Job() as job:
+        launcher = launch(job, command, SCRIPT)
+        victim = next_reports(job, launcher, 2)[-1]
         if "everstep.cli" in command:
-            run.standbys(2)
+            until_standbys(job, launcher, 2)
         killed_at = time.monotonic()
-        os.kill(pid, signal.SIGKILL)
-        again = run.lines(4)[2:]
-        return 1e3 * (max(row[2] for row in again) - killed_at), 1e3 * (
-            max(row[3] for row in again) - killed_at
-        )
+        os.kill(victim["pid"], signal.SIGKILL)
+        again = next_reports(job, launcher, 2)
+    first_at = max(report["first_at"] for report in again)
+    reduced_at = max(report["reduced_at"] for report in again)
+    return 1e3 * (first_at - killed_at), 1e3 * (reduced_at - killed_at)
 
 
 def _repeat(command: list[str], times: int) -> tuple[list[tuple[float, float]], int]:
@@ -168,7 +106,7 @@ def _repeat(command: list[str], times: int) -> tuple[list[tuple[float, float]], 
     pairs: list[tuple[float, float]] = []
     failed = 0
     while len(pairs) + failed < times:
-        with contextlib.suppress(Unfinished):
+        with contextlib.suppress(JobFailed):
             pairs.append(restart(command))
             continue
         failed += 1
@@ -181,65 +119,35 @@ def notice(held_gb: float) -> float:
     """Milliseconds from the kill of a worker that holds so much until a subscriber has the notice."""
     import everstep as es
 
-    with lighthouse() as address:
-        options = [
-            "--lighthouse",
-            address,
-            "--replica-groups",
-            "3",
-            "--replica-group-id",
-            "g",
-            "--max-restarts",
-            "3",
-        ]
-        command = [sys.executable, "-m", "everstep.cli", "run", "--nproc-per-node", "1", *options]
-        with launched(command, HOLDER, HELD_GB=str(held_gb)) as run:
-            victim = next(row for row in run.lines(3) if row[0].endswith("1"))
-            with es.subscribe_failures(lighthouse=address) as failures:
-                # the same clock as the lighthouse's
-                killed_at, killed_at_wall = time.monotonic(), time.time()
-                os.kill(victim[1], signal.SIGKILL)
-                # The group may have failed before, as it started.
-                next(
-                    event
-                    for event in failures
-                    if event.replica_id == victim[0] and event.at >= killed_at_wall
-                )
-                return 1e3 * (time.monotonic() - killed_at)
-
-
-@contextlib.contextmanager
-def lighthouse() -> Iterator[str]:
-    command = [sys.executable, "-m", "everstep.cli", "lighthouse", "--port", "0"]
-    process = subprocess.Popen(
-        command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
-    )
-    try:
-        assert process.stdout is not None
-        ready, _, _ = select.select([process.stdout], [], [], DEADLINE_S)
-        if not ready:
-            raise SystemExit(f"the lighthouse did not start within {DEADLINE_S:g} s")
-        yield process.stdout.readline().rpartition(" ")[2].strip()
-    finally:
-        process.kill()
-        process.wait()
+    with Job() as job:
+        address, _ = job.start_lighthouse_process()
+        command = [*EVERSTEP, "run", "--nproc-per-node", "1", "--lighthouse", address]
+        command += ["--replica-groups", "3", "--replica-group-id", "g", "--max-restarts", "3"]
+        launcher = launch(job, command, HOLDER, HELD_GB=str(held_gb))
+        victim = next(it for it in next_reports(job, launcher, 3) if it["group"].endswith("1"))
+        with es.subscribe_failures(lighthouse=address) as failures:
+            # the same clock as the lighthouse's
+            killed_at, killed_at_wall = time.monotonic(), time.time()
+            os.kill(victim["pid"], signal.SIGKILL)
+            # The group may have failed before, as it started.
+            next(
+                event
+                for event in failures
+                if event.replica_id == victim["group"] and event.at >= killed_at_wall
+            )
+            return 1e3 * (time.monotonic() - killed_at)
 
 
 def memory() -> dict[str, float]:
     """MB of the agent and of its standbys beside 8 workers."""
     command = [*launchers()["everstep run"]]
     command[command.index("2")] = "8"
-    with launched(command, SCRIPT) as run:
-        run.lines(8)
-        return {"agent": _pss_mb(run.process.pid), "standbys": sum(map(_pss_mb, run.standbys(8)))}
-
-
-def _descendants(pid: int) -> list[int]:
-    found = []
-    for task in Path(f"/proc/{pid}/task").iterdir():
-        for child in map(int, (task / "children").read_text().split()):
-            found += [child, *_descendants(child)]
-    return found
+    with Job() as job:
+        launcher = launch(job, command, SCRIPT)
+        next_reports(job, launcher, 8)
+        agent = _pss_mb(launcher.pid)
+        until_standbys(job, launcher, 8)
+        return {"agent": agent, "standbys": sum(map(_pss_mb, launcher.standbys()))}
 
 
 def _pss_mb(pid: int) -> float:
@@ -247,10 +155,6 @@ def _pss_mb(pid: int) -> float:
     return next(
         int(line.split()[1]) / 1024 for line in rollup.splitlines() if line.startswith("Pss:")
     )
-
-
-def _three(values: list[float]) -> list[float]:
-    return [round(value, 1) for value in (min(values), statistics.median(values), max(values))]
 
 
 def _shown(three: list[float]) -> str:
@@ -283,14 +187,14 @@ def main() -> None:
         if not times:
             continue
         pairs, failed = _repeat(command, times)
-        first, reduced = (_three([pair[i] for pair in pairs]) for i in (0, 1))
+        first, reduced = (spread([pair[i] for pair in pairs]) for i in (0, 1))
         result[name] = {"first_line_ms": first, "allreduce_ms": reduced, "failed": failed}
         if not args.json:
             print(
                 f"{name:14} kill to first line {_shown(first)}   to first allreduce {_shown(reduced)}"
                 + (f"   ({failed} of {times} runs failed)" if failed else "")
             )
-    noticed = _three([notice(args.held_gb) for _ in range(args.times)])
+    noticed = spread([notice(args.held_gb) for _ in range(args.times)])
     mb = {name: round(value, 1) for name, value in memory().items()}
     result |= {"held_gb": args.held_gb, "notice_ms": noticed, "memory_mb": mb}
     if args.json:

@@ -8,14 +8,11 @@ other: its longest step around the kill, less its median step.
 """
 
 import argparse
-import contextlib
 import itertools
 import json
-import multiprocessing
 import os
 import statistics
 import sys
-import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -24,15 +21,14 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parent))
 
 from steady_state import timed
-from workers.campaign import cell, spread
+from workers.figures import cell, spread
+from workers.job import Job, Process, report
 
 GROUPS = RANKS = 2
 WIDTH, LAYERS, BATCH = 512, 8, 64
 DEADLINE_S = 120.0
 AROUND_S = 1.0  # of the kill
 STEPS_BEFORE_MIN = 4  # for the median, however slow they are
-
-_context = multiprocessing.get_context("spawn")
 
 
 def make_model(mesh: Any) -> Any:
@@ -86,9 +82,7 @@ def join(lighthouse: str, group: int, rank: int) -> Any:
     return es.Manager(lighthouse=lighthouse, join="run_along", **place)
 
 
-def compare(
-    place: int, meeting: str, lighthouse: str, options: argparse.Namespace, results: Any
-) -> None:
+def compare(place: int, meeting: str, lighthouse: str, options: argparse.Namespace) -> None:
     """One of the four ranks: blocks of steps in turn."""
     import torch
     import torch.distributed as dist
@@ -110,11 +104,11 @@ def compare(
                 blocks[kind].append(timed(loops[kind], options.steps) * 1e3)
         dist.barrier()
     if place == 0:
-        results.put(blocks)
+        report("measured", blocks=blocks)
     dist.destroy_process_group()
 
 
-def train(group: int, rank: int, meeting: str, lighthouse: str, reports: Any) -> None:
+def train(group: int, rank: int, meeting: str, lighthouse: str) -> None:
     """A rank of a group that trains until it is killed; its leader tells when each step ended, and with how many."""
     import torch
     import torch.distributed as dist
@@ -127,76 +121,55 @@ def train(group: int, rank: int, meeting: str, lighthouse: str, reports: Any) ->
         while True:
             step()
             if rank == 0:
-                reports.send((time.monotonic(), manager.num_participants()))
+                report("step", groups=manager.num_participants())
 
 
-class Group:
-    """The processes of one start of a group."""
-
-    def __init__(self, number: int, meeting: str, lighthouse: str) -> None:
-        self.reports, theirs = _context.Pipe(duplex=False)
-        places = [(number, rank, meeting, lighthouse, theirs) for rank in range(RANKS)]
-        self.processes = [_context.Process(target=train, args=place) for place in places]
-        for process in self.processes:
-            process.start()
-        theirs.close()
-
-    def ends_of_steps(self, is_enough: Callable[[float, int], bool]) -> list[float]:
-        """Until a step that ended then, with so many groups, is the last one wanted."""
-        ends = []
-        while self.reports.poll(DEADLINE_S):
-            ended_at, groups = self.reports.recv()
-            ends.append(ended_at)
-            if is_enough(ended_at, groups):
-                return ends
-        raise TimeoutError(f"no step within {DEADLINE_S:g} s")
-
-    def kill(self) -> None:
-        for process in self.processes:
-            process.kill()
-        for process in self.processes:
-            process.join()
+def start_group(job: Job, group: int, meeting: Path, lighthouse: str) -> list[Process]:
+    return [
+        job.call(f"rank {rank} of group {group}", train, group, rank, str(meeting), lighthouse)
+        for rank in range(RANKS)
+    ]
 
 
-def measure_kills(kills: int, folder: str, lighthouse: str) -> list[float]:
+def measure_kills(kills: int) -> list[float]:
     """Milliseconds that each costs the group that lives."""
     costs = []
-    with contextlib.ExitStack() as stack:
-        survivor = Group(0, f"{folder}/survivor", lighthouse)
-        stack.callback(survivor.kill)
+    with Job(DEADLINE_S) as job:
+        lighthouse = job.start_lighthouse()
+        survivor, _ = start_group(job, 0, job.folder / "survivor", lighthouse)
+
+        def ends_of_steps(is_enough: Callable[[float, int], bool]) -> list[float]:
+            """Read on until a step that ended then, with so many groups, is the last one wanted."""
+            ends = []
+            while True:
+                step = job.next_report(survivor)
+                ends.append(step["at"])
+                if is_enough(step["at"], step["groups"]):
+                    return ends
+
         for number in range(kills):
-            victim = Group(1, f"{folder}/victim{number}", lighthouse)
-            stack.callback(victim.kill)
-            survivor.ends_of_steps(lambda _, groups: groups == GROUPS)
+            victims = start_group(job, 1, job.folder / f"victim{number}", lighthouse)
+            ends_of_steps(lambda _, groups: groups == GROUPS)
             began_at = time.monotonic()
-            before = survivor.ends_of_steps(lambda at, _, since=began_at: at > since + 2 * AROUND_S)
+            before = ends_of_steps(lambda at, _, since=began_at: at > since + 2 * AROUND_S)
             while len(before) < STEPS_BEFORE_MIN:
-                before += survivor.ends_of_steps(lambda *_: True)
+                before += ends_of_steps(lambda *_: True)
             killed_at = time.monotonic()
-            victim.kill()
-            after = survivor.ends_of_steps(lambda at, _, since=killed_at: at > since + AROUND_S)
+            for victim in victims:
+                victim.kill()
+            after = ends_of_steps(lambda at, _, since=killed_at: at > since + AROUND_S)
             median = statistics.median(b - a for a, b in itertools.pairwise(before))
             longest = max(b - a for a, b in itertools.pairwise([before[-1], *after]))
             costs.append((longest - median) * 1e3)
     return costs
 
 
-def measure_steps(
-    options: argparse.Namespace, folder: str, lighthouse: str
-) -> dict[str, list[float]]:
-    results = _context.Queue()
-    places = [
-        (place, f"{folder}/world", lighthouse, options, results) for place in range(GROUPS * RANKS)
-    ]
-    processes = [_context.Process(target=compare, args=place) for place in places]
-    for process in processes:
-        process.start()
-    blocks: dict[str, list[float]] = results.get(
-        timeout=DEADLINE_S + options.blocks * options.steps
-    )
-    for process in processes:
-        process.join()
-    return blocks
+def measure_steps(options: argparse.Namespace) -> dict[str, list[float]]:
+    with Job(DEADLINE_S + options.blocks * options.steps) as job:
+        shared = (str(job.folder / "world"), job.start_lighthouse(), options)
+        ranks = [job.call(f"rank {it}", compare, it, *shared) for it in range(GROUPS * RANKS)]
+        job.until_done(*ranks)
+        return job.next_report(ranks[0])["blocks"]
 
 
 def main() -> None:
@@ -210,14 +183,8 @@ def main() -> None:
     options = parser.parse_args()
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
 
-    from everstep.lighthouse.app import Lighthouse
-    from everstep.settings.config import LighthouseSettings
-
-    with tempfile.TemporaryDirectory() as folder:
-        with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
-            blocks = measure_steps(options, folder, lighthouse.address)
-        with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
-            costs = measure_kills(options.kills, folder, lighthouse.address)
+    blocks = measure_steps(options)
+    costs = measure_kills(options.kills)
     ratios = [
         ours / theirs for ours, theirs in zip(blocks["everstep"], blocks["hsdp"], strict=True)
     ]

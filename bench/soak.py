@@ -14,7 +14,6 @@ import datetime
 import json
 import os
 import platform
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -22,7 +21,9 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from workers.campaign import Campaign, cell, spread
+from workers.figures import cell, spread
+from workers.groups import Groups, worker
+from workers.job import Job
 
 SAMPLE_EVERY_S = 2.0
 WARM_UP_S = 30.0
@@ -30,29 +31,6 @@ PAUSE_S = (2.0, 6.0)  # between a rejoin and the next kill
 QUARTER_SAMPLES_MIN = 5  # the lowest of fewer may be a connection that is just being made
 MEMORY_GROWTH_MAX = 0.03  # of the first median; a count may not grow at all
 WHAT = ("rss_mib", "fds", "threads")
-
-
-class SoakCampaign(Campaign):
-    """Its lighthouse is a process; group 0 is never a victim."""
-
-    lighthouse: subprocess.Popen[str]
-
-    def start_lighthouse(self) -> str:
-        command = [sys.executable, "-m", "everstep.cli", "lighthouse", "--port", "0"]
-        command += ["--state-dir", str(self.folder / "lighthouse")]
-        with (self.folder / "lighthouse.log").open("wb") as log:
-            self.lighthouse = subprocess.Popen(
-                command, stdout=subprocess.PIPE, stderr=log, text=True
-            )
-        self.stack.callback(self._end_lighthouse)
-        assert self.lighthouse.stdout is not None
-        return self.lighthouse.stdout.readline().rpartition(" ")[2].strip()
-
-    def _end_lighthouse(self) -> None:
-        self.lighthouse.terminate()
-        self.lighthouse.wait()
-        assert self.lighthouse.stdout is not None
-        self.lighthouse.stdout.close()
 
 
 def sample(pid: int) -> dict[str, float]:
@@ -67,12 +45,15 @@ def sample(pid: int) -> dict[str, float]:
     }
 
 
-def run(minutes: float, groups: int, seed: int) -> dict[str, Any]:
+def run(minutes: float, size: int, seed: int) -> dict[str, Any]:
     samples: dict[str, list[dict[str, float]]] = {"lighthouse": [], "survivor": []}
     kills = 0
-    with SoakCampaign(groups, seed) as job:
-        pids = {"lighthouse": job.lighthouse.pid, "survivor": job.groups[0].process.pid}
-        job.until_whole()
+    with Job() as job:
+        address, pid = job.start_lighthouse_process("--state-dir", job.folder / "lighthouse")
+        groups = Groups(job, size, seed, worker(), address)
+        groups.start_all()
+        pids = {"lighthouse": pid, "survivor": groups.members[0].process.pid}
+        groups.until_whole()
         job.pause(WARM_UP_S if minutes >= 2 else 1.0)
         began_at = time.monotonic()
         sampled_at = 0.0
@@ -86,22 +67,21 @@ def run(minutes: float, groups: int, seed: int) -> dict[str, Any]:
 
         job.on_wait = look
         while time.monotonic() - began_at < minutes * 60:
-            job.until_whole()
-            job.clear()
-            job.pause(job.rng.uniform(*PAUSE_S))
-            victim = job.groups.pop(job.rng.randrange(1, groups))
+            groups.until_whole()
+            groups.clear()
+            job.pause(groups.rng.uniform(*PAUSE_S))
+            victim = groups.take_victim(groups.rng.randrange(1, size))
             victim.process.kill()
-            job.survivors_go_on()
-            victim.process.wait()
-            job.start(victim.number)
+            groups.until_survivors_go_on()
+            groups.bring_back(victim)
             kills += 1
-        lost, step = job.why_lost, job.groups[0].commits[-1]["step"]
+        lost, step = groups.why_lost, groups.members[0].commits[-1]["step"]
     rows = [
         judge(name, what, [s[what] for s in samples[name]]) for name in samples for what in WHAT
     ]
     return {
         "minutes": minutes,
-        "groups": groups,
+        "groups": size,
         "kills": kills,
         "lost": len(lost),
         "why_lost": lost,

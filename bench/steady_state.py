@@ -16,10 +16,8 @@ import dataclasses
 import datetime
 import itertools
 import json
-import multiprocessing
 import os
 import platform
-import socket
 import statistics
 import sys
 import time
@@ -34,6 +32,7 @@ import torch
 import torch.distributed as dist
 from rivals import rival
 from torch.utils.data import DataLoader, DistributedSampler
+from workers.job import Job, free_port, report
 
 import everstep as es
 
@@ -218,7 +217,7 @@ def figures(own: list[Block], of_ddp: list[Block]) -> dict[str, Any]:
     }
 
 
-def worker(place: Place, options: argparse.Namespace, results: Any) -> None:
+def worker(place: Place, options: argparse.Namespace) -> None:
     torch.set_num_threads(1)
     devices.take_own(options.device, place.rank)
     processes = GROUPS * options.ranks
@@ -227,7 +226,7 @@ def worker(place: Place, options: argparse.Namespace, results: Any) -> None:
     dist.init_process_group(backend, store=store, rank=place.rank, world_size=processes)
     rows = [measure(size, place, options) for size in options.sizes]
     if place.rank == 0:
-        results.put(rows)
+        report("measured", rows=rows)
     dist.barrier()
     dist.destroy_process_group()
 
@@ -235,41 +234,25 @@ def worker(place: Place, options: argparse.Namespace, results: Any) -> None:
 # ---- the command
 
 
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
 def run(options: argparse.Namespace) -> list[dict[str, Any]]:
-    from everstep.lighthouse.app import Lighthouse
-    from everstep.settings.config import LighthouseSettings
-
-    context = multiprocessing.get_context("spawn")
-    results = context.SimpleQueue()
-    with contextlib.ExitStack() as stack:
-        lighthouse = stack.enter_context(Lighthouse.in_thread(LighthouseSettings(port=0)))
-        rivals_lighthouse = ""
-        if options.rival:
-            rival.require()
-            rivals_lighthouse = stack.enter_context(rival.lighthouse(min_replicas=GROUPS))
-        store_port = free_port()
-        processes = []
-        for rank in range(GROUPS * options.ranks):
-            place = Place(
-                rank=rank,
-                store_port=store_port,
-                lighthouse=lighthouse.address,
-                rivals_lighthouse=rivals_lighthouse,
-            )
-            process = context.Process(target=worker, args=(place, options, results), daemon=True)
-            process.start()
-            processes.append(process)
-        for process in processes:
-            process.join(PATIENCE_S)
-            if process.exitcode != 0:
-                sys.exit("error: a process of the benchmark has failed; its reason is above")
-    return list(results.get())
+    if options.rival:
+        rival.require()
+    with Job(PATIENCE_S) as job:
+        servers = {
+            "lighthouse": job.start_lighthouse(),
+            "rivals_lighthouse": rival.start_lighthouse(job, min_replicas=GROUPS)
+            if options.rival
+            else "",
+            "store_port": free_port(),
+        }
+        ranks = [
+            job.call(f"rank {rank}", worker, Place(rank=rank, **servers), options)
+            for rank in range(GROUPS * options.ranks)
+        ]
+        job.until_done(*ranks)
+        # gpu.py looks for the warning that a job has diverged.
+        sys.stderr.writelines(rank.log() for rank in ranks)
+        return job.next_report(ranks[0])["rows"]
 
 
 def show(rows: list[dict[str, Any]]) -> None:

@@ -8,29 +8,22 @@ generator as a call.
 
 import argparse
 import json
-import os
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
+from workers.job import EVERSTEP, Job
+
 ROOT = Path(__file__).parents[1]
 WORKER = ROOT / "bench/workers/counted_worker.py"
+PATIENCE_S = 600.0
 
 
 def counts_of(source: Path, loop: str = "native") -> dict[str, int]:
-    run = [sys.executable, "-m", "everstep.cli", "run", "--replica-groups", "2"]
-    with tempfile.TemporaryDirectory() as folder:
-        job = subprocess.run(
-            [*run, WORKER, loop, folder],
-            env={**os.environ, "PYTHONPATH": str(source)},
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        if job.returncode:
-            sys.exit(job.stdout + job.stderr)
-        return json.loads(Path(folder, "counts.json").read_text())
+    with Job(PATIENCE_S) as job:
+        command = [*EVERSTEP, "run", "--replica-groups", "2", WORKER, loop, job.folder]
+        job.until_done(job.launch("the launcher", command, {"PYTHONPATH": str(source)}))
+        return json.loads((job.folder / "counts.json").read_text())
 
 
 def counts_at(revision: str) -> dict[str, int]:

@@ -12,12 +12,14 @@ import argparse
 import json
 import os
 import statistics
-import subprocess
 import sys
 import time
 
+from workers.job import EVERSTEP, Job
+
 MODELS = {"one weight": (1, 1), "an MLP of 0.13 M parameters": (256, 2)}
 HOOK_CALLS = 100_000
+PATIENCE_S = 3600.0
 
 
 def agent_cpu_s() -> float:
@@ -79,9 +81,12 @@ def main() -> None:
     if args.worker:
         print(json.dumps(measure(max(2, args.blocks), args.steps)))
         return
-    run = [sys.executable, "-m", "everstep.cli", "run", "--no-standby", "--log-level", "error"]
+    run = [*EVERSTEP, "run", "--no-standby", "--log-level", "error"]
     worker = [__file__, "--worker", *sys.argv[1:]]
-    found = json.loads(subprocess.run([*run, *worker], stdout=subprocess.PIPE, check=True).stdout)
+    with Job(PATIENCE_S) as job:
+        launcher = job.launch("the launcher", [*run, *worker])
+        job.until_done(launcher)
+        found = job.next_report(launcher)
     if args.json:
         print(json.dumps(found))
         return

@@ -15,8 +15,13 @@ import sys
 import tempfile
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+from workers.job import Job
+
 ROOT = Path(__file__).resolve().parents[2]
 WORKER = Path(__file__).resolve().with_name("worker.py")
+PATIENCE_S = 3600.0
 MODELS = ("resnet", "llama")
 TORCHRUN = ("torch.distributed.run", "--standalone", "--local-addr=127.0.0.1")
 EVERSTEP = ("everstep.cli", "run", "--job-ranks", "--no-standby", "--replica-groups=2")
@@ -35,18 +40,11 @@ ROWS = {
 
 def counts_of(model: str, layout: str, source: Path = ROOT / "src") -> dict[str, float]:
     paths = [str(source), str(ROOT), os.environ.get("PYTHONPATH", "")]
-    with tempfile.TemporaryDirectory() as folder:
-        report = Path(folder, "counts.json")
-        job = subprocess.run(
-            [sys.executable, "-m", *LAUNCHERS[layout], WORKER, model, layout, report],
-            env=os.environ | {"PYTHONPATH": os.pathsep.join(paths), "OMP_NUM_THREADS": "1"},
-            cwd=folder,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        if job.returncode:
-            sys.exit(job.stdout + job.stderr)
+    variables = {"PYTHONPATH": os.pathsep.join(paths), "OMP_NUM_THREADS": "1"}
+    with Job(PATIENCE_S) as job:
+        report = job.folder / "counts.json"
+        command = [sys.executable, "-m", *LAUNCHERS[layout], WORKER, model, layout, report]
+        job.until_done(job.launch("the launcher", command, variables, cwd=job.folder))
         return json.loads(report.read_text())
 
 

@@ -3,16 +3,13 @@
 import contextlib
 import importlib.util
 import socket
-import subprocess
 import sys
-import tempfile
-import time
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-START_S = 120.0  # on a busy machine
+from workers.job import Job, free_port
 
 HOW = (
     "torchft is not installed here. `make bench-venv` makes .venv-bench with it; then run this with\n"
@@ -25,42 +22,19 @@ def require() -> None:
         sys.exit(HOW.format(" ".join(sys.argv)))
 
 
-@contextlib.contextmanager
-def lighthouse(**options: int) -> Iterator[str]:
-    """Its lighthouse, as a process of its own; the options are those of its command line. Yields its URL."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
-    command = [
-        str(Path(sys.executable).parent / "torchft_lighthouse"),
-        "--bind",
-        f"127.0.0.1:{port}",
-    ]
+def start_lighthouse(job: Job, **options: int) -> str:
+    """Start its lighthouse with these options of its command line, and return the URL."""
+    port = free_port()
+    command = [Path(sys.executable).with_name("torchft_lighthouse"), "--bind", f"127.0.0.1:{port}"]
     command += [word for name, value in options.items() for word in (f"--{name}", str(value))]
-    with tempfile.TemporaryFile() as log:
-        process = subprocess.Popen(command, stdout=log, stderr=log)
-        try:
-            if not _listens(process, port):
-                log.seek(0)
-                said = log.read().decode(errors="replace")[-2000:]
-                raise RuntimeError(
-                    f"torchft's lighthouse has not begun to listen within {START_S:g} s:\n{said}"
-                )
-            yield f"http://127.0.0.1:{port}"
-        finally:
-            process.kill()
-            process.wait()
+    job.start("torchft's lighthouse", command)
+    job.until(lambda: _listens(port), "torchft's lighthouse listens", every_s=0.05)
+    return f"http://127.0.0.1:{port}"
 
 
-def _listens(process: subprocess.Popen[bytes], port: int) -> bool:
-    """Soon; False when it has ended, or takes too long."""
-    deadline = time.monotonic() + START_S
-    while process.poll() is None and time.monotonic() < deadline:
-        with socket.socket() as probe:
-            if probe.connect_ex(("127.0.0.1", port)) == 0:
-                return True
-        time.sleep(0.05)  # it imports torch meanwhile
-    return False
+def _listens(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 @contextlib.contextmanager

@@ -12,7 +12,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import torch
 import torch.distributed as dist
 from torch.nn import functional as F
-from workers.training_worker import report
+from workers.job import report
 
 from everstep.demo import BATCH_SIZE, GPT, LEARNING_RATE, Windows
 from rivals.rival import manager

@@ -1,11 +1,10 @@
 """The script of bench/converted.py: plain DDP, or converted as the README shows.
 
-Each epoch waits for the benchmark's word in a store, and reports there when its steps have ended.
+Each epoch waits for the benchmark's word in a store, and reports when its steps have ended.
 """
 
 import argparse
 import datetime
-import json
 import os
 import sys
 import time
@@ -20,6 +19,7 @@ from steady_state import LEARNING_RATE, PATIENCE_S, make_model, torch_batches
 
 import everstep as es
 from workers.counters import PeakMemory
+from workers.job import report
 
 EPOCHS_MAX = 1_000_000
 
@@ -59,7 +59,7 @@ for epoch in epochs:
         model(next(batches)).square().mean().backward()
         results.append(optimizer.step())
         ends.append(time.monotonic())
-    report = {
+    found = {
         "seconds": (ends[-1] - began_at) / steps,
         "processor_s": (time.process_time() - used_s) / steps,
         "ends": ends,
@@ -68,5 +68,5 @@ for epoch in epochs:
         "peak_bytes": memory.read() if memory else None,
         "model_bytes": sum(parameter.nbytes for parameter in model.parameters()),
     }
-    store.set(f"report {epoch} {rank}", json.dumps(report))
+    report("epoch", epoch=epoch, rank=rank, **found)
 dist.destroy_process_group()

@@ -7,22 +7,22 @@ process that does nothing but `import torch`.
 """
 
 import statistics
-import subprocess
 import sys
-import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import torch
 
 import everstep as es
+from workers.job import Job, Process, report
 
-DEADLINE_S = 120.0
+IMPORT_TORCH = "import torch, time; print('{\"at\": %f}' % time.monotonic())"
 
 
 def train(lighthouse: str, group: str) -> None:
-    """Prints the monotonic clock whenever a step was made with more or fewer groups than the one before."""
+    """Report whenever a step was made with more or fewer groups than the one before."""
     torch.set_num_threads(1)
     before = 0
     place = {"lighthouse": lighthouse, "replica_group_id": group}
@@ -37,32 +37,32 @@ def train(lighthouse: str, group: str) -> None:
             result = optimizer.step()
             if result and result.participants != before:
                 before = result.participants
-                print(before, time.monotonic(), flush=True)
+                report("step", participants=before)
 
 
 def measure(times: int) -> dict[str, float]:
     """Seconds, medians."""
-    from everstep.lighthouse.app import Lighthouse
-    from everstep.settings.config import LighthouseSettings
-
     alone: list[float] = []
     joined: list[float] = []
-    with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
-        with _running(lighthouse.address, 0) as first, _running(lighthouse.address, 1) as second:
-            survivors = (first, second)
-            for number in range(times):
-                for survivor in survivors:
-                    _wait_for(survivor, 2)
-                began_at = time.monotonic()
-                command = [sys.executable, "-c", "import torch, time; print(time.monotonic())"]
-                done = subprocess.run(
-                    command, capture_output=True, text=True, check=True, timeout=DEADLINE_S
-                )
-                alone.append(float(done.stdout) - began_at)
-                began_at = time.monotonic()
-                # one that dies again and again has to wait
-                with _running(lighthouse.address, 2 + number) as joiner:
-                    joined.append(_wait_for(joiner, 3) - began_at)
+    with Job() as job:
+        lighthouse = job.start_lighthouse()
+
+        def start(group: int) -> Process:
+            return job.start(f"group {group}", [sys.executable, __file__, lighthouse, str(group)])
+
+        survivors = [start(0), start(1)]
+        for number in range(times):
+            for survivor in survivors:
+                _first_step_at(job, survivor, 2)
+            began_at = time.monotonic()
+            importer = job.start("the import of torch", [sys.executable, "-c", IMPORT_TORCH])
+            job.until_done(importer)
+            alone.append(job.next_report(importer)["at"] - began_at)
+            began_at = time.monotonic()
+            # Each joiner has a new id, since a group that dies again and again has to wait.
+            joiner = start(2 + number)
+            joined.append(_first_step_at(job, joiner, 3) - began_at)
+            joiner.kill()
     beyond = statistics.median(both - one for both, one in zip(joined, alone, strict=True))
     return {
         "start_s": statistics.median(joined),
@@ -71,32 +71,11 @@ def measure(times: int) -> dict[str, float]:
     }
 
 
-@contextmanager
-def _running(lighthouse: str, group: int) -> Iterator["subprocess.Popen[str]"]:
-    command = [sys.executable, __file__, lighthouse, str(group)]
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.wait()
-        assert process.stdout is not None
-        process.stdout.close()
-
-
-def _wait_for(process: "subprocess.Popen[str]", participants: int) -> float:
-    """The time of its first step with so many since it was asked last."""
-    assert process.stdout is not None
-    late = threading.Timer(DEADLINE_S, process.kill)
-    late.start()
-    try:
-        for line in process.stdout:
-            count, at = line.split()
-            if int(count) == participants:
-                return float(at)
-    finally:
-        late.cancel()
-    raise RuntimeError("a group ended early, or did not get on")
+def _first_step_at(job: Job, group: Process, participants: int) -> float:
+    """Return the time of the group's first step with so many since it was asked last."""
+    while (step := job.next_report(group))["participants"] != participants:
+        pass
+    return step["at"]
 
 
 if __name__ == "__main__":

@@ -1,32 +1,21 @@
 """Runs a lighthouse for a job that has far more processes than this machine has cores."""
 
-import contextlib
 import signal
-import subprocess
 import sys
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
 import everstep as es
+from workers.job import Job, report
 
 PATIENCE_S = 600
 
 
-@contextlib.contextmanager
-def patient_lighthouse() -> Iterator[tuple[str, int]]:
-    """Yield the address and the process id of a lighthouse that keeps a journal."""
-    with (
-        tempfile.TemporaryDirectory(prefix="everstep-scale-") as folder,
-        subprocess.Popen(
-            [sys.executable, __file__, folder], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
-        ) as process,
-    ):
-        try:
-            assert process.stdout is not None
-            yield process.stdout.readline().decode().strip(), process.pid
-        finally:
-            process.terminate()
+def start_patient_lighthouse(job: Job) -> tuple[str, int]:
+    """Return the address and the process id of a lighthouse that keeps a journal."""
+    process = job.start("the lighthouse", [sys.executable, __file__, job.folder / "lighthouse"])
+    return job.next_report(process)["address"], process.pid
 
 
 def serve(folder: Path) -> None:
@@ -40,7 +29,7 @@ def serve(folder: Path) -> None:
         stuck_timeout_s=PATIENCE_S,
     )
     with es.Lighthouse.in_thread(settings) as lighthouse:
-        print(lighthouse.address, flush=True)
+        report("listening", address=lighthouse.address)
         signal.pause()
 
 

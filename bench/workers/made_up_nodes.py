@@ -6,11 +6,8 @@ those. The lighthouse has a process of its own, and all stores share another.
 """
 
 import asyncio
-import contextlib
-import multiprocessing
 import secrets
-from collections.abc import Iterator
-from multiprocessing.connection import Connection
+import signal
 from typing import Any
 
 import aiohttp
@@ -44,7 +41,8 @@ from everstep.link.websocket.dial import LinkTarget, dial
 from everstep.net.call import Call, wait_for
 from everstep.net.peer_auth import Badge
 from workers.counters import processor_s, sent_and_received
-from workers.lighthouse_process import patient_lighthouse
+from workers.job import Job, report
+from workers.lighthouse_process import start_patient_lighthouse
 
 DEADLINE_S = 120.0
 # Real ranks all call at once. One process plays them here, so it keeps this many calls under way.
@@ -115,7 +113,7 @@ class Node:
             await link.close()
 
 
-class Job:
+class Fleet:
     """Takes the nodes through the events that change a quorum."""
 
     def __init__(
@@ -164,25 +162,10 @@ class Job:
         self.nodes.append(joiner)
 
 
-def host_stores(count: int, pipe: Connection) -> None:
+def host_stores(count: int) -> None:
     stores = [HostedStore() for _ in range(count)]
-    pipe.send([store.address for store in stores])
-    pipe.recv()
-
-
-@contextlib.contextmanager
-def store_process(count: int) -> Iterator[tuple[list[str], int]]:
-    """Yield the addresses of some stores, and the id of their process."""
-    context = multiprocessing.get_context("fork")
-    near, far = context.Pipe()
-    process = context.Process(target=host_stores, args=(count, far))
-    process.start()
-    try:
-        assert process.pid is not None
-        yield near.recv(), process.pid
-    finally:
-        process.kill()
-        process.join()
+    report("listening", addresses=[store.address for store in stores])
+    signal.pause()
 
 
 def meet(store: str, quorum_id: QuorumId, size: int) -> int:
@@ -211,34 +194,38 @@ def meet(store: str, quorum_id: QuorumId, size: int) -> int:
     return total
 
 
-async def run(size: int, stores: list[str], stores_pid: int) -> list[dict[str, Any]]:
+async def run(
+    size: int, address: str, pid: int, stores: list[str], stores_pid: int
+) -> list[dict[str, Any]]:
     rows = []
-    with patient_lighthouse() as (address, pid):
-        async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
-            job = Job(session, address, size, len(stores))
-            events = {"start": job.start, "failure": job.lose_node, "return": job.return_node}
-            for seq, (name, happen) in enumerate(events.items()):
-                bytes_before = job.link_bytes()
-                lighthouse_before_s = processor_s(pid)
-                stores_before_s = processor_s(stores_pid)
-                await happen()
-                store_bytes = sum(meet(it, QuorumId(1, seq), len(job.nodes)) for it in stores)
-                # The last store has yet to close its connections.
-                await asyncio.sleep(0.2)
-                rows.append(
-                    {
-                        "nodes": size,
-                        "event": name,
-                        "lighthouse_mb": round((job.link_bytes() - bytes_before) / 1e6, 2),
-                        "lighthouse_s": round(processor_s(pid) - lighthouse_before_s, 2),
-                        "stores_mb": round(store_bytes / 1e6, 2),
-                        "stores_s": round(processor_s(stores_pid) - stores_before_s, 2),
-                    }
-                )
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
+        fleet = Fleet(session, address, size, len(stores))
+        events = {"start": fleet.start, "failure": fleet.lose_node, "return": fleet.return_node}
+        for seq, (name, happen) in enumerate(events.items()):
+            bytes_before = fleet.link_bytes()
+            lighthouse_before_s = processor_s(pid)
+            stores_before_s = processor_s(stores_pid)
+            await happen()
+            store_bytes = sum(meet(it, QuorumId(1, seq), len(fleet.nodes)) for it in stores)
+            # The last store has yet to close its connections.
+            await asyncio.sleep(0.2)
+            rows.append(
+                {
+                    "nodes": size,
+                    "event": name,
+                    "lighthouse_mb": round((fleet.link_bytes() - bytes_before) / 1e6, 2),
+                    "lighthouse_s": round(processor_s(pid) - lighthouse_before_s, 2),
+                    "stores_mb": round(store_bytes / 1e6, 2),
+                    "stores_s": round(processor_s(stores_pid) - stores_before_s, 2),
+                }
+            )
     return rows
 
 
 def measure(nodes: int, ranks: int) -> list[dict[str, Any]]:
-    # Each rank of a group meets its peers in another member's store (`Quorum.store_for`).
-    with store_process(ranks) as (stores, pid):
-        return asyncio.run(run(nodes, stores, pid))
+    with Job() as job:
+        # Each rank of a group meets its peers in another member's store (`Quorum.store_for`).
+        host = job.call("the stores", host_stores, ranks, method="fork")
+        stores = job.next_report(host)["addresses"]
+        address, pid = start_patient_lighthouse(job)
+        return asyncio.run(run(nodes, address, pid, stores, host.pid))

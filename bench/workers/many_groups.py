@@ -17,7 +17,8 @@ import torch
 
 import everstep as es
 from workers.counters import received_bytes, sent_and_received
-from workers.lighthouse_process import PATIENCE_S, patient_lighthouse
+from workers.job import Job, report
+from workers.lighthouse_process import PATIENCE_S, start_patient_lighthouse
 
 STATE_BYTES = 2 << 20
 # The last group that lives is killed after each of these steps.
@@ -30,7 +31,9 @@ _STORE_THREAD = "everstep-store"
 
 
 @dataclasses.dataclass(frozen=True)
-class Job:
+class Setup:
+    """What each group of a job is told."""
+
     groups: int
     transfer_s: float
     folder: str
@@ -84,29 +87,29 @@ class Servers:
             return self._closed_bytes[thread] + sum(sum(sent_and_received(it)) for it in still_open)
 
 
-def train(job: Job, group: int, lighthouse: str, results: Connection, begin: Connection) -> None:
-    """Train, and send the Counts by step before the process ends or is killed."""
+def train(setup: Setup, group: int, lighthouse: str, begin: Connection) -> None:
+    """Train, and report the Counts by step before the process ends or is killed."""
     # Groups that began at once would take the processor from the parent that forks the others.
     begin.poll(PATIENCE_S)
     torch.set_num_threads(1)
     logging.getLogger("everstep").setLevel(logging.ERROR)
     servers = Servers()
-    servers.watch(int(STATE_BYTES / job.transfer_s))
+    servers.watch(int(STATE_BYTES / setup.transfer_s))
     torch.manual_seed(group)
     net = torch.nn.Linear(64, 64)
     net.frozen = torch.nn.Parameter(torch.rand(STATE_BYTES // 4), requires_grad=False)
-    killed_after = dict(zip(reversed(range(job.groups)), KILLED_AFTER, strict=False)).get(group)
+    killed_after = dict(zip(reversed(range(setup.groups)), KILLED_AFTER, strict=False)).get(group)
     counts = {}
     with es.Manager(
         lighthouse=lighthouse,
         replica_group_id=group,
-        replica_groups=job.groups,
+        replica_groups=setup.groups,
         connect_timeout_s=PATIENCE_S,
     ) as manager:
         model = es.DistributedDataParallel(manager, net)
         optimizer = es.Optimizer(manager, torch.optim.SGD([net.weight, net.bias], 0.01))
-        es.Checkpointer(manager, job.folder, every_steps=1000)
-        for _ in manager.steps(job.last_step):
+        es.Checkpointer(manager, setup.folder, every_steps=1000)
+        for _ in manager.steps(setup.last_step):
             optimizer.zero_grad()
             model(torch.randn(2, 64)).square().mean().backward()
             result = optimizer.step()
@@ -117,36 +120,32 @@ def train(job: Job, group: int, lighthouse: str, results: Connection, begin: Con
                 store_bytes=servers.bytes_of(_STORE_THREAD),
             )
             if manager.current_step() == killed_after:
-                results.send(counts)
+                _report_counts(counts)
                 os.kill(os.getpid(), signal.SIGKILL)
-    results.send(counts)
+    _report_counts(counts)
 
 
-def run(job: Job) -> dict[int, list[Counts]]:
+def _report_counts(counts: dict[int, Counts]) -> None:
+    report("counted", by_step={step: dataclasses.asdict(it) for step, it in counts.items()})
+
+
+def run(setup: Setup) -> dict[int, list[Counts]]:
     """Return for each step the counts of the groups that have made it."""
-    context = multiprocessing.get_context("fork")
     by_step = collections.defaultdict(list)
-    started = []
-    begin, starter = context.Pipe(duplex=False)
-    with begin, starter, patient_lighthouse() as (address, _):
-        try:
-            for group in range(job.groups):
-                reader, writer = context.Pipe(duplex=False)
-                process = context.Process(target=train, args=(job, group, address, writer, begin))
-                process.start()
-                writer.close()
-                started.append((process, reader))
-            starter.send(None)
-            for _, reader in started:
-                if not reader.poll(PATIENCE_S):
-                    raise TimeoutError(f"the job of {job.groups} groups has not ended")
-                for step, counts in reader.recv().items():
-                    by_step[step].append(counts)
-        finally:
-            for process, reader in started:
-                process.kill()
-                process.join()
-                reader.close()
+    begin, starter = multiprocessing.Pipe(duplex=False)
+    with begin, starter, Job(PATIENCE_S) as job:
+        address, _ = start_patient_lighthouse(job)
+        groups = [
+            job.call(f"group {number}", train, setup, number, address, begin, method="fork")
+            for number in range(setup.groups)
+        ]
+        starter.send(None)
+        for group in groups:
+            # A group ends, or kills itself, after its only report.
+            group.may_end = True
+        for group in groups:
+            for step, counts in job.next_report(group)["by_step"].items():
+                by_step[int(step)].append(Counts(**counts))
     return dict(by_step)
 
 
@@ -156,8 +155,8 @@ def measure(groups: int, transfer_s: float) -> dict[str, float]:
     torch.optim.SGD([torch.zeros(1)], 0.01)
     gc.freeze()
     with tempfile.TemporaryDirectory(prefix="everstep-scale-") as folder:
-        first = run(Job(groups, transfer_s, folder, STEPS))
-        resumed = run(Job(groups, transfer_s, folder, STEPS + RESUMED_STEPS))
+        first = run(Setup(groups, transfer_s, folder, STEPS))
+        resumed = run(Setup(groups, transfer_s, folder, STEPS + RESUMED_STEPS))
     # At the very last step, the quicker groups are closing their connections already.
     settled = first[STEPS - 1]
     assert {it.participants for it in first[1]} == {groups}, "not all groups have started"

@@ -7,7 +7,6 @@ that many steps, in Everstep and in torchft by the same means.
 
 import contextlib
 import copy
-import dataclasses
 import itertools
 import logging
 import multiprocessing
@@ -16,7 +15,6 @@ import socketserver
 import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence
-from multiprocessing.connection import wait
 from typing import Any
 
 import torch
@@ -24,6 +22,7 @@ import torch.distributed as dist
 from rivals import rival
 
 import everstep as es
+from workers.job import Job, Process, report
 
 GROUPS = 3
 WIDTH = 512
@@ -34,29 +33,22 @@ STATE_BYTES = LAYERS * WIDTH * WIDTH * 4 * 4
 DEVICE_S = 0.4
 BLOCK_BYTES = 64 << 10
 STEPS_CALM = 5
-# On a busy machine a return takes long. So these limits are for a job that has stopped, or never heals.
-SILENCE_MAX_S = 300.0
-STEPS_MAX = 1000
+# On a busy machine a return takes long. So this limit is for a job that has stopped, or never heals.
+PATIENCE_S = 900.0
 TORCHFT = "torchft"
 
 _forks = multiprocessing.get_context("forkserver")
 _forks.set_forkserver_preload(["torch", "torch._dynamo", "everstep.train.manager"])
 
 
-@dataclasses.dataclass
-class Step:
-    seconds: float
-    committed: bool
-    participants: int
-
-
 def measure(ways: Sequence[str], transfers: Sequence[int]) -> dict[str, dict[int, Any]]:
     """A way is a value of the Manager's `join`, or TORCHFT. `transfers` are lengths in steps."""
     found = {}
     for way in ways:
-        with _lighthouse(way) as address, contextlib.closing(Job(way, address)) as job:
-            usual_s = job.start()
-            found[way] = {steps: job.one_return(steps, usual_s) for steps in transfers}
+        with Job(PATIENCE_S) as job:
+            returns = Returns(job, way, _start_lighthouse(job, way))
+            usual_s = returns.start()
+            found[way] = {steps: returns.one_return(steps, usual_s) for steps in transfers}
     return found
 
 
@@ -74,93 +66,76 @@ def tell(found: dict[str, dict[int, Any]]) -> None:
             )
 
 
-@contextlib.contextmanager
-def _lighthouse(way: str) -> Iterator[str]:
+def _start_lighthouse(job: Job, way: str) -> str:
     if way == TORCHFT:
         # Its timeouts are the defaults. With a short join timeout, late groups drop out of steps.
-        with rival.lighthouse(min_replicas=1) as address:
-            yield address
-    else:
-        with es.Lighthouse.in_thread(es.LighthouseSettings(port=0)) as lighthouse:
-            yield lighthouse.address
+        return rival.start_lighthouse(job, min_replicas=1)
+    return job.start_lighthouse()
 
 
-class Job:
-    """The groups' processes, and the steps that each has reported."""
+class Returns:
+    """Lets the last group of a job return again and again, and times the others' steps."""
 
-    def __init__(self, way: str, address: str) -> None:
+    def __init__(self, job: Job, way: str, address: str) -> None:
+        self._job = job
         self._way = way
         self._address = address
         # The bytes that a donor sends in a second. 0 is no limit.
         self._rate = _forks.Value("d", 0.0, lock=False)
-        self._groups: dict[int, tuple[Any, Any]] = {}
-        self._steps: list[list[Step]] = [[] for _ in range(GROUPS)]
+        self._groups: dict[int, Process] = {}
 
     def start(self) -> float:
         """Start all groups, and return the seconds of a usual step."""
         for group in range(GROUPS):
             self._start(group)
         self._until_calm(GROUPS, 2 * STEPS_CALM)
-        return statistics.median(step.seconds for step in self._steps[0][-2 * STEPS_CALM :])
+        return statistics.median(
+            step["seconds"] for step in self._groups[0].reports[-2 * STEPS_CALM :]
+        )
 
     def one_return(self, transfer_steps: int, usual_s: float) -> dict[str, float]:
         # A group that the others wait for fetches from both of them at once.
         donors = GROUPS - 1 if self._way == "wait" else 1
         self._rate.value = STATE_BYTES / (transfer_steps * usual_s) / donors
-        self._kill(GROUPS - 1)
+        self._groups.pop(GROUPS - 1).kill()
         self._until_calm(GROUPS - 1, STEPS_CALM)
-        others = self._steps[:-1]
-        calm = [step.seconds for steps in others for step in steps[-STEPS_CALM:]]
+        others = [group.reports for group in self._groups.values()]
+        calm = [step["seconds"] for steps in others for step in steps[-STEPS_CALM:]]
         for steps in others:
             steps.clear()
         self._start(GROUPS - 1)
         self._until_calm(GROUPS, STEPS_CALM)
         # The machine's load may have changed since the start, so these steps are the yardstick.
-        calm += [step.seconds for steps in others for step in steps[-STEPS_CALM:]]
+        calm += [step["seconds"] for steps in others for step in steps[-STEPS_CALM:]]
         usual_s = statistics.median(calm)
         every = [step for steps in others for step in steps]
-        made = sum(step.committed for step in every)
-        spent = sum(step.seconds for step in every) / usual_s
+        made = sum(step["committed"] for step in every)
+        spent = sum(step["seconds"] for step in every) / usual_s
         return {
-            "longest": max(step.seconds for step in every) / usual_s,
+            "longest": max(step["seconds"] for step in every) / usual_s,
             "lost": (spent - made) / len(others),
             "aborted": len(every) - made,
             "back_after": spent / len(others) - STEPS_CALM,
         }
 
-    def close(self) -> None:
-        for group in list(self._groups):
-            self._kill(group)
-
     def _start(self, group: int) -> None:
-        ours, theirs = _forks.Pipe()
-        arguments = (self._way, self._address, group, self._rate, theirs)
-        process = _forks.Process(target=train, args=arguments, daemon=True)
-        process.start()
-        theirs.close()
-        self._groups[group] = process, ours
-        self._steps[group].clear()
-
-    def _kill(self, group: int) -> None:
-        process, pipe = self._groups.pop(group)
-        process.kill()
-        process.join()
-        pipe.close()
+        arguments = (self._way, self._address, group, self._rate)
+        self._groups[group] = self._job.call(
+            f"group {group}", train, *arguments, method="forkserver"
+        )
 
     def _until_calm(self, participants: int, count: int) -> None:
         """Wait until the last steps of every living group have had so many participants."""
 
-        def is_calm(steps: list[Step]) -> bool:
-            last = steps[-count:]
-            return sum(it.committed and it.participants == participants for it in last) == count
+        def is_calm(group: Process) -> bool:
+            last = group.reports[-count:]
+            return (
+                sum(it["committed"] and it["participants"] == participants for it in last) == count
+            )
 
-        while not all(is_calm(self._steps[group]) for group in self._groups):
-            pipes = {pipe: group for group, (_, pipe) in self._groups.items()}
-            ready = wait(list(pipes), SILENCE_MAX_S)
-            if not ready or len(self._steps[0]) > STEPS_MAX:
-                raise TimeoutError("the job does not get on")
-            for pipe in ready:
-                self._steps[pipes[pipe]].append(Step(*pipe.recv()))  # type: ignore[union-attr]
+        self._job.until(
+            lambda: all(map(is_calm, self._groups.values())), f"{participants} groups train"
+        )
 
 
 # ---- a group's process
@@ -168,7 +143,7 @@ class Job:
 _Stepping = Callable[[Callable[[], None]], tuple[bool, int]]
 
 
-def train(way: str, address: str, group: int, rate: Any, pipe: Any) -> None:
+def train(way: str, address: str, group: int, rate: Any) -> None:
     torch.set_num_threads(1)
     logging.disable(logging.WARNING)
     os.environ.setdefault("RUST_LOG", "error")
@@ -195,7 +170,7 @@ def train(way: str, address: str, group: int, rate: Any, pipe: Any) -> None:
                 with torch.no_grad():
                     torch._foreach_lerp_([*average.parameters()], [*net.parameters()], 0.01)
             now = time.monotonic()
-            pipe.send((now - began_at, committed, participants))
+            report("step", seconds=now - began_at, committed=committed, participants=participants)
             began_at = now
 
 

@@ -9,7 +9,6 @@ that stands for an accelerator, so that the groups do not share what they comput
 """
 
 import argparse
-import json
 import logging
 import os
 import signal
@@ -30,14 +29,10 @@ from torch.utils.data import DataLoader
 import everstep as es
 from everstep.collectives.process_group import ReduceOp
 from everstep.demo import BATCH_SIZE, GPT, LEARNING_RATE, Windows
+from workers.job import report
 
 # "optimizer": committed, no parameter changed yet; "stepped": in optimizer.step(), after the parameters changed.
 POINTS = ("forward", "backward", "reduction", "reduced", "vote", "optimizer", "stepped")
-
-
-def report(event: str, **fields: Any) -> None:
-    sys.stdout.write(json.dumps({"event": event, "at": time.monotonic(), **fields}) + "\n")
-    sys.stdout.flush()
 
 
 class Orders:
