@@ -108,7 +108,8 @@ class Groups:
             options = ["--replica-group-id", str(number), "--max-restarts", "auto", "--no-standby"]
             python, *script = command
             command = [python, "-m", "everstep", "run", *place, *options, *script]
-        process = self.job.start(f"group {number}", command, variables)
+        start = self.job.launch if self._has_agents else self.job.start
+        process = start(f"group {number}", command, variables)
         group = self.members[number] = Group(number, process, time.monotonic())
         process.on_report = lambda report: self._count(group, report)
         self.started.append(group)
