@@ -59,7 +59,8 @@ def test_a_kill_a_hang_and_the_first_nodes_loss_of_power_change_no_weight(
 
         os.kill(int((tmp_path / "halted-node1-30").read_text()), signal.SIGKILL)
 
-        nodes.until_logged("node1", "rank 1 hangs at troubled.py:")
+        for name in ("node0", "node1"):
+            nodes.until_logged(name, "no step for")
         assert "rank 1 hangs at troubled.py:" in nodes.ask("node2", "why")[1]
         nodes.until_logged("node0", "a worker died (rank 1: hangs at troubled.py:")
 

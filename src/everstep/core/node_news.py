@@ -38,6 +38,8 @@ class Stall(msgspec.Struct, frozen=True, kw_only=True):
     # ranks there. `line` is "" if all its stalled ranks only wait for others.
     line: str = ""
     ranks: int = 0
+    # Those ranks have made this many optimizer steps.
+    steps: int = 0
     # A rank still moves through its code, or reads or writes, as in a validation or an upload.
     is_busy: bool = False
     # The stall has lasted long enough for `--restart-on-hang`, judging by this node alone. The

@@ -63,6 +63,33 @@ def test_where_no_stack_shows_a_wait_as_on_gpus_the_odd_rank_is_blamed():
     assert stall.where == "rank 2 hangs at train.py:17; rank 0, rank 1, rank 3 stand at train.py:21"
 
 
+GATHERS = ("/env/site-packages/deepspeed/partition.py", 2116, "gather")
+READS = ("/env/site-packages/datasets/files.py", 80, "read")
+
+
+def test_within_one_call_of_a_trainer_the_odd_rank_is_blamed_too():
+    sights = [at(50, GATHERS), at(50, READS), at(50, GATHERS)]
+    stall = Ranks(3).step(5).pause(10, lambda _: sights)
+    assert stall.where == (
+        "rank 1 hangs at train.py:50 (files.py:80); rank 0, rank 2 stand at train.py:50 "
+        "(partition.py:2116)"
+    )
+
+
+def test_ranks_that_are_busy_in_one_call_are_named_together():
+    sights = [at(50, GATHERS), at(50, READS)]
+    stall = Ranks().step(5).pause(10, lambda second: sights[:: (-1) ** second])
+    assert stall.where == "rank 0, rank 1 are busy at train.py:50"
+
+
+def test_of_two_ranks_that_stand_the_one_with_fewer_steps_is_blamed():
+    judge = StallJudge(StallPolicy(timeout_s=1.0))
+    for now in (1.0, 2.0, 3.0):
+        judge.note({"rank 0": LastStep(30, 0.5), "rank 1": LastStep(29, 0.4)}, now)
+    stall = judge.judge({"rank 0": at(45, GATHERS), "rank 1": at(25)})
+    assert (judge.suspect, stall.steps) == ("rank 1", 29)
+
+
 def test_a_first_validation_is_reported_as_busy_and_overdue_only_after_half_an_hour():
     ranks = Ranks().step(5)
     stall = ranks.pause(600, validates)

@@ -115,6 +115,14 @@ def test_of_several_nodes_that_stand_still_the_one_with_the_odd_rank_is_named_an
     assert book.link_of_hung(0, 1.0) == ("", 1)
 
 
+def test_of_nodes_with_equally_odd_ranks_the_one_with_fewer_steps_is_ended():
+    book = book_of("", "", one_agent=False)
+    for link, steps in enumerate((30, 29)):
+        stall = Stall(for_s=70.0, where="", line=f"a.py:{link}", steps=steps, is_overdue=True)
+        book.heard(link, NodeNews(steps=steps, stall=stall), 1.0)
+    assert book.link_of_hung(0, 1.0) == ("", 1)
+
+
 def test_a_node_that_waits_for_a_busy_one_ends_nobody():
     book = book_of("", "", one_agent=False)
     busy = Stall(for_s=70.0, where="rank 0 is busy", line="train.py:40", ranks=1, is_busy=True)

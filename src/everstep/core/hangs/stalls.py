@@ -163,15 +163,17 @@ class StallJudge:
             for name in samples
             if self._without_step_s[name] >= self.limit_s / 2
         }
-        places = _places(stalled)
+        steps = {name: self._stepped[name].steps for name in stalled}
+        places = _places(stalled, steps, is_busy=is_busy)
         likeliest = places[0]
         self.suspect = likeliest.ranks[0]
         return Stall(
             for_s=for_s,
             where=_described(places, is_busy=is_busy),
             # If even the likeliest ranks only wait for others, no line on this node is to blame.
-            line="" if likeliest.waits else (likeliest.line or "unknown"),
+            line="" if likeliest.waits else (likeliest.exact_line or "unknown"),
             ranks=len(likeliest.ranks),
+            steps=steps[self.suspect],
             is_busy=is_busy,
             is_overdue=self._is_overdue(for_s),
             stacks=_main_stacks(samples, first=self.suspect),
@@ -217,28 +219,40 @@ class _Place(NamedTuple):
 
     # The line is written as "train.py:17". It is "" for ranks that show no stacks.
     line: str
+    # The line of a library at which the ranks stand within that line's call, or "".
+    within: str
     # The ranks are in a collective, or in a backward pass.
     waits: bool
     ranks: list[str]
 
+    @property
+    def exact_line(self) -> str:
+        return f"{self.line} ({self.within})" if self.within else self.line
 
-def _places(samples: Mapping[str, RankSample]) -> list[_Place]:
+
+def _places(
+    samples: Mapping[str, RankSample], steps: Mapping[str, int], *, is_busy: bool
+) -> list[_Place]:
     """Group the ranks by their line. Those that most likely hold the others up come first.
 
     A rank that waits for others is not the cause, so such ranks come last. On a GPU, however, a
     rank waits at whichever line needs a result, and its stack does not show that it waits. So the
     line with the fewest ranks comes first: if seven ranks are at one line and one is at another,
-    the seven probably wait for the one.
+    the seven probably wait for the one. Under a trainer all ranks are at one line of the script, so
+    the innermost line counts too, unless the ranks move. Among equals, the fewest steps come first.
     """
-    ranks_at: dict[tuple[str, bool], list[str]] = collections.defaultdict(list)
+    ranks_at: dict[tuple[str, str, bool], list[str]] = collections.defaultdict(list)
     for name, sample in samples.items():
         frames = [(frame.file, frame.line) for frame in main_thread(sample.stacks)]
         innermost_line = ":".join(frames[0]) if frames else ""
         # `own_line` skips libraries, so it finds nothing in a script that is an installed package.
         line = own_line(frames) or innermost_line
-        ranks_at[line, bool(waits_for_others(sample.stacks))].append(name)
-    places = [_Place(line, waits, ranks) for (line, waits), ranks in ranks_at.items()]
-    return sorted(places, key=lambda place: (place.waits, len(place.ranks)))
+        waits = bool(waits_for_others(sample.stacks))
+        stands_in_library = not (waits or is_busy or line == innermost_line or own_line(frames[:1]))
+        within = innermost_line.rpartition("/")[2] if stands_in_library else ""
+        ranks_at[line, within, waits].append(name)
+    places = [_Place(*place, ranks) for place, ranks in ranks_at.items()]
+    return sorted(places, key=lambda it: (it.waits, len(it.ranks), steps[it.ranks[0]]))
 
 
 class _Verb(NamedTuple):
@@ -260,7 +274,9 @@ def _described(places: Sequence[_Place], *, is_busy: bool) -> str:
         else:
             verb = _Verb("stands", "stand")
         does = verb.plural if len(place.ranks) > 1 else verb.singular
-        at = f" at {place.line}" if place.line else ""
+        is_ambiguous = any(it is not place and it.line == place.line for it in places)
+        line = place.exact_line if is_ambiguous else place.line
+        at = f" at {line}" if line else ""
         clauses.append(f"{_listed(place.ranks)} {does}{at}")
     return "; ".join(clauses)
 

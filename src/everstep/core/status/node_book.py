@@ -300,15 +300,16 @@ def _most_to_blame(stalls: dict[int, Stall]) -> int:
 
     A node whose ranks only wait for others is the least likely. Among the rest, a busy node (see
     `Stall.is_busy`) is the most likely. After that, the line of code with the fewest ranks decides:
-    if 15 ranks are at one line and 1 is at another, the 15 probably wait for that one.
+    if 15 ranks are at one line and 1 is at another, the 15 probably wait for that one. Last, a
+    rank that lacks a step which the others have made is the likelier.
     """
     ranks_at: collections.Counter[str] = collections.Counter()
     for stall in stalls.values():
         ranks_at[stall.line] += stall.ranks
 
-    def blame_order(link: int) -> tuple[bool, bool, int]:
+    def blame_order(link: int) -> tuple[bool, bool, int, int]:
         stall = stalls[link]
         only_waits = not stall.line
-        return only_waits, not stall.is_busy, ranks_at[stall.line]
+        return only_waits, not stall.is_busy, ranks_at[stall.line], stall.steps
 
     return min(stalls, key=blame_order)

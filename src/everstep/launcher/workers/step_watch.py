@@ -237,6 +237,8 @@ class StepWatch:
             then = "Nothing is ended (--restart-on-hang would restart the workers)"
             if self._restarts_on_hang:
                 then = "If this lasts, the workers are restarted (--restart-on-hang)"
+            if self._round.size > 1:
+                then += ". These ranks may wait for another node: `everstep why` compares all nodes"
             log.warning("%s. %s\n%s", detail, then, stall.stacks.rstrip())
         elif is_new_stall:
             log.info("%s", detail)
