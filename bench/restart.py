@@ -1,12 +1,14 @@
 """How soon killed workers run again: `everstep run` beside torchrun (and ft_launcher where installed), in one run.
 
     python bench/restart.py [--times 5] [--rival-times 3] [--without-torchrun] [--json]
+    python bench/restart.py --example fsdp|zero3
 
 Two workers on one node; one is killed by SIGKILL, both start again. From the kill until the first line of the restarted
 script, and until the first working allreduce (Gloo) of the restarted workers, of the later of the two; from a new start
 of the launcher each time, since both pace restarts that follow one another. Milliseconds, min / median / max.
 Death: a worker of one of three replica groups that holds 4 GB is killed; until a subscriber on this host has the
 notice. Memory: the agent's own and its standbys' with 8 workers, proportional set size, MB. Kills wait for standbys.
+--example measures only the restart, of a script in examples/restart, until it has resumed and made its first step.
 """
 
 import argparse
@@ -37,6 +39,25 @@ import json
 said = {"pid": os.getpid(), "first_at": first_at, "reduced_at": reduced_at}
 os.write(1, json.dumps(said).encode() + b"\\n")
 signal.pause()
+"""
+# This runs an example, and reports where SCRIPT does: in step 25, and in the first one after a restart.
+EXAMPLE = """
+import json, os, runpy, signal, sys, time
+first_at = time.monotonic()
+from torch.optim.optimizer import register_optimizer_step_post_hook
+steps = iter(range(25 if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0" else 1, 0, -1))
+def after_step(*_):
+    if next(steps) == 1:
+        said = {"pid": os.getpid(), "first_at": first_at, "reduced_at": time.monotonic()}
+        os.write(1, json.dumps(said).encode() + b"\\n")
+        signal.pause()
+register_optimizer_step_post_hook(after_step)
+if "zero3" in os.environ["EXAMPLE"]:
+    os.environ["DS_ACCELERATOR"] = "cpu"
+    import deepspeed
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # minutes to compile, for inference
+os.chdir(os.path.dirname(sys.argv[0]))
+runpy.run_path(os.environ["EXAMPLE"], run_name="__main__")
 """
 HOLDER = """
 import json, os, time
@@ -86,10 +107,11 @@ def launchers() -> dict[str, list[str]]:
     return found
 
 
-def restart(command: list[str]) -> tuple[float, float]:
+def restart(command: list[str], example: str | None) -> tuple[float, float]:
     """Milliseconds from the kill to the restarted script's first line, and to its first allreduce."""
     with Job() as job:
-        launcher = launch(job, command, SCRIPT)
+        path = Path(__file__).resolve().parents[1] / f"examples/restart/{example}.py"
+        launcher = launch(job, command, EXAMPLE if example else SCRIPT, EXAMPLE=str(path))
         victim = next_reports(job, launcher, 2)[-1]
         if "everstep.cli" in command:
             until_standbys(job, launcher, 2)
@@ -101,13 +123,15 @@ def restart(command: list[str]) -> tuple[float, float]:
     return 1e3 * (first_at - killed_at), 1e3 * (reduced_at - killed_at)
 
 
-def _repeat(command: list[str], times: int) -> tuple[list[tuple[float, float]], int]:
+def _repeat(
+    command: list[str], times: int, example: str | None
+) -> tuple[list[tuple[float, float]], int]:
     """What the runs took, and how many did not come back at all."""
     pairs: list[tuple[float, float]] = []
     failed = 0
     while len(pairs) + failed < times:
         with contextlib.suppress(JobFailed):
-            pairs.append(restart(command))
+            pairs.append(restart(command, example))
             continue
         failed += 1
     if not pairs:
@@ -169,6 +193,7 @@ def main() -> None:
     parser.add_argument("--rival-times", type=int, default=3)
     parser.add_argument("--held-gb", type=float, default=4.0)
     parser.add_argument("--without-torchrun", action="store_true", help="measure everstep alone")
+    parser.add_argument("--example", choices=["fsdp", "zero3"])
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     # nothing of either launcher stays
@@ -176,6 +201,7 @@ def main() -> None:
     result: dict[str, object] = {"cores": os.cpu_count(), "machine": platform.machine()}
     if not args.json:
         print(f"{platform.machine()}, {os.cpu_count()} cores; ms, min / median / max")
+    goal = "step" if args.example else "allreduce"
     for name, command in launchers().items():
         times = (
             args.times
@@ -186,14 +212,18 @@ def main() -> None:
         )
         if not times:
             continue
-        pairs, failed = _repeat(command, times)
+        pairs, failed = _repeat(command, times, args.example)
         first, reduced = (spread([pair[i] for pair in pairs]) for i in (0, 1))
-        result[name] = {"first_line_ms": first, "allreduce_ms": reduced, "failed": failed}
+        result[name] = {"first_line_ms": first, f"{goal}_ms": reduced, "failed": failed}
         if not args.json:
             print(
-                f"{name:14} kill to first line {_shown(first)}   to first allreduce {_shown(reduced)}"
+                f"{name:14} kill to first line {_shown(first)}   to first {goal} {_shown(reduced)}"
                 + (f"   ({failed} of {times} runs failed)" if failed else "")
             )
+    if args.example:
+        if args.json:
+            print(json.dumps(result))
+        return
     noticed = spread([notice(args.held_gb) for _ in range(args.times)])
     mb = {name: round(value, 1) for name, value in memory().items()}
     result |= {"held_gb": args.held_gb, "notice_ms": noticed, "memory_mb": mb}
