@@ -234,7 +234,7 @@ class RendezvousMachine:
         out: list[Effect] = []
         if self._round.has_too_few_nodes:
             missing = self._round.size - len(self._round.ranks)
-            why = f"{missing} nodes did not come back after {after}"
+            why = f"{missing} of {self._round.size} nodes did not come back after {after}"
             out += self._rounds.dissolve(why)
         # If the round was not dissolved and its nodes have all finished, close the rendezvous.
         return out + self._check_round("the wait for its nodes is over")
