@@ -22,6 +22,7 @@ _IGNORED = (
     "skip_all_reduce_unused_params",
     "bucket_cap_mb_list",
     "batched_grad_copy",
+    "lazy_bucket_allocation",
     "delay_all_reduce_named_params",
     "param_to_hook_all_reduce",
     "output_device",
