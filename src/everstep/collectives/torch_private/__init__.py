@@ -48,6 +48,6 @@ They are attributes or keys of objects that torch or the script hands over:
 They are text in code that must not import torch, and so cannot import this folder:
 
     _disable_dynamo                         monitor/step_hook.py
-    _dynamo                                 launcher/run.py
+    _dynamo                                 launcher/script.py
     _engine_run_backward, _run_ddp_forward  core/hangs/stacks.py
 """
