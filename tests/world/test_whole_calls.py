@@ -17,7 +17,7 @@ from tests.kit.loop import make_step, wrap
 soak = pytest.mark.soak
 SIZE = 3
 CONVERTED = Processes(has_manager=False)
-COLLECTIVES = {"all_reduce", "all_gather", "gather", "broadcast", "scatter"}
+COLLECTIVES = {"all_reduce", "all_gather", "all_gather_single", "gather", "broadcast", "scatter"}
 
 
 def die_before_collective(number):
