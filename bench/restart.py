@@ -111,7 +111,11 @@ def restart(command: list[str], example: str | None) -> tuple[float, float]:
     """Milliseconds from the kill to the restarted script's first line, and to its first allreduce."""
     with Job() as job:
         path = Path(__file__).resolve().parents[1] / f"examples/restart/{example}.py"
-        launcher = launch(job, command, EXAMPLE if example else SCRIPT, EXAMPLE=str(path))
+        variables = {"EXAMPLE": str(path)}
+        if example and "everstep.cli" not in command:
+            # With the store that torchrun keeps by default, its restarted workers may never meet.
+            variables["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
+        launcher = launch(job, command, EXAMPLE if example else SCRIPT, **variables)
         victim = next_reports(job, launcher, 2)[-1]
         if "everstep.cli" in command:
             until_standbys(job, launcher, 2)
