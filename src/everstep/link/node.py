@@ -7,7 +7,7 @@ An agent calls `next_round`, which blocks until there is a round. It then runs i
 `wait_changed`.
 
 What to send is decided by NodeMachine (core/rendezvous/node.py). This file adds the link, the lock
-and the waiting. The warnings and errors of a node that gets no round are in node_advice.py.
+and the waiting. What a node says when it gets no round is in node_advice.py.
 """
 
 import asyncio

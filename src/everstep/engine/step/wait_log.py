@@ -12,6 +12,7 @@ class WaitLog:
         self._log = log
         # Ranks of uneven speed wait for the same thing in every step, and say so once.
         self._said = ""
+        # The reason and the beginning of the latest wait that has got its warning.
         self._warned: tuple[str, float] | None = None
 
     def note(self, why: str, since: float, now: float) -> None:
