@@ -16,7 +16,9 @@ An exchange can also all-gather a few bytes from each member, which are called i
 while they build a group, so no process has to serve all the others.
 
 All of that flows from a caller to the member that it has called. The other direction of a
-connection carries only the news that a member is lost (`pass_on_loss`).
+connection carries only the *news* that a member is lost (`pass_on_loss`). A member that has such
+news also makes it the last bytes on its other wires. So its peers can tell it from the lost one,
+whose wires end without a word.
 """
 
 import contextlib
@@ -25,6 +27,7 @@ import secrets
 import select
 import socket
 import struct
+import threading
 import time
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
@@ -39,8 +42,9 @@ from everstep.net.gate import Gate
 from everstep.net.peer_auth import Badge, NotProven, seal, unseal
 
 CONNECT_TIMEOUT_S = 10.0
-# `who_left` has to wait, since the kernel closes a dead process's connections one by one.
-_WHO_LEFT_TIMEOUT_MS = 10
+# `who_left` has to wait, since the kernel closes a dead process's connections one by one, and may
+# run other processes in between.
+_WHO_LEFT_TIMEOUT_MS = 250
 # What `fileno()` returns for a socket that this process has closed.
 _CLOSED_FD = -1
 _BACKLOG = 1024
@@ -69,8 +73,12 @@ CONTENT_MAX = 1 << 14
 _GATHERED_BYTES_MAX = 256 * 1024 * 1024
 _LENGTH = struct.Struct("<Q")
 _decode_values = msgspec.msgpack.Decoder(list[bytes]).decode
-_LOST_RANK = struct.Struct("<q")
+# News is a mark and the lost rank. It is shorter than a frame, and its mark is above every stamp.
+_NEWS = struct.Struct("<qq")
+_NEWS_MARK = 0x7FFF_FFFF_4C4F_5354
 _UNKNOWN_RANK = -1
+# A caller is at most one exchange ahead, so two frames and the news are all that can be unread.
+_UNREAD_MAX = 2 * (_FRAME.size + CONTENT_MAX) + _NEWS.size
 
 
 class VotePort(msgspec.Struct, frozen=True, array_like=True):
@@ -98,6 +106,9 @@ class Wires:
         # NCCL, votes.py normally runs an exchange to check that all members issue the same one. If
         # it can predict the reduction, votes.py skips that exchange and adds the 1 itself.
         self.operations = 0
+        self._news = b""
+        # Keeps `sever` from writing the news into the middle of a frame.
+        self._write_lock = threading.Lock()
         self._own_port = VotePort()
         self._ports: Mapping[int, VotePort] = {}
         # The listener and the pending connections, from `open` until the end of `connect`.
@@ -131,6 +142,13 @@ class Wires:
         descriptor of a closed socket may be reused.
         """
         self.is_severed = True
+        if self._news and self._write_lock.acquire(blocking=False):
+            for outgoing in self.outgoing:
+                with contextlib.suppress(OSError):
+                    outgoing.send(self._news, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+                with contextlib.suppress(OSError):
+                    outgoing.shutdown(socket.SHUT_WR)
+            self._write_lock.release()
         for sock in (*self.outgoing, *self.incoming):
             if sock is not None:
                 with contextlib.suppress(OSError):
@@ -147,41 +165,39 @@ class Wires:
         Few members have a connection to the lost one. If each that hears of the loss passes it on,
         all know of it after log2(size) hops, even while the lighthouse is away.
         """
-        news = _LOST_RANK.pack(_UNKNOWN_RANK if rank is None else rank)
+        self._news = _NEWS.pack(_NEWS_MARK, _UNKNOWN_RANK if rank is None else rank)
         for sock in filter(None, self.incoming):
             with contextlib.suppress(OSError):
-                sock.send(news, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+                sock.send(self._news, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
 
-    def reported_losses(self) -> list[int | None]:
-        """Return the ranks that other members have given to `pass_on_loss`."""
-        ranks = [
-            _LOST_RANK.unpack(it)[0] for it in self._peek_at_news() if len(it) == _LOST_RANK.size
-        ]
-        return [rank if 0 <= rank < self.membership.size else None for rank in ranks]
+    def has_news(self) -> bool:
+        """Return whether a member that this one has called has passed on a loss."""
+        return any(map(_peek, self.outgoing))
 
     def has_closed_connection(self) -> bool:
         """Return whether a member that this one has called is gone without a word."""
-        return b"" in self._peek_at_news()
-
-    def _peek_at_news(self) -> list[bytes]:
-        """Return what has come on the outgoing connections. One that has ended gives no bytes."""
-        return [news for news in map(_peek, self.outgoing) if news is not None]
+        return b"" in map(_peek, self.outgoing)
 
     def who_left(self) -> int | None:
         """Return the rank of a member whose process has ended, or None if none is known."""
-        # Reports come first, since a member that has heard of a loss closes its connections too.
-        if reported := self.reported_losses():
-            return next((rank for rank in reported if rank is not None), None)
-        ranks = {sock.fileno(): self.rank_ahead(k) for k, sock in enumerate(self.outgoing)}
-        ranks |= {
-            sock.fileno(): self.rank_behind(k)
-            for k, sock in enumerate(self.incoming)
-            if sock is not None
-        }
+        peers = {sock: self.rank_ahead(k) for k, sock in enumerate(self.outgoing)}
+        peers |= {sock: self.rank_behind(k) for k, sock in enumerate(self.incoming) if sock}
         poll = select.poll()
-        for fd in ranks.keys() - {_CLOSED_FD}:
+        for fd in {sock.fileno() for sock in peers} - {_CLOSED_FD}:
             poll.register(fd, select.POLLRDHUP)
-        return next((ranks[fd] for fd, _ in poll.poll(_WHO_LEFT_TIMEOUT_MS)), None)
+        ended = dict(poll.poll(0 if self.has_news() else _WHO_LEFT_TIMEOUT_MS))
+        # News comes before the end of its wire, so it has to be read after the poll.
+        unread = {sock: _peek(sock) or b"" for sock in peers}
+        named = [self._named_by(it, None) for it in unread.values()]
+        named += [self._named_by(unread[it], peers[it]) for it in peers if it.fileno() in ended]
+        return next((rank for rank in named if rank is not None), None)
+
+    def _named_by(self, last_bytes: bytes, otherwise: int | None) -> int | None:
+        """Return the lost rank if a wire's last bytes are news, and else `otherwise`."""
+        mark, rank = _NEWS.unpack(last_bytes[-_NEWS.size :].rjust(_NEWS.size, b"\0"))
+        if mark != _NEWS_MARK:
+            return otherwise
+        return rank if 0 <= rank < self.membership.size else None
 
     def check(self) -> None:
         """Raise StepInterrupted if the wires have been severed."""
@@ -380,10 +396,13 @@ class Wires:
         self._write(hop, _FRAME.pack(*numbers, len(content)) + content)
 
     def _write(self, hop: int, data: bytes) -> None:
+        sock = self.outgoing[hop]
         try:
-            self.outgoing[hop].sendall(data)
+            with self._write_lock:
+                sock.sendall(data)
         except OSError as error:
-            raise self._connection_error(self.rank_ahead(hop), error) from None
+            lost = self._named_by(_peek(sock) or b"", self.rank_ahead(hop))
+            raise self._connection_error(lost, error) from None
 
     def _receive(self, hop: int, *, is_patient: bool) -> tuple[list[int], bytes]:
         *numbers, length = _FRAME.unpack(self._read(hop, _FRAME.size, is_patient))
@@ -409,13 +428,14 @@ class Wires:
                 self.check()
                 continue
             except OSError as error:
-                raise self._connection_error(peer, error) from None
+                raise self._connection_error(self._named_by(data, peer), error) from None
             if not part:
-                raise self._connection_error(peer, ConnectionResetError("closed by peer"))
+                closed = ConnectionResetError("closed by peer")
+                raise self._connection_error(self._named_by(data, peer), closed)
             data += part
         return data
 
-    def _connection_error(self, peer: int, error: OSError) -> StepInterrupted:
+    def _connection_error(self, peer: int | None, error: OSError) -> StepInterrupted:
         """Return PeerLost for a failed connection. After our own `sever`, raise StepInterrupted."""
         self.check()
         # Other members may have got through this exchange, and wait in the next reduction.
@@ -425,9 +445,10 @@ class Wires:
         )
 
 
-def _peek(outgoing: socket.socket) -> bytes | None:
+def _peek(wire: socket.socket) -> bytes | None:
+    """Return the unread bytes: None if there are none yet, and no bytes if the wire has ended."""
     try:
-        return outgoing.recv(_LOST_RANK.size, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+        return wire.recv(_UNREAD_MAX, socket.MSG_PEEK | socket.MSG_DONTWAIT)
     except BlockingIOError:
         return None
     except OSError:
