@@ -43,6 +43,12 @@ from everstep.engine.suspects.inquest import Inquest
 from everstep.errors import ConfigError, GroupFailed
 from everstep.settings.config import JoinMode
 
+# One iteration may leave gradients over by chance, as the last one of an epoch does.
+MISSED_TOPS_MAX = 2
+_HAS_NO_TOPS = (
+    "each iteration of this loop begins with gradients left over from the one before, so a group "
+    "that returns cannot join there. Call optimizer.step() after the iteration's last backward()"
+)
 _LET_IN_MID_ITERATION = "the others have let it in before the end of an iteration"
 _NEEDS_RANGE_LOOP = (
     "after es.init_process_group(), train within `for epoch in manager.epochs(start, stop):` or "
@@ -104,8 +110,11 @@ class ScriptLoop:
 
         self.cursor = Cursor(live_state, self._unchanged_parts)
         self._guesses = Guesses(self, participant, live_state)
-        self._are_draws_tops = True
+        # The kinds of loops whose iterations have proved not to begin at tops in this script.
+        self._without_tops: set[Tops] = set()
         self._commits_since_top = 0
+        # Iterations in a row that have stepped, and have left gradients for the next one.
+        self._missed_tops = 0
 
     def session_begins(self, session: Session) -> None:
         self._own_gate.is_entry_vote_due = False
@@ -162,7 +171,7 @@ class ScriptLoop:
 
     def _choose_tops(self) -> None:
         tops = max(self._open_loops, key=list(Tops).index, default=Tops.NONE)
-        if tops is Tops.DRAWS and not self._are_draws_tops:
+        if tops in self._without_tops:
             tops = Tops.NONE
         if tops is self.tops:
             return
@@ -192,11 +201,28 @@ class ScriptLoop:
         is_first_since_step = gate.has_stepped
         gate.has_stepped = False
         if self.step_so_far.has_gradients:
+            if is_first_since_step:
+                self._miss_top()
             return False
+        self._missed_tops = 0
         replay = self.cursor.replay
         if replay is not None and replay.repeats_steps and self.tops is Tops.RANGE:
             return False
         return is_first_since_step or not self._modules.are_used
+
+    def _miss_top(self) -> None:
+        """Keep groups from waiting in silence for a top that never comes."""
+        self._missed_tops += 1
+        if self._missed_tops != MISSED_TOPS_MAX:
+            return
+        if self.tops is not Tops.RANGE:
+            self._leave_tops_to_guesses()
+        elif self._participant.is_main():
+            self._participant.session.runtime.log.warning(_HAS_NO_TOPS)
+
+    def _leave_tops_to_guesses(self) -> None:
+        self._without_tops.add(self.tops)
+        self._choose_tops()
 
     def reach_top(self, *, must_vote: bool = False) -> None:
         """Let waiting groups in. The caller has updated `place`, and then calls `start_step`."""
@@ -520,8 +546,7 @@ class ScriptLoop:
         """Leave the tops to the guesses if the script draws ahead, or has gone on without draws."""
         self._commits_since_top += 1
         if self._commits_since_top > (1 if has_drawn else JOINER_WAIT_STEPS_MAX):
-            self._are_draws_tops = False
-            self._choose_tops()
+            self._leave_tops_to_guesses()
 
     # ---- a loop goes on, or ends
 

@@ -199,3 +199,21 @@ def test_a_script_without_it_is_told_the_line_when_a_group_is_lost(epochs, words
     run_groups(2, script)
     (warning,) = said(caplog, "manager.enumerate(loader)")
     assert words in warning
+
+
+@pytest.mark.parametrize("leaves_gradients", [True, False])
+def test_a_loop_that_always_leaves_gradients_over_is_told_that_no_group_can_join(
+    leaves_gradients, caplog
+):
+    def script(manager, group):
+        model, optimizer = wrap(manager, torch.nn.Linear(1, 1))
+        for _ in manager.epochs(1):
+            for i, x in manager.enumerate(torch.ones(6, 1, 1)):
+                model(x).sum().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                if leaves_gradients or i == 2:
+                    model(x).sum().backward()
+
+    run_groups(2, script)
+    assert caplog.text.count("gradients left over") == leaves_gradients
