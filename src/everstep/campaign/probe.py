@@ -154,8 +154,8 @@ class Probe:
         decide = engine.Engine.decide
 
         @functools.wraps(decide)
-        def watched_decide(instance: Any, objection: str = "", **options: Any) -> Any:
-            result = decide(instance, objection, **options)
+        def watched_decide(instance: Any, objection: str = "", *args: Any, **kwargs: Any) -> Any:
+            result = decide(instance, objection, *args, **kwargs)
             # An objection means that the script skips the update on purpose, as a GradScaler does.
             # That is not recorded as an aborted step.
             if not objection:

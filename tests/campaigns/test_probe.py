@@ -1,0 +1,34 @@
+"""The probe wraps Everstep's insides, so it has to follow their changes."""
+
+import json
+import subprocess
+import sys
+
+SCRIPT = """
+import sys
+from everstep.campaign import probe
+
+probe.install(sys.argv[1], keeps_weights=False)
+
+import torch
+import everstep as es
+
+with es.Manager() as manager:
+    net = torch.nn.Linear(1, 1)
+    model = es.DistributedDataParallel(manager, net)
+    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+    sampler = es.DistributedSampler(manager, range(8), batch_size=2)
+    es.Checkpointer(manager, f"{sys.argv[1]}/checkpoints", every_steps=1)
+    for epoch in manager.epochs(3):
+        optimizer.zero_grad()
+        model(torch.ones(1)).sum().backward()
+        optimizer.step()
+"""
+
+
+def test_it_records_each_step_and_takes_no_entry_vote_for_an_abort(tmp_path):
+    (tmp_path / "steps").mkdir()
+    subprocess.run([sys.executable, "-c", SCRIPT, tmp_path], cwd=tmp_path, check=True, timeout=120)
+    (file,) = (tmp_path / "steps").iterdir()
+    records = map(json.loads, file.read_text().splitlines())
+    assert [it.get("number") for it in records] == [1, 2, 3]
