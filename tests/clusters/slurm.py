@@ -11,6 +11,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -264,6 +265,9 @@ class Job:
     def start_again(self) -> None:
         """Once it is queued again: at once. Slurm would wait for half a minute."""
         self.expect_state("PENDING")
+        # Its nodes refuse a start within the second in which they have revoked its last one.
+        requeued_in = int(time.time())
+        wait_until(lambda: time.time() > requeued_in + 1, every_s=LOOK_S)
         self._slurm.run("scontrol", "update", f"JobId={self.id}", "StartTime=now")
         self.wait(lambda: self.ask("JobState") != "PENDING", SCHEDULED_S, "Slurm to start the job")
 
