@@ -28,7 +28,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from everstep.core.node_news import NodeNews, Order, OrderKind
-from everstep.core.rendezvous.node_messages import ExcludeNode, Incident
+from everstep.core.rendezvous.node_messages import ExcludeNode, Incident, Verdict
 from everstep.core.restarts.budget import BudgetPolicy
 from everstep.core.restarts.group_state import GroupStage
 from everstep.core.restarts.restart_config import RestartConfig
@@ -90,6 +90,7 @@ EVENT_TIMEOUT_S = 1.0
 # This is the name of the only group of a plain world.
 WORLD = ""
 
+_TOO_LATE = "the other nodes have finished the job while this one was starting"
 _SEPARATE_MODELS = (
     "the replica groups do NOT train one model: none has made an es.Manager, so each has a model of "
     "its own. Convert the script as `everstep help convert` shows, and start it with --job-ranks. To "
@@ -333,23 +334,29 @@ class Agent:
             return
         group = self.settings.replica_groups[0]
         closed = self._assignment_client.closed
-        if closed is not None and not self._job_ended_during_start and not self._has_manager():
-            # The job is over, but this node's workers are still loading. Stop them, or they would
-            # find nobody to join, and begin a new job.
-            self._job_ended_during_start = True
+        # If the job is over while this node's workers are still loading, stop them. They would
+        # find nobody to join, and begin a new job.
+        if closed is not None and self._comes_too_late(is_stopped=closed.is_stopped):
             if closed.is_stopped:
                 # The operator has stopped the job. If the group's link was not open yet, the
                 # lighthouse's order to end has not arrived. So make the same request here.
                 self._queue.put(EndRequested(group, closed.reason))
             else:
-                why = "the other nodes have finished the job while this one was starting"
-                log.info("%s", why)
-                self._queue.put(Closed.with_code(group, CODE_OK, why))
+                self._queue.put(Closed.with_code(group, CODE_OK, _TOO_LATE))
         # The assignment changes if a spare node took over this node's group while this node was cut
         # off.
         assignment = self._assignment_client.assignment
         if assignment is not None and str(assignment.number) != group:
             self._move(group, str(assignment.number))
+
+    def _comes_too_late(self, *, is_stopped: bool = False) -> bool:
+        """Note that the job is over. Return True, once, if this node has had no part in it."""
+        if self._job_ended_during_start or self._has_manager():
+            return False
+        self._job_ended_during_start = True
+        if not is_stopped:
+            log.info("%s", _TOO_LATE)
+        return True
 
     def _start_again_with_job_ranks(self, group: str) -> None:
         if not self._has_logged_job_ranks:
@@ -420,6 +427,8 @@ class Agent:
     def _on_verdict(self, judged: EndJudged, now: float) -> None:
         workers = self._workers.get(judged.group)
         have_joined = workers is not None and workers.have_joined()
+        if judged.order.verdict is Verdict.COMPLETE and self._assignment_client is not None:
+            self._comes_too_late()
         event = EndJudged(judged.group, judged.order, have_joined)
         self._perform(self._machine.receive(event, now))
 
