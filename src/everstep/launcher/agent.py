@@ -21,6 +21,7 @@ import contextlib
 import dataclasses
 import functools
 import logging
+import math
 import queue
 import signal
 import time
@@ -87,6 +88,8 @@ from everstep.monitor.reader import Monitor
 # The timeout of the loop's wait for an event. Without a timeout, a signal that arrives just before
 # the wait begins would go unhandled until the next event.
 EVENT_TIMEOUT_S = 1.0
+# A node that waits this long for the other nodes' scripts to end says so.
+EXPLAIN_WAIT_AFTER_S = 10.0
 # This is the name of the only group of a plain world.
 WORLD = ""
 
@@ -191,6 +194,8 @@ class Agent:
         # The job ended before any worker of this node had made its es.Manager.
         self._job_ended_during_start = False
         self._has_job_yielded = False
+        # When to say that this node only waits for the job's end. It is infinite once that is said.
+        self._explain_wait_at: float | None = None
 
     # ---- the loop
 
@@ -212,6 +217,7 @@ class Agent:
                     raise JobYielded
                 now = time.monotonic()
                 self._poll_groups()
+                self._explain_wait(now)
                 if isinstance(event, Closed) and self._has_world_closed_to_regroup():
                     # A script has asked for replica groups, and the lighthouse has answered by
                     # closing the world's rendezvous. The workers must stop now. The machine lets
@@ -348,6 +354,19 @@ class Agent:
         assignment = self._assignment_client.assignment
         if assignment is not None and str(assignment.number) != group:
             self._move(group, str(assignment.number))
+
+    def _explain_wait(self, now: float) -> None:
+        stages = set(map(self._machine.stage, self._rendezvous))
+        if stages - {GroupStage.ENDED} != {GroupStage.WAITING}:
+            self._explain_wait_at = None
+        elif self._explain_wait_at is None:
+            self._explain_wait_at = now + EXPLAIN_WAIT_AFTER_S
+        elif now >= self._explain_wait_at:
+            self._explain_wait_at = math.inf
+            log.info(
+                "waiting: this node's workers have ended, and other nodes are still at work. "
+                "The exit code depends on how their scripts end"
+            )
 
     def _comes_too_late(self, *, is_stopped: bool = False) -> bool:
         """Note that the job is over. Return True, once, if this node has had no part in it."""
