@@ -66,6 +66,14 @@ def compiled_gather():
     return _doubled_of_all(of_rank(RANK, 2)), torch.cat(of_all(2)) * 2 + 1
 
 
+@torch.compile(backend="eager")
+def gather_at_a_graph_break():
+    """The compiler does not take an asynchronous collective into its graph."""
+    gathered = torch.empty(SIZE * 2, device=DEVICE)
+    dist.all_gather_into_tensor(gathered, of_rank(RANK, 2), async_op=True).wait()
+    return gathered, torch.cat(of_all(2))
+
+
 def broadcast_within_own_group():
     last = dist.get_process_group_ranks(OWN_GROUP)[-1]
     tensor = of_rank(RANK, 2)
@@ -123,7 +131,7 @@ def outcome_of(form):
 FORMS = (
     *(gather_into_one_row, gather_of_unequal_sizes, reduce_scatter_of_unequal_sizes),
     *(functional_gather, functional_reduce_scatter, compiled_gather, broadcast_within_own_group),
-    *(batch_norm_over_the_job, batch_norm_over_own_group),
+    *(gather_at_a_graph_break, batch_norm_over_the_job, batch_norm_over_own_group),
     *(sparse_sum, product, gather_without_room, scatter_of_objects_into_nothing),
 )
 model = es.DistributedDataParallel(manager, nn.Linear(1, 1).to(DEVICE))

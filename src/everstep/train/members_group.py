@@ -29,6 +29,7 @@ from everstep.collectives.torch_private.group_registry import (
     register_group,
 )
 from everstep.collectives.torch_private.modules import is_flattened
+from everstep.collectives.torch_private.tracing import untraced
 from everstep.core.types import BoundedDict
 from everstep.errors import ConfigError
 from everstep.recovery.sharded import is_sharded
@@ -171,7 +172,9 @@ class MembersGroup(torch.distributed.ProcessGroup):
         return self._name
 
     # ---- the operations; torch's overloads that take no `opts` are not implemented
+    # After a graph break, torch.compile would trace them, and fail at the first use of `self`.
 
+    @untraced
     def allreduce(self, tensors: Any, opts: Any = None) -> "Work":  # type: ignore[override]
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         op = "sum" if opts is None else name_of_reduction(opts)
@@ -183,6 +186,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
     allreduce_coalesced = allreduce
 
+    @untraced
     def reduce(self, tensors: Any, opts: Any = None) -> "Work":  # type: ignore[override]
         """Run an all-reduce whose result only the root keeps."""
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
@@ -190,6 +194,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         is_root = my_rank == (0 if opts is None else opts.rootRank)
         return self.allreduce(tensors if is_root else [it.detach().clone() for it in tensors], opts)
 
+    @untraced
     def broadcast(self, tensors: Any, opts: Any = None) -> "Work":  # type: ignore[override]
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         members, my_rank = self._begin_step()
@@ -220,6 +225,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         _copy_rows(table, [tensor.data])
         return True
 
+    @untraced
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # noqa: ARG002
         members, my_rank = self._begin_step()
         works = []
@@ -233,6 +239,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
             )
         return Work(works, outputs)
 
+    @untraced
     def all_gather_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Work":  # noqa: ARG002
         """As with NCCL, `output` may have any shape that has the right number of elements."""
         members, _ = self._begin_step()
@@ -244,10 +251,12 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
         return Work([self._gather(source, copy_results)], [output])
 
+    @untraced
     def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":
         pairs = zip(outputs, inputs, strict=True)
         return Work([self.all_gather_single(*pair, opts) for pair in pairs], outputs)
 
+    @untraced
     def allgather_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":
         """`outputs` has a list for each member here, whereas `allgather` has one for each input."""
         return self.allgather(list(zip(*outputs, strict=True)), inputs, opts)
@@ -267,6 +276,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
         return Work([self._reduce(table, "sum", "all_gather")], [], check_and_copy)
 
+    @untraced
     def gather(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # type: ignore[override]
         """This is an all-gather whose result only the root keeps."""
         members, _ = self._begin_step()
@@ -274,12 +284,14 @@ class MembersGroup(torch.distributed.ProcessGroup):
         scratch = [[torch.empty_like(tensor) for _ in members] for tensor in inputs]
         return self.allgather(outputs if any(map(len, outputs)) else scratch, inputs, opts)
 
+    @untraced
     def gather_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Work":
         is_root = self.rank() == (0 if opts is None else opts.rootRank)
         return self.gather(
             [_split_elements(output, self.size()) if is_root else []], [source], opts
         )
 
+    @untraced
     def scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # type: ignore[override]
         """This is a broadcast of all parts, of which each member keeps its own."""
         members, my_rank = self._begin_step()
@@ -292,6 +304,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         broadcast = self.broadcast([stack], opts)
         return Work([broadcast], outputs, lambda: output.copy_(stack[my_rank]))
 
+    @untraced
     def alltoall(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # noqa: ARG002
         """Every member receives all parts, and keeps its own. The parts may differ in size."""
         members, my_rank = self._begin_step()
@@ -318,6 +331,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
         return Work([self._reduce(tables, "sum", "all_to_all")], outputs, copy_results)
 
+    @untraced
     def all_to_all_single(
         self,
         output: Tensor,
@@ -341,6 +355,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
     recv = recv_anysource = send  # type: ignore[assignment]
 
+    @untraced
     def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> "Work":  # type: ignore[override]
         members, my_rank = self._begin_step()
         op = "sum" if opts is None else name_of_reduction(opts)
@@ -359,9 +374,11 @@ class MembersGroup(torch.distributed.ProcessGroup):
             [self._reduce(flat, op, "reduce_scatter") for flat in flats], outputs, copy_results
         )
 
+    @untraced
     def reduce_scatter_single(self, output: Tensor, source: Tensor, opts: Any = None) -> "Work":
         return self.reduce_scatter_single_coalesced([output], [source], opts)
 
+    @untraced
     def reduce_scatter_single_coalesced(
         self, outputs: Any, inputs: Any, opts: Any = None
     ) -> "Work":
@@ -374,6 +391,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
             "a device: call the collectives one by one, and dist.broadcast() in place of send and recv"
         )
 
+    @untraced
     def barrier(self, opts: Any = None) -> "Work":  # noqa: ARG002
         token = torch.zeros(1, device="cpu")
         return Work([self._reduce(token, "sum", "barrier")], [token])
@@ -482,6 +500,7 @@ class Work(torch.distributed.Work):
         self._copy_results: Callable[[], object] | None = copy_results
         _unawaited[id(self)] = self
 
+    @untraced
     def wait(self, timeout: datetime.timedelta | None = None) -> bool:  # noqa: ARG002
         _unawaited.pop(id(self), None)
         for handle in self._handles:
@@ -492,6 +511,7 @@ class Work(torch.distributed.Work):
                 copy_results()
         return True
 
+    @untraced
     def get_future(self) -> Any:
         """Wait for the operation, and return a future that is complete."""
         self.wait()

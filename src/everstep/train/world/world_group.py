@@ -75,6 +75,7 @@ class WorldGroup(MembersGroup):
     def monitored_barrier(self, *_: object, **__: object) -> None:
         self.barrier()
 
+    @untraced
     def broadcast(self, tensors: Any, opts: Any = None) -> Work:  # type: ignore[override]
         tensors = [tensors] if isinstance(tensors, Tensor) else tensors
         source = 0 if opts is None else opts.rootRank
@@ -83,6 +84,7 @@ class WorldGroup(MembersGroup):
                 source = self.stand_in_for(source)
         return Work([], tensors)
 
+    @untraced
     def scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> Work:  # type: ignore[override]
         source = 0 if opts is None else opts.rootRank
         (output,) = outputs
