@@ -16,7 +16,7 @@ away, the next kill is postponed, and counted as such: groups come back too slow
     per kill  milliseconds that the step with the kill took longer than an undisturbed one, and the steps until the next
               kill together, in which the group came back
 
-The exit code is 1 for a lost step, or for a goodput below 0.95.
+The exit code is 1 for a lost step, or for a goodput below --goal, which is 0.95.
 """
 
 import argparse
@@ -152,6 +152,7 @@ def main() -> None:
     parser.add_argument("--groups", type=int, default=4)
     parser.add_argument("--compute-ms", type=float, default=250.0)
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--goal", type=float, default=GOODPUT_MIN)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     result = run(
@@ -179,7 +180,7 @@ def main() -> None:
             print(f"a kill cost {cost} ms {what} (min, median, max)")
         for why in result["why_lost"]:
             print(f"    {why}")
-    sys.exit(result["lost"] > 0 or result["goodput"] < GOODPUT_MIN)
+    sys.exit(result["lost"] > 0 or result["goodput"] < options.goal)
 
 
 if __name__ == "__main__":

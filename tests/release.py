@@ -74,6 +74,7 @@ def parts(emulated_torches: Sequence[str]) -> list[Part]:
         Part("extra", _make("extra-tests")),
         Part("soak", _python(*PYTEST, *NO_TIME_LIMIT, *SOAK)),
         Part("memory", (sys.executable, "bench/soak.py")),
+        Part("goodput", (sys.executable, "bench/goodput.py")),
         Part("site", _make("site")),
         Part("dist", _make("dist")),
     ]
