@@ -32,8 +32,10 @@ if rank == 0:
         for name, part in objects.items():
             part.load_state_dict(saved[name])
         progress.update(saved["progress"])
-start = [progress["steps"]]
+start = [progress["steps"], optimizer.state_dict(), scheduler.state_dict()]
 dist.broadcast_object_list(start, src=0)
+optimizer.load_state_dict(start[1])
+scheduler.load_state_dict(start[2])
 model = es.DistributedDataParallel(manager, net)
 manager.register("average", average)
 manager.register_state_dict_fn("progress", progress.update, progress_to_copy)

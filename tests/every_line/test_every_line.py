@@ -11,8 +11,9 @@ from tests.every_line import mends
 from tests.every_line.trial import GROUPING, Trial, faults_of
 
 SAMPLE = 3
-# The soak is cut into this many parts for each script, which run side by side.
-PARTS = 8
+# The soak is cut into this many parts for each script, which run side by side. Each part
+# is a random sample, and a release check that is stopped loses at most a minute.
+PARTS = 32
 
 
 @pytest.fixture(scope="module")
@@ -56,9 +57,9 @@ def test_a_sample_of_the_faults_finds_nothing(script, undisturbed, tmp_path):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("part", range(PARTS))
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("script", GROUPING)
+@pytest.mark.parametrize("part", range(PARTS))
 def test_a_fault_at_every_line_finds_nothing(script, ranks, part, undisturbed, tmp_path):
     first_run, trials = undisturbed(script, ranks)
     assert not findings_of(trials[part::PARTS], first_run, tmp_path)

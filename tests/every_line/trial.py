@@ -69,6 +69,11 @@ class Trial:
             1,
         )
 
+    @property
+    def is_within_callback(self):
+        """Only Everstep calls this line, so the script does not need it under torchrun."""
+        return self.path.read_text().splitlines()[self.line - 2].startswith("def ")
+
     def run(self, folder, first_run=None, sabotage=None, within_s=DEADLINE_S):
         """Return the nodes' exit codes, with None for a node that has not ended."""
         folder.mkdir(exist_ok=True)
@@ -108,8 +113,12 @@ class Trial:
             found += [f"exit code 0, but {it}" for it in self._flaws_of_export(folder)]
         if self.kind != "lasting" and not has_succeeded:
             found.append(f"a passing fault needs a person: exit codes {codes}")
-        if self.kind == "lasting" and not self.is_within_loop and 0 in codes:
-            found.append(f"a line always raises, and the exit codes are {codes}")
+        if self.kind == "lasting" and 0 in codes:
+            if self.is_within_callback:
+                if "a typo" not in (folder / "log").read_text():
+                    found.append("the state cannot be copied, and the log does not say so")
+            elif not self.is_within_loop:
+                found.append(f"a line always raises, and the exit codes are {codes}")
         return found + _flaws_of_checkpoints(folder)
 
     def _flaws_of_export(self, folder):
@@ -171,7 +180,7 @@ def faults_of(undisturbed, folder):
             if " in manager." in lines[int(line) - 1]:
                 visits.add(1)
             # Everstep calls this function, each time for another purpose.
-            if lines[int(line) - 2].startswith("def "):
+            if dataclasses.replace(undisturbed, line=int(line)).is_within_callback:
                 visits = set(range(1, count + 1))
             trials += [
                 dataclasses.replace(undisturbed, kind=kind, rank=rank, line=int(line), visit=visit)
