@@ -8,8 +8,9 @@ import pytest
 import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
+from tests.kit.agents import script
 from tests.support.waiting import wait_until
-from tests.world.jobs import DEADLINE_S, SCRIPT, under_torchrun
+from tests.world.jobs import DEADLINE_S, SCRIPT, Job, under_torchrun
 
 soak = pytest.mark.soak
 
@@ -164,3 +165,31 @@ def test_a_model_that_inductor_compiles_goes_through_a_kill_and_a_return(start, 
     assert len(job.said("compiled", by_inductor=True)) == 2
     # torch warns of that if it traces Everstep's own code, whose state changes in each step.
     assert "recompile_limit" not in job.log
+
+
+WAITS_FOR_RANK_ZERO = """
+import json, threading
+import torch.distributed as dist
+import everstep as es
+
+es.init_process_group("gloo")
+print(json.dumps({"event": "start", "rank": dist.get_rank()}), flush=True)
+if dist.get_rank() == 0:
+    threading.Event().wait()
+try:
+    dist.barrier()
+except es.GroupDrained:
+    print(json.dumps({"event": "drained", "rank": dist.get_rank()}), flush=True)
+    raise
+"""
+
+
+def test_all_ranks_of_a_group_leave_that_is_signalled_while_it_waits_for_rank_0(start, tmp_path):
+    job = start(script(tmp_path, WAITS_FOR_RANK_ZERO), ranks=2)
+    wait_until(lambda: len(job.said("start")) == 4, DEADLINE_S)
+    (waiting,) = [it for it in job.agents if Job([it]).said("start", rank=2)]
+    os.kill(waiting.pid, signal.SIGTERM)
+    waiting.wait(DEADLINE_S)
+    for agent in job.agents:
+        agent.end()
+    assert sorted(it["rank"] for it in job.said("drained")) == [2, 3], job.log

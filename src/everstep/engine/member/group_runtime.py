@@ -130,9 +130,12 @@ class RankRuntime(MemberRuntime):
         """Wait until every rank has left. Then the leader sends Goodbye for the group.
 
         The wait has no limit, since another rank may be saving or exporting the model. One that
-        waits for this rank instead fails the group (`check_not_abandoned`).
+        waits for this rank instead fails the group (`check_not_abandoned`), unless that has left.
         """
         self.feed(Leave(reason, self.has_finished))
+        if self.siblings is not None and self.replica.departure.has_left:
+            # This ends the wait of a rank that is in a collective which this one never begins.
+            self.siblings.abort()
         with self.timekeeper.waiting():
             self.wait_until(lambda _: self._has_everyone_left, math.inf)
 

@@ -208,4 +208,5 @@ class Siblings:
         except StepInterrupted as error:
             # Wait briefly for a better error, which names the rank that has ended.
             self._own_rank.check_within(_CAUSE_TIMEOUT_S)
+            self._raise_if_waiting_in_vain()
             raise GroupFailed(f"this replica group has failed: a rank is lost ({error})") from None
