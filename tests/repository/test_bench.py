@@ -302,3 +302,9 @@ def test_checkpoints_are_compared_with_torchs_own(run: Run) -> None:
     assert ratios["stall"] > 0
     assert ratios["save"] > 0
     assert ratios["load"] > 0
+
+
+@pytest.mark.soak
+def test_strangers_times_steps_with_and_without_a_siege(run: Run) -> None:
+    found = run("bench/security/strangers.py", "--blocks=1", "--steps=20")
+    assert found["ratio"] == pytest.approx(found["besieged_ms"] / found["alone_ms"], rel=0.1)
