@@ -4,6 +4,7 @@ The story begins when the last step has committed. Group 0 has the main rank, wh
 model. Group 1 keeps the final state. Messages are delayed, and links and the lighthouse fail.
 """
 
+import functools
 import heapq
 import itertools
 import random
@@ -37,7 +38,7 @@ HOW_IT_ENDS = {
 
 
 class Node:
-    """An agent with one group of one worker."""
+    """An agent with one group. The story is that of its first worker, and the others finish."""
 
     def __init__(self, job, group, is_replacement=False):
         self.job = job
@@ -47,12 +48,14 @@ class Node:
         self.link = 0
         self._has_trained = not is_replacement
         self._report = None
-        self._running = 0
+        self._start_number = 0
+        self._alive = set()
         self._arrival = {"up": 0.0, "down": 0.0}
         budget = BudgetPolicy(is_automatic=True, no_progress_max=3)
-        self.machine = RestartMachine(
-            RestartConfig(groups=(group,), workers=1, policy=RestartPolicyName.GROUP, budget=budget)
+        config = RestartConfig(
+            groups=(group,), workers=job.workers, policy=RestartPolicyName.GROUP, budget=budget
         )
+        self.machine = RestartMachine(config)
         self.connect()
         self._perform(self.machine.start(job.now))
 
@@ -83,7 +86,7 @@ class Node:
     def hear(self, link, message):
         def arrive():
             if link == self.link and isinstance(message, EndOrder):
-                has_joined = bool(self._running) and self.job.has_joined.get(self, False)
+                has_joined = bool(self._alive) and self.job.has_joined.get(self, False)
                 self.tell(events.EndJudged(self.group, message, has_joined))
             elif link == self.link and isinstance(message, Incident) and message.ends_with:
                 self.tell(events.Closed.with_code(self.group, message.ends_with, message.text))
@@ -109,8 +112,11 @@ class Node:
                     self.job.after(0.1, lambda joined=joined: self.tell(joined))
                 case events.StartWorkers():
                     self._start(action)
-                case events.StopWorkers(_, start):
-                    self.job.after(0.5, lambda start=start: self._end(start, {"signal": 15}))
+                case events.StopWorkers():
+                    for rank in range(self.job.workers):
+                        # A worker that is still within its Manager handles the signal.
+                        is_handled = rank and self.job.rng.random() < 0.5
+                        self._end_after(0.5, rank, {"code": 0} if is_handled else {"signal": 15})
                 case events.ReportEnd(report):
                     self._report = report
                     self._send(WorkersRunning((), report))
@@ -124,13 +130,15 @@ class Node:
 
     def _start(self, start):
         job = self.job
-        self._running = start.start_number
+        self._start_number = start.start_number
+        self._alive = set(range(job.workers))
         is_first = self._has_trained and start.start_number == 1
         job.has_joined[self] = is_first or start.rerun is not Rerun.NO
         if not job.has_joined[self]:
             # This worker loads for a while, and then finds no job to join.
             self._note, self._steps = ScriptNote(is_too_late=True), 0
-            job.after(600.0, lambda: self._end(start.start_number, {"code": 0}))
+            for rank in range(job.workers):
+                self._end_after(600.0, rank, {"code": 0})
             return
         self._steps = LAST_STEP * is_first
         self._note = ScriptNote(
@@ -141,21 +149,25 @@ class Node:
             needs_group_zero=True,
             final_state=FinalState.KEPT if is_first and self.group == KEEPER else FinalState.NONE,
         )
-        how = HOW_IT_ENDS[job.next_ending(self.group)]
-        job.after(job.rng.uniform(5.0, 40.0), lambda: self._end(start.start_number, how))
+        for rank in range(job.workers):
+            how = HOW_IT_ENDS["finishes" if rank else job.next_ending(self.group)]
+            self._end_after(job.rng.uniform(5.0, 40.0), rank, how)
 
-    def _end(self, start, how):
-        if start != self._running or not self.is_there:
+    def _end_after(self, seconds, rank, how):
+        self.job.after(seconds, functools.partial(self._end, self._start_number, rank, how))
+
+    def _end(self, start, rank, how):
+        if start != self._start_number or rank not in self._alive or not self.is_there:
             return
-        self._running = 0
-        if self._note.has_joined and how.get("code") == 0:
+        self._alive.remove(rank)
+        if rank == 0 and self._note.has_joined and how.get("code") == 0:
             self.job.unfinished.discard(self.group)
         elif how.get("has_raised"):
             self.job.unfinished.add(self.group)
         gone = events.WorkerGone(
             group=self.group,
             start_number=start,
-            local_rank=0,
+            local_rank=rank,
             steps=self._steps,
             reached=LAST_STEP * self._note.has_joined,
             note=self._note,
@@ -169,6 +181,7 @@ class JobEnd:
 
     def __init__(self, seed, endings, lighthouse_type=LighthouseMachine):
         self.rng = random.Random(seed)
+        self.workers = 1 + seed % 3
         self.now = 0.0
         self.numbers = itertools.count(1)
         # The groups whose last lines have yet to run. Those of the main rank make the export.

@@ -411,6 +411,7 @@ class RestartMachine:
     def _on_verdict(self, group: GroupState, judged: EndJudged, now: float) -> list[RestartAction]:
         last_lines = group.last_lines
         is_waiting = group.stage is GroupStage.WAITING
+        has_exited_cleanly = bool(group.gone) and all(it.is_clean for it in group.gone)
         match judged.order.verdict:
             case Verdict.TRAINING_IS_OVER:
                 last_lines.is_training_over = True
@@ -419,14 +420,13 @@ class RestartMachine:
                 if is_late or group.stage is GroupStage.PAUSING:
                     return self._restart(group, now)
             case Verdict.GO_AHEAD:
-                has_exited_cleanly = bool(group.gone) and all(it.is_clean for it in group.gone)
                 last_lines.go_ahead()
                 group.give_up_at = None
                 if is_waiting:
                     return self._finish(group) if has_exited_cleanly else self._restart(group, now)
             case Verdict.UNFINISHED if is_waiting:
                 return self._on_never_joined(group, now)
-            case Verdict.COMPLETE if is_waiting and group.gone and group.gone[-1].is_clean:
+            case Verdict.COMPLETE if is_waiting and has_exited_cleanly:
                 return self._finish(group, JOB_COMPLETE)
             case Verdict.COMPLETE:
                 return group.stop_for_good(JOB_COMPLETE, self._config, now)
