@@ -240,8 +240,9 @@ class Orders:
             name = row["replica_id"]
             if name in spared:
                 continue
-            # The activity "waiting" means that the group waits for others, rather than computing.
-            if row["connected"] and not row["holds_state"] and row["activity"] != "waiting":
+            # A group that starts may have come to run the last lines again, or a second Manager.
+            is_computing = row["activity"] not in ("starting", "waiting")
+            if row["connected"] and not row["holds_state"] and is_computing:
                 order = Order(OrderKind.END, name, OUTLIVED, within_s=0.0)
                 self._send(order, self.book.links_of(name))
 

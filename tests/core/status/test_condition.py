@@ -251,6 +251,24 @@ def test_starting_up_is_no_loss_in_the_goodput():
     assert job_time.disturbed_s == 0
 
 
+def test_after_the_jobs_end_a_group_that_starts_anew_is_not_taken_for_hung():
+    """It may run the script's last lines again, or its second Manager."""
+    activities = ["starting", "waiting", "computing"]
+    rows = [
+        member(str(group)) | {"activity": activity, "holds_state": False}
+        for group, activity in enumerate(activities)
+    ]
+    sent = asyncio.Queue()
+    orders = Orders(lambda order, links: sent.put_nowait(order))
+
+    async def first_order():
+        orders.job_ended(lambda: job(*rows, ended=True), grace_s=0.0)
+        return await sent.get()
+
+    assert asyncio.run(first_order()).group == "2"
+    assert sent.empty()
+
+
 def test_a_second_stop_after_the_agents_have_left_keeps_the_job_stopped():
     orders = Orders(lambda order, links: None)
     orders.book = book_of("0")
