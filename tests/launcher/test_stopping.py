@@ -228,7 +228,7 @@ def test_a_group_that_dies_just_before_the_end_does_not_train_again_from_the_beg
     agent = start_agent(spawn, tmp_path, *TWO_GROUPS, *arguments)
     agent.expect_line("saves the model", START_S)
     assert agent.wait(START_S) == 0
-    assert "the other groups have finished this job" in stderr_of(agent)
+    assert stderr_of(agent).count("job founded") == 1
 
 
 TRAINS_TWICE = """
@@ -254,34 +254,4 @@ def test_a_script_may_train_a_second_time_when_the_first_training_is_finished(
     agent = start_agent(spawn, tmp_path, *TWO_GROUPS, script(tmp_path, TRAINS_TWICE))
     for _ in range(2):
         agent.expect_line("second training is done", START_S)
-    assert agent.wait(START_S) == 0
-
-
-FAILS_TO_SAVE = """
-import os
-import torch
-import everstep as es
-from tests.kit.loop import wrap
-net = torch.nn.Linear(4, 1)
-with es.Manager() as manager:
-    model, optimizer = wrap(manager, net)
-    while manager.current_step() < 20:
-        optimizer.zero_grad()
-        model(torch.ones(8, 4)).sum().backward()
-        optimizer.step()
-if os.environ["REPLICA_GROUP_ID"] == "0":
-    if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
-        raise OSError("the disk is full")
-    print("saved the model", flush=True)
-"""
-
-
-@pytest.mark.soak
-def test_a_group_that_fails_to_save_the_finished_model_trains_again(
-    spawn: Spawner, tmp_path: Path
-) -> None:
-    agent = start_agent(
-        spawn, tmp_path, *TWO_GROUPS, "--max-restarts", "3", script(tmp_path, FAILS_TO_SAVE)
-    )
-    agent.expect_line("saved the model", START_S)
     assert agent.wait(START_S) == 0

@@ -68,6 +68,7 @@ def steps_in_final_state(folder):
         ("for _ in manager.steps(5):", ["--max-restarts=0"], 1),
         # A script that counts by itself would train on if it started again.
         ("for _ in range(5):", [], 1),
+        ("while manager.current_step() < 5:", [], 1),
     ],
 )
 def test_a_failed_export_fails_the_job_and_leaves_the_weights_on_the_disk(
