@@ -158,7 +158,7 @@ def test_a_job_that_is_killed_as_it_saves_goes_on_and_ends_as_if_nothing_had_hap
     agent = story.start(dies_steps_before_end=10)
     assert agent.wait(START_S) == ExitCode.OK
     assert "the job resumes at step" in stderr_of(agent)
-    assert "the other groups have finished this job" in stderr_of(agent)
+    assert stderr_of(agent).count("job founded") == 1
     story.assert_true()
 
 
