@@ -149,18 +149,17 @@ def test_a_group_founds_no_history_with_the_state_that_only_one_of_its_ranks_had
         assert leader.process.pid is not None
         os.kill(leader.process.pid, signal.SIGCONT)
         job.start_team(1)
+        # The state was fetched into the follower's own tensors, so its initial weights are gone.
+        job.until_team_fails(0)
+        assert "an unfinished transfer of live state has overwritten" in follower.error
+        assert leader.steps == follower.steps == []
+        job.start_team(0)
         members = job.everyone()
         job.until(
             lambda: all(m.participants == 2 for m in members),
             "they train together, with a new history",
         )
         job.stop(members)
-        assert leader.steps[0]["step"] == follower.steps[0]["step"] == 1, (
-            "it is they who founded it"
-        )
-        assert not [line for line in follower.logs if line.startswith("recovered step=")], (
-            "with their initial state"
-        )
         assert_ranks_agree(job)
 
 

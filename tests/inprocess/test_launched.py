@@ -47,6 +47,7 @@ def main(path, call_wrapper: Optional[inprocess.CallWrapper] = None):
         if rank == 0:
             with call_wrapper.atomic():
                 torch.save({"iteration": iteration}, path)
+        torch.distributed.barrier()
         if iteration == 10 and rank == 1 and call_wrapper.iteration == 0:
             raise RuntimeError("example fault")
     print(f"rank {rank} began at {begin}, iteration {call_wrapper.iteration}", flush=True)
@@ -83,6 +84,7 @@ def train(base_store, model, opt, path, call_wrapper: Optional[inprocess.CallWra
         if rank == 0:
             with call_wrapper.atomic():
                 torch.save({"model": model.state_dict(), "opt": opt.state_dict(), "iteration": iteration}, path)
+        torch.distributed.barrier()
         if iteration == 10 and rank == 1 and call_wrapper.iteration == 0:
             raise RuntimeError("example fault")
     print(f"rank {rank} began at {begin}, iteration {call_wrapper.iteration}", flush=True)

@@ -1,9 +1,10 @@
 """Runs script.py, or another script, as users do, and reads what its ranks have printed."""
 
 import json
+import os
 from pathlib import Path
 
-from tests.kit.agents import stderr_of
+from tests.kit.agents import ROOT, stderr_of
 
 DEADLINE_S = 300.0
 SCRIPT = str(Path(__file__).with_name("script.py"))
@@ -36,4 +37,7 @@ class Job:
 
 
 def under_torchrun(spawn, processes, *command):
-    return Job([spawn([*TORCHRUN, f"--nproc-per-node={processes}", *map(str, command)])]).wait()
+    arguments = [*TORCHRUN, f"--nproc-per-node={processes}", *map(str, command)]
+    # The emulation of GPUs lies on the inherited path.
+    paths = filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)])
+    return Job([spawn(arguments, env={"PYTHONPATH": os.pathsep.join(paths)})]).wait()

@@ -111,6 +111,8 @@ torch.manual_seed(RANK)
 net = Net(args.width).to(device)
 optimizer = torch.optim.SGD(net.parameters(), lr=0.0005 * WORLD_SIZE, momentum=0.9)
 if args.plain:
+    # torch's DDP refuses SyncBatchNorm on a CPU, and that is all that this method does.
+    nn.parallel.DistributedDataParallel._passing_sync_batchnorm_handle = lambda *_: None
     model, numbers = nn.parallel.DistributedDataParallel(net), range
 else:
     model, numbers = es.DistributedDataParallel(manager, net), getattr(manager, args.loop)

@@ -471,11 +471,22 @@ def test_an_exception_in_one_group_is_one_line_and_the_others_go_on_while_it_cle
 
 
 ONE_GROUP_FINISHES = """
-import os, struct, sys
-is_done = os.environ["REPLICA_GROUP_ID"] == "0"
-with open(os.environ["EVERSTEP_STEPS_FILE"], "r+b") as file:
-    file.write(struct.pack("<QQ?", 1, 7, is_done))  # as a Manager does
-sys.exit(0 if is_done else 3)
+import os, sys
+import torch
+import everstep as es
+from tests.kit.loop import make_step, wrap
+
+last_restart, is_given_up = sys.argv[1:]
+with es.Manager(min_replicas=1) as manager:
+    model, optimizer = wrap(manager, torch.nn.Linear(4, 1))
+    while True:
+        groups = make_step(model, optimizer, torch.randn(8, 4)).participants
+        if os.environ["REPLICA_GROUP_ID"] == "1" and groups == 2:
+            if os.environ["TORCHELASTIC_RESTART_COUNT"] == last_restart:
+                open(is_given_up, "w").close()
+            os._exit(3)
+        if groups == 1 and os.path.exists(is_given_up):
+            break
 """
 
 
@@ -485,8 +496,9 @@ def test_a_group_that_used_up_its_restarts_does_not_spoil_a_training_that_is_com
     spawn: Spawner, tmp_path: Path, restarts: str, code: int
 ) -> None:
     arguments = (*PLAIN, "--replica-groups", "2", "--max-restarts", restarts)
-    agent = start_agent(spawn, tmp_path, *arguments, script(tmp_path, ONE_GROUP_FINISHES))
-    assert agent.wait() == code
+    command = (script(tmp_path, ONE_GROUP_FINISHES), restarts, str(tmp_path / "given up"))
+    agent = start_agent(spawn, tmp_path, *arguments, *command)
+    assert agent.wait(2 * START_S) == code, agent.output()
     assert "ERROR group 1: exit code 3" in stderr_of(agent)
     assert last_line(agent) == "INFO group 0 finished: the training is complete"
 

@@ -31,12 +31,13 @@ def test_an_exception_of_all_groups_has_one_traceback_and_ends_the_job(spawn, tm
     agent = start_agent(spawn, tmp_path, *TWO_GROUPS, *arguments, as_typed=True)
     assert agent.wait(PATIENCE_S) == 93
     said = stderr_of(agent)
-    assert agent.stdout_path.read_text().count("is at the typo") == 2 * 2, said
+    # The third attempt of one group ends the job, so the other may not get that far.
+    assert agent.stdout_path.read_text().count("is at the typo") in (2 * 3 - 1, 2 * 3), said
     assert said.count("Traceback") == 1
     assert "another job" not in said
     assert "AttributeError" in said.partition("Root Cause")[2].splitlines()[2]
     assert "no attribute 'wieght'" in said.splitlines()[-1]
-    assert said.endswith("so it would fail again\n")
+    assert "3 attempts in a row" in said.splitlines()[-1]
 
 
 @pytest.mark.parametrize(("restarts", "code"), [("0", 1), ("3", 93)])
