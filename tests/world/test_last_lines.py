@@ -110,6 +110,25 @@ if dist.get_rank() == 0:
     assert steps_in("model.pt") == {5.0}
 
 
+def test_rank_0_is_not_called_away_if_it_is_signalled_when_its_last_lines_run_again(
+    start, tmp_path
+):
+    source = """
+for _ in manager.steps(0, 5):
+    step()
+if dist.get_rank() == 0:
+    if is_first("killed"):
+        os.kill(os.getpid(), signal.SIGKILL)
+    if is_first("signalled"):
+        os.kill(os.getpid(), signal.SIGTERM)
+    torch.save(net.state_dict(), "model.pt")
+"""
+    job = start(script(tmp_path, FRAME + CONVERTED + source), groups=1).wait()
+    assert steps_in("model.pt") == {5.0}
+    assert "was away" not in job.log
+    assert not list(tmp_path.glob("everstep-final-*"))
+
+
 def test_a_sharded_model_is_exported_whole_after_the_main_rank_was_killed(start, tmp_path):
     source = """
 from torch.distributed.fsdp import fully_shard

@@ -198,7 +198,7 @@ class World:
                 lowest, _ = self.reduce(torch.tensor([own], device="cpu"), "min", "the end")
                 is_first = int(lowest) == own
                 is_unsaved |= int(lowest) > 0
-        if engine.last_lines.can_rerun and engine.ranges.has_run_out and not view.is_departing:
+        if engine.last_lines.can_rerun and engine.ranges.has_run_out:
             # The last lines will run again if need be. What rank 0 does within the loop will not.
             is_unsaved = self._has_loop_lacked_rank_zero and engine.last_lines.rerun is Rerun.NO
         if is_first and is_unsaved and engine.participant.batches_committed:
