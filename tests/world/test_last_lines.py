@@ -129,6 +129,24 @@ if dist.get_rank() == 0:
     assert not list(tmp_path.glob("everstep-final-*"))
 
 
+@pytest.mark.parametrize("slow_rank", [0, 1])
+def test_a_signal_between_the_ends_of_two_ranks_leaves_neither_waiting(start, tmp_path, slow_rank):
+    source = f"""
+for _ in manager.steps(0, 5):
+    step()
+dist.barrier()
+if dist.get_rank() == {slow_rank} and is_first("signalled"):
+    # Meanwhile the other rank ends its script, and waits for this one.
+    threading.Event().wait(1)
+    os.kill(os.getpid(), signal.SIGTERM)
+    threading.Event().wait(1)
+dist.destroy_process_group()
+"""
+    job = start(script(tmp_path, FRAME + CONVERTED + source), ranks=2).wait()
+    assert "has failed" not in job.log
+    assert "died" not in job.log
+
+
 def test_a_sharded_model_is_exported_whole_after_the_main_rank_was_killed(start, tmp_path):
     source = """
 from torch.distributed.fsdp import fully_shard

@@ -116,8 +116,13 @@ class RankRuntime(MemberRuntime):
         with self.changed:
             self.changed.wait_for(self.check, timeout_s)
 
-    def has_left_without_sibling(self) -> bool:
-        return self.replica.departure.has_left and self.replica.departure.has_some_script_ended
+    def leaves_without_sibling(self) -> bool:
+        return self._leaves and self.replica.departure.has_some_script_ended
+
+    @property
+    def _leaves(self) -> bool:
+        # A follower has also left once the leader's script has ended, without any request.
+        return self.replica.is_departing or self.replica.departure.has_left
 
     @property
     def _has_everyone_left(self) -> bool:
@@ -130,10 +135,11 @@ class RankRuntime(MemberRuntime):
         """Wait until every rank has left. Then the leader sends Goodbye for the group.
 
         The wait has no limit, since another rank may be saving or exporting the model. One that
-        waits for this rank instead fails the group (`check_not_abandoned`), unless that has left.
+        waits for this rank instead fails the group (`check_not_abandoned`), unless that was asked
+        to leave. The ranks hear of such a request at different places of their scripts.
         """
         self.feed(Leave(reason, self.has_finished))
-        if self.siblings is not None and self.replica.departure.has_left:
+        if self.siblings is not None and self._leaves:
             # This ends the wait of a rank that is in a collective which this one never begins.
             self.siblings.abort()
         with self.timekeeper.waiting():

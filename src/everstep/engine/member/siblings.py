@@ -62,8 +62,8 @@ class OwnRank(Protocol):
     def check_within(self, timeout_s: float) -> None:
         """Do as `check`, but wait that long for such an error."""
 
-    def has_left_without_sibling(self) -> bool:
-        """Return whether the group has left the job, and one of its ranks' scripts has ended."""
+    def leaves_without_sibling(self) -> bool:
+        """Return whether the group leaves the job, and one of its ranks' scripts has ended."""
 
     def waiting(self) -> contextlib.AbstractContextManager[None]:
         """Mark the training thread as waiting during a block."""
@@ -181,11 +181,11 @@ class Siblings:
         self._group.close()
 
     def _raise_if_waiting_in_vain(self) -> None:
-        """Raise if the group has failed, or if it has left the job and a sibling has ended."""
+        """Raise if the group has failed, or if it leaves the job and a sibling has ended."""
         self._own_rank.check()
-        # Having left the job is not enough. The scripts may still evaluate after their last step,
+        # Leaving the job is not enough. The scripts may still evaluate after their last step,
         # and a rank that gave up here would leave the others waiting in their next collective.
-        if self._own_rank.has_left_without_sibling():
+        if self._own_rank.leaves_without_sibling():
             raise GroupDrained
 
     @contextlib.contextmanager
