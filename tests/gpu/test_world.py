@@ -3,6 +3,7 @@
 import pytest
 
 from tests.gpu import EMULATED
+from tests.kit.agents import script
 from tests.world.conftest import start
 from tests.world.jobs import SCRIPT
 from tests.world.test_failures import results_among
@@ -28,3 +29,32 @@ def test_rank_0_dies_and_returns_in_a_script_that_chooses_its_gpu_late(start, tm
     assert while_away["results"] == results_among(range(ranks, size), size)
     for said in job.said("setup") + job.said("end"):
         assert said["results"] == results_among(range(size), size)
+
+
+ENDS_AT_EXIT = """
+import atexit, os, threading
+import torch
+import everstep as es
+
+torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+manager = es.init_process_group("nccl")
+model = es.DistributedDataParallel(manager, torch.nn.Linear(2, 2).cuda())
+optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.1))
+es.Checkpointer(manager, "checkpoints")
+for _ in manager.steps(3):
+    model(torch.ones(2).cuda()).sum().backward()
+    optimizer.step()
+
+def refuse(thread):
+    raise RuntimeError("can't create new thread at interpreter shutdown")
+
+# Python 3.12.1 refuses so in every exit handler.
+atexit.register(setattr, threading.Thread, "start", refuse)
+"""
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_script_leaves_and_saves_at_its_exit_although_no_thread_may_start(start, tmp_path, ranks):
+    job = start(script(tmp_path, ENDS_AT_EXIT), ranks=ranks).wait()
+    assert "Traceback" not in job.log, job.log
+    assert list(tmp_path.glob("checkpoints/step-*3/.metadata")), job.log

@@ -186,5 +186,10 @@ class GlooSockets:
             linger = threading.Timer(LINGER_S, self.close_severed)
             linger.daemon = True
             linger.name = thread_name
-            linger.start()
-            self.linger_timer = linger
+            try:
+                linger.start()
+            except RuntimeError:
+                # Some Python versions start no threads in an `atexit` handler.
+                self.close_severed()
+            else:
+                self.linger_timer = linger

@@ -71,6 +71,18 @@ def condemn_all_groups() -> None:
         group.condemn()
 
 
+def _run_on_helper(work: Callable[[], None], *, wait_s: float) -> None:
+    """Run `work` on a thread of its own, and wait at most `wait_s` for it."""
+    helper = threading.Thread(target=work, name=HELPER_NAME, daemon=True)
+    try:
+        helper.start()
+    except RuntimeError:
+        # Some Python versions start no threads in an `atexit` handler.
+        work()
+    else:
+        helper.join(wait_s)
+
+
 class NcclWork:
     """An operation of an NcclGroup.
 
@@ -246,7 +258,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         # nothing to abort yet, or the abort is over or under way.
         if self._nccl is None or self._abort_done.is_set() or self._abort_lock.locked():
             return
-        threading.Thread(target=self._abort, name=HELPER_NAME, daemon=True).start()
+        _run_on_helper(self._abort, wait_s=0.0)
 
     def _abort(self) -> None:
         """Have NCCL end all kernels of the group."""
@@ -298,11 +310,9 @@ class NcclGroup(QuorumGroup[NcclWork]):
             # watchdog, which sleeps for a minute after an error.
             last_reference = [self._nccl]
             self._nccl = None
-            freeing = threading.Thread(target=last_reference.clear, name=HELPER_NAME, daemon=True)
-            freeing.start()
             # If the thread came back from torch's destructor while Python exits, the process would
             # end with SIGABRT.
-            freeing.join(_FREE_TIMEOUT_S)
+            _run_on_helper(last_reference.clear, wait_s=_FREE_TIMEOUT_S)
 
     def fds(self) -> list[int]:
         """List the connection to the store, and the wires.
