@@ -20,7 +20,8 @@ from tests.support.waiting import wait_until
 
 EXAMPLE = ROOT / "examples" / "train.py"
 START_S = 60.0  # importing torch, on a machine that does other things, too
-TRAIN_S = 300.0  # 2000 steps, there
+# While one group restarts, the other makes as many steps as the machine allows.
+ENDLESS_EPOCHS = 100_000
 SAMPLES = 8192
 BATCH = 64
 # two halves of a batch, averaged, are rounded otherwise than the whole, over hundreds of steps
@@ -30,12 +31,17 @@ TOLERANCE = 1e-3
 class Story:
     """One job, whose command is started again and again."""
 
-    def __init__(self, spawn: Spawner, folder: Path, epochs: int) -> None:
+    def __init__(self, spawn: Spawner, folder: Path) -> None:
         self._spawn = spawn
         self._folder = folder
-        self._epochs = epochs
+        self._epochs = ENDLESS_EPOCHS
         self.checkpoints = folder / "checkpoints"
         self._runs: list[Path] = []
+
+    def start_last_run(self) -> Spawned:
+        """Train to the end of the next epoch. A group dies ten steps before that."""
+        self._epochs = sum(map(len, self.steps().values())) // SAMPLES + 2
+        return self.start(dies_steps_before_end=10)
 
     def start(self, dies_steps_before_end: int = 0) -> Spawned:
         records = self._folder / f"run-{len(self._runs)}"
@@ -150,12 +156,12 @@ def replay(batches: list[list[int]]) -> dict[str, torch.Tensor]:
 def test_a_job_that_is_killed_as_it_saves_goes_on_and_ends_as_if_nothing_had_happened(
     spawn: Spawner, tmp_path: Path
 ) -> None:
-    story = Story(spawn, tmp_path, epochs=4)
+    story = Story(spawn, tmp_path)
     agent = story.start()
     story.makes_steps(20)
     os.kill(story.workers()["1"], signal.SIGKILL)
     story.kill_all_in_a_save(agent)
-    agent = story.start(dies_steps_before_end=10)
+    agent = story.start_last_run()
     assert agent.wait(START_S) == ExitCode.OK
     assert "the job resumes at step" in stderr_of(agent)
     assert stderr_of(agent).count("job founded") == 1
@@ -168,7 +174,7 @@ def test_whatever_happens_to_a_job_on_the_way_it_ends_as_if_nothing_had_happened
     spawn: Spawner, tmp_path: Path, seed: int
 ) -> None:
     chance = random.Random(seed)
-    story = Story(spawn, tmp_path, epochs=30)
+    story = Story(spawn, tmp_path)
     for _ in range(3):
         agent = story.start()
         story.makes_steps(chance.randrange(10, 150))
@@ -179,6 +185,6 @@ def test_whatever_happens_to_a_job_on_the_way_it_ends_as_if_nothing_had_happened
         else:
             agent.kill(chance.choice((signal.SIGTERM, signal.SIGUSR1)))
             assert agent.wait(START_S) == ExitCode.DRAINED
-    agent = story.start(dies_steps_before_end=10)
-    assert agent.wait(TRAIN_S) == ExitCode.OK
+    agent = story.start_last_run()
+    assert agent.wait(START_S) == ExitCode.OK
     story.assert_true()
