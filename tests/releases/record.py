@@ -8,6 +8,7 @@ The folder gets:
     surface.txt     a line for each name, argument, option, variable, route, key and message
     programs/       the examples, and the Python blocks of the manual that run alone
     stored/         what the jobs of stored_jobs.py left half way, and what they came to in the end
+    final/          the `everstep-final-*` of a job whose export has failed
 
 The objects of pickled_objects.py go to pickled/VERSION.pt.
 """
@@ -44,6 +45,22 @@ FORMER_PAGES_THAT_RUN = ("rules", "data", "checkpoints", "validation", "migratin
 NEEDS_MORE = r"(from|import) (webdataset|datasets|streaming)"
 # The links of 0.1.0 are of no later release's concern.
 HAS_ITS_OWN_PROTOCOL = "0.1.0"
+# Each of its five steps adds 1 to each weight.
+EXPORT_FAILS = """
+import torch
+import everstep as es
+
+net = torch.nn.Linear(1, 2, bias=False)
+torch.nn.init.zeros_(net.weight)
+with es.Manager() as manager:
+    model = es.DistributedDataParallel(manager, net)
+    optimizer = es.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=1.0))
+    for _ in manager.steps(5):
+        optimizer.zero_grad()
+        (-model(torch.ones(1))).sum().backward()
+        optimizer.step()
+torch.save(net.state_dict(), "missing/model.pt")
+"""
 
 
 def write_surface(checkout: Path, folder: Path) -> None:
@@ -120,6 +137,17 @@ def run_job(kind: str, folder: Path, steps: int) -> dict[str, object]:
     return json.loads(done.stdout.splitlines()[-1])
 
 
+def write_final(folder: Path) -> None:
+    with tempfile.TemporaryDirectory() as elsewhere:
+        Path(elsewhere, "train.py").write_text(EXPORT_FAILS)
+        run = ["-m", "everstep.cli", "run", "--replica-groups=auto", "--max-restarts=0", "train.py"]
+        subprocess.run([sys.executable, *run], cwd=elsewhere, check=False)
+        (written,) = Path(elsewhere).glob("everstep-final-*")
+        shutil.copytree(written, folder)
+    if not any(folder.glob("everstep-*.json")):
+        forget_where_it_was_written(folder / ".metadata")
+
+
 def forget_where_it_was_written(file: Path) -> None:
     """torch notes the absolute path of a checkpoint in it, and never reads that."""
     metadata = pickle.loads(file.read_bytes())
@@ -136,6 +164,7 @@ def main() -> None:
     write_surface(checkout, folder)
     write_programs(checkout, folder / "programs")
     write_stored(folder / "stored")
+    write_final(folder / "final")
     pickled = HERE / "pickled" / f"{folder.name}.pt"
     subprocess.run([sys.executable, HERE / "pickled_objects.py", pickled], check=True)
 

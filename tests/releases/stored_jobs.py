@@ -22,6 +22,7 @@ import everstep as es
 SAMPLES = 40
 BATCH_SIZE = 4
 HAS_CHECKPOINTER = "Checkpointer" in es.__all__
+HAS_ENUMERATE = hasattr(es.Manager, "enumerate")
 
 
 def seeded_model() -> torch.nn.Module:
@@ -159,6 +160,46 @@ def of_diloco(folder: Path, steps: int) -> dict[str, object]:
     return outcome(net, first_step=first_step)
 
 
+def of_an_exact_run(folder: Path, steps: int) -> dict[str, object]:
+    job = Job()
+    sampler = es.DistributedSampler(
+        job.manager, samples(), batch_size=BATCH_SIZE, global_batch_size=2 * BATCH_SIZE, exact=True
+    )
+    loader = DataLoader(samples(), batch_sampler=sampler)
+    with job.manager:
+        es.Checkpointer(job.manager, folder, every_steps=1000)
+        job.manager.start_step()
+        first_step = job.manager.current_step()
+        for _ in sampler.epochs(2):
+            for batches in sampler.steps(loader):
+                job.optimizer.zero_grad()
+                for (inputs,) in batches:
+                    (job.model(inputs) - torch.rand(4)).square().mean().backward()
+                if job.optimizer.step().step == steps:
+                    return outcome(job.net, first_step=first_step, is_exact=sampler.is_exact)
+    raise AssertionError("the epochs are too short")
+
+
+def within_an_epoch(folder: Path, steps: int) -> dict[str, object]:
+    """The script has a loader of its own, and is stopped at a batch of its second epoch."""
+    net = seeded_model()
+    loader = DataLoader(samples(), batch_size=SAMPLES // 2, generator=torch.Generator())
+    trained = []
+    with es.Manager() as manager:
+        model = es.DistributedDataParallel(manager, net)
+        optimizer = es.Optimizer(manager, torch.optim.AdamW(net.parameters(), lr=0.05))
+        es.Checkpointer(manager, folder, every_steps=1000)
+        for epoch in manager.epochs(ENDS_AT // len(loader)):
+            for number, (inputs,) in manager.enumerate(loader):
+                optimizer.zero_grad()
+                (model(inputs) - epoch).square().mean().backward()
+                if result := optimizer.step():
+                    trained.append(epoch * len(loader) + number)
+                if result.step == steps:
+                    return outcome(net, first_step=trained[0])
+    raise AssertionError("the epochs are too short")
+
+
 def of_accelerate(folder: Path, epochs: int) -> dict[str, object]:
     from accelerate import Accelerator
 
@@ -251,6 +292,8 @@ def of_lightning(folder: Path, steps: int) -> dict[str, object]:
 OWN_LOOPS = {"torch-save": by_torch_save, "dcp": by_dcp}
 if HAS_CHECKPOINTER:
     OWN_LOOPS |= {"checkpointer": by_checkpointer, "stream": of_a_stream, "diloco": of_diloco}
+if HAS_ENUMERATE:
+    OWN_LOOPS |= {"exact": of_an_exact_run, "within-an-epoch": within_an_epoch}
 TRAINERS = {"accelerate": of_accelerate, "huggingface": of_huggingface, "lightning": of_lightning}
 STOPPED_AT, ENDS_AT = 3, 8
 

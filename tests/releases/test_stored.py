@@ -50,7 +50,16 @@ def test_a_loop_goes_on_from_what_a_release_saved(release: str, kind: str, tmp_p
 @pytest.mark.parametrize("kind", stored_jobs.OWN_LOOPS)
 def test_a_loop_goes_on_from_what_this_version_saves(kind: str, tmp_path: Path) -> None:
     stored_jobs.OWN_LOOPS[kind](tmp_path, stored_jobs.STOPPED_AT)
-    assert_as_recorded(stored_jobs.OWN_LOOPS[kind](tmp_path, stored_jobs.ENDS_AT), "0.2.0", kind)
+    release = next(release for release, _ in stored([kind]) if release != "0.1.0")
+    assert_as_recorded(stored_jobs.OWN_LOOPS[kind](tmp_path, stored_jobs.ENDS_AT), release, kind)
+
+
+@pytest.mark.parametrize(
+    "folder", sorted(recorded.HERE.glob("*/final")), ids=lambda folder: folder.parent.name
+)
+def test_the_final_weights_of_a_failed_job_open_with_torchs_tool(folder, tmp_path):
+    dcp_to_torch_save(folder, tmp_path / "final.pt")
+    assert torch.load(tmp_path / "final.pt")["model"]["weight"].tolist() == [[5.0], [5.0]]
 
 
 @pytest.mark.extra

@@ -23,6 +23,7 @@ DIGESTS = {
     "0.2.0": "48815516247269d2",
     "0.3.0": "4387caae757e34d1",
     "0.4.0": "ef012a685d9243ce",
+    "0.5.0": "97ccc6e9af6ff28c",
 }
 OF_TRAINERS = r"everstep\.integrations\.(accelerate|huggingface|torchtitan)"
 

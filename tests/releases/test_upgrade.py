@@ -15,7 +15,13 @@ from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.soak
-COMMITS = {"0.1.0": "78a73c2", "0.2.0": "fa0a5b4", "0.3.0": "a7400edd", "0.4.0": "44c1b1cb"}
+COMMITS = {
+    "0.1.0": "78a73c2",
+    "0.2.0": "fa0a5b4",
+    "0.3.0": "a7400edd",
+    "0.4.0": "44c1b1cb",
+    "0.5.0": "fe9bb451",
+}
 DEADLINE_S = 240.0
 
 # The command line of 0.1.0 needs packages that are no longer installed.
@@ -233,6 +239,8 @@ def test_a_worker_of_a_newer_release_waits_beside_a_job_that_trains_on(
         ("", "0.3.0", "the job's workers run 0.3.0"),
         ("0.4.0", "0.4.0", "the job's workers run 0.4.0"),
         ("", "0.4.0", "the job's workers run 0.4.0"),
+        ("0.5.0", "0.5.0", "the job's workers run 0.5.0"),
+        ("", "0.5.0", "the job's workers run 0.5.0"),
     ],
 )
 def test_a_worker_of_today_waits_beside_the_job_of_a_release(
