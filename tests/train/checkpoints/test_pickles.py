@@ -1,15 +1,17 @@
 """Reading a checkpoint runs none of the code that its pickles name."""
 
+import enum
+import operator
 import os
 import pickle
 
 import pytest
 import torch
 from torch.distributed.checkpoint import FileSystemReader
-from torch.distributed.checkpoint.metadata import MetadataIndex
+from torch.distributed.checkpoint.metadata import _MEM_FORMAT_ENCODING, MetadataIndex
 
 import everstep as es
-from tests.train.checkpoints.training import Drifting, same, saved
+from tests.train.checkpoints.training import Drifting, same, saved, wait_for_saves
 
 
 class MakesFolder:
@@ -75,3 +77,53 @@ def test_the_rest_of_torch_is_not_admitted_in_an_index(tmp_path, named):
     put_into_index(tmp_path / "step-1", named)
     with pytest.raises(es.ConfigError, match=rf"{named.__name__} does not belong into"):
         Drifting(tmp_path).run(0)
+
+
+def pickle_enums(monkeypatch, reduce):
+    """torch's index holds a member of an enum, which Python pickles in several ways."""
+    monkeypatch.setattr(enum.Enum, "__reduce_ex__", lambda member, _: reduce(member))
+
+
+def test_a_job_resumes_on_a_python_that_pickles_an_enum_by_name(tmp_path, monkeypatch):
+    # Early releases of Python 3.11 do that, such as Debian 12's.
+    pickle_enums(monkeypatch, lambda member: (getattr, (type(member), member.name)))
+    net = Drifting(tmp_path).run(2)
+    assert b"getattr" in (tmp_path / "step-2/.metadata").read_bytes()
+    assert same(Drifting(tmp_path).run(0), net)
+
+
+class Attribute:
+    def __init__(self, *owner_and_name):
+        self._arguments = owner_and_name
+
+    def __reduce__(self):
+        return getattr, self._arguments
+
+
+@pytest.mark.parametrize(
+    "attribute",
+    [Attribute(MetadataIndex, "__init__"), Attribute(_MEM_FORMAT_ENCODING, "__class__")],
+    ids=["of another class", "no member"],
+)
+def test_an_index_can_look_up_nothing_but_the_member_of_an_enum(tmp_path, attribute):
+    Drifting(tmp_path).run(1)
+    put_into_index(tmp_path / "step-1", attribute)
+    with pytest.raises(es.ConfigError, match="does not belong into"):
+        Drifting(tmp_path).run(0)
+
+
+def test_a_checkpoint_that_cannot_be_read_back_is_reported_at_once_and_displaces_none(
+    tmp_path, monkeypatch, caplog
+):
+    Drifting(tmp_path).run(1)
+    pickle_enums(monkeypatch, lambda member: (operator.getitem, (type(member), member.name)))
+
+    def after_step(step):
+        wait_for_saves()
+        if step == 4:
+            assert "step-2 is intact, but this process cannot read" in caplog.text
+            assert saved(tmp_path)[:2] == [1, 2]
+            monkeypatch.undo()
+
+    net = Drifting(tmp_path, every_steps=1, keep=1).run(4, after_step=after_step)
+    assert same(Drifting(tmp_path).run(0), net)

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 
 from everstep.errors import EverstepError
-from everstep.train.checkpoints.saving import Saving, Writer
+from everstep.train.checkpoints.saving import NotReadable, Saving, Writer
 from everstep.train.checkpoints.storage import GivenUp
 from everstep.train.checkpoints.time_limit import Progress, TimedWork
 from everstep.train.checkpoints.tree import StateCopy
@@ -101,6 +101,8 @@ class BackgroundSave:
         except GivenUp:
             # The save was cancelled, or it has timed out and `_on_timeout` reports that.
             pass
+        except NotReadable as error:
+            self._report_failure(str(error), outcome="is of no use")
         except Exception as error:
             # No exception may escape this thread. The failure is logged, and training goes on.
             is_expected_error = isinstance(error, EverstepError)
@@ -114,6 +116,7 @@ class BackgroundSave:
         self._saving.lead(self._wait_for_previous)
         # Free the copied tensors now, before `clean_up` deletes old checkpoints.
         self._copy.release()
+        self._saving.read_back_if_first()
         self._is_complete = True
         self._on_complete(self._started_at)
         log.info("saved %s in %.1f s", self._saving.url, time.monotonic() - self._started_at)
@@ -143,15 +146,13 @@ class BackgroundSave:
             f"{self._progress.waiting_for}; Checkpointer(timeout_s=...) sets this timeout"
         )
 
-    def _report_failure(self, why: str) -> None:
+    def _report_failure(self, why: str, outcome: str = "was not written") -> None:
         if self._is_complete:
             log.warning("old checkpoints cannot be deleted now (%s)", why)
             return
         self.failure = why
         self._on_failure(self._started_at, why)
         if self.is_last:
-            log.error(
-                "%s was not written (%s), and the job ends without it", self._description, why
-            )
+            log.error("%s %s (%s), and the job ends without it", self._description, outcome, why)
         else:
-            log.error("%s was not written (%s); training continues", self._description, why)
+            log.error("%s %s (%s); training continues", self._description, outcome, why)

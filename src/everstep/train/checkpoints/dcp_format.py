@@ -7,6 +7,7 @@ torch's own `save` and `load` are not used: they need a process group, overwrite
 treat a failed look-up as a missing file. Only torch's load planner is used, for resharding.
 """
 
+import enum
 import io
 import math
 import pickle
@@ -311,6 +312,13 @@ _INDEX_NAMES = (
 _PATH_NAMES = frozenset({("pathlib", "PosixPath"), ("pathlib._local", "PosixPath")})
 
 
+def _member_of_enum(owner: object, name: object) -> object:
+    """Stand in for `getattr`, by which early releases of Python 3.11 pickle an enum's member."""
+    if isinstance(owner, enum.EnumMeta) and isinstance(name, str) and name in owner.__members__:
+        return owner.__members__[name]
+    raise pickle.UnpicklingError(f"the attribute {name!r} does not belong into torch's index")
+
+
 class _IndexUnpickler(pickle.Unpickler):
     """Admits only what an index is made of, so that whoever writes the file cannot run code."""
 
@@ -318,6 +326,8 @@ class _IndexUnpickler(pickle.Unpickler):
         if (module, name) in _PATH_NAMES:
             # This kind of path has no methods that touch a file.
             return PurePosixPath
+        if (module, name) == ("builtins", "getattr"):
+            return _member_of_enum
         if (module, name) not in _INDEX_NAMES:
             raise pickle.UnpicklingError(f"{module}.{name} does not belong into torch's index")
         return super().find_class(module, name)

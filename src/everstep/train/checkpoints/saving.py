@@ -12,16 +12,17 @@ does not count as a checkpoint.
 import contextlib
 import dataclasses
 import logging
+import threading
 import time
 from collections.abc import Callable
 from typing import BinaryIO, TypeVar
 
 import msgspec
 
-from everstep.errors import EverstepError
+from everstep.errors import ConfigError, EverstepError
 from everstep.settings.redaction import command_digest
 from everstep.train.checkpoints import dcp_format, files
-from everstep.train.checkpoints.files import METADATA, Entry, Intent, Proof, Receipt
+from everstep.train.checkpoints.files import METADATA, Damaged, Entry, Intent, Proof, Receipt
 from everstep.train.checkpoints.finite import describe_nonfinite
 from everstep.train.checkpoints.ownership import Ownership
 from everstep.train.checkpoints.pruning import Pruner
@@ -44,6 +45,10 @@ class NotWritten(EverstepError):
     """Another rank has failed, or files have disappeared."""
 
 
+class NotReadable(EverstepError):
+    """The checkpoint is complete, but a job could not resume from it."""
+
+
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Writer:
     """What one rank needs to write checkpoints.
@@ -59,6 +64,8 @@ class Writer:
     rank: int
     ranks: int
     keep_every: int | None
+    # This is set once the index of one of this writer's checkpoints has been read back.
+    has_read_back: threading.Event = dataclasses.field(default_factory=threading.Event)
 
 
 class Saving:
@@ -119,6 +126,24 @@ class Saving:
         # may have been written. The checkpoint is then complete, and its data must stay.
         self._progress.record()
         self._storage.put(f"{self._folder}/{METADATA}", metadata, self._make_room)
+
+    def read_back_if_first(self) -> None:
+        """Read the index as a resume would, unless that has worked before. Raises NotReadable.
+
+        Whether an index can be read depends on the releases of Python and torch. A fault of that
+        kind should show at the first save, and not at the resume after a disaster.
+        """
+        if self._writer.has_read_back.is_set():
+            return
+        self._progress.record()
+        try:
+            Checkpoint.at(self._storage, self._subfolder, self._step).check_sizes()
+        except StorageFailed:
+            # That says nothing against the checkpoint. The next save tries again.
+            return
+        except (ConfigError, Damaged) as error:
+            raise NotReadable(f"it cannot be read back: {error}") from error
+        self._writer.has_read_back.set()
 
     def clean_up(self) -> None:
         """Delete this checkpoint's Receipts and Intent, and the checkpoints beyond `keep`."""
