@@ -13,7 +13,7 @@ spec:
           completionMode: Indexed
           completions: 2 # --nnodes
           parallelism: 2
-          backoffLimit: 1000 # a pod that fails is replaced; the other groups never notice
+          backoffLimit: 10 # a pod that fails is replaced, but a job that gets nowhere must end
           # With this policy the pod of a node that has lost its power waits for an operator: docs/reference/kubernetes.md.
           podFailurePolicy:
             rules:

@@ -33,12 +33,13 @@ train() { # the script; each node is a replica group, with a worker for each GPU
     --term-timeout 110 --tee 3 --log-dir "$folder/$SLURMD_NODENAME" "$@"
 }
 
-on_each_node() { # train, and again if `everstep run` is killed
+on_each_node() { # train, and again if `everstep run` is killed or fails, up to five times
   trap 'touch "$folder/unfinished"; kill -USR1 $agent 2>/dev/null' TERM # it is to leave; a second SIGTERM would mean at once
   [ "$SLURMD_NODENAME" != "$first" ] || check_port
   log_to_file
   watch_nodes &>/dev/null &
   disown
+  failures=$earlier_failures
   while true; do
     train "$@" &
     agent=$!
@@ -48,8 +49,10 @@ on_each_node() { # train, and again if `everstep run` is killed
     case $code in 0 | 2 | 90 | 92 | 93) break ;; esac # see docs/command-line.md
     [ -e "$folder/unfinished" ] && break
     [ $code = 91 ] && grep -rqvx dead "$folder/ended" && break # the job has ended without this node
+    ((++failures < 5)) || break # the job gets nowhere
     sleep 5
   done
+  [ "$failures" = "$earlier_failures" ] || echo "$failures" >"$folder/failures"
   echo $code >"$folder/ended/$SLURMD_NODENAME"
   end_without_batch_host
   exec &>/dev/null
@@ -107,7 +110,9 @@ end_without_batch_host() { # if that is dead, Slurm would keep the other nodes u
   if [ -e "$folder/unfinished" ]; then scontrol requeue "$self"; else scancel "$self"; fi
 }
 
-rm -rf "$folder/unfinished" "$folder/ended" && mkdir -p "$folder/ended"
+# A requeue does not reset the count of failures, unless the job has had none since the last one.
+export earlier_failures=$(cat "$folder/failures" 2>/dev/null || echo 0)
+rm -rf "$folder/unfinished" "$folder/ended" "$folder/failures" && mkdir -p "$folder/ended"
 [ -s "$EVERSTEP_TOKEN_FILE" ] || (umask 077 && head -c 32 /dev/urandom | base64 >"$EVERSTEP_TOKEN_FILE")
 addresses=$(head -5 <<<"$nodes" | sed "s/$/:$port/" | paste -sd,) # each leads to the lighthouse
 echo "everstep status --lighthouse $addresses --job $EVERSTEP_JOB_ID --token-file $(printf %q "$EVERSTEP_TOKEN_FILE")"

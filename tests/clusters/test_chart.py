@@ -130,6 +130,12 @@ def test_groups_of_two_pods_train_to_their_end(cluster: Kubernetes) -> None:
     assert any("step 200 accuracy" in pod.log for pod in cluster.pods("demo"))
 
 
+def test_a_job_that_gets_nowhere_fails_after_its_retries(cluster: Kubernetes) -> None:
+    install(cluster, retries=2, command=["/app/train.py", "--no-such-option"])
+    for name in ("demo-0", "demo-1"):
+        cluster.wait(f"{name} has failed", lambda name=name: cluster.job_is(name, "Failed"))
+
+
 def test_an_excluded_node_is_tainted_and_its_group_moves_to_another(cluster: Kubernetes) -> None:
     for node in ("n3", "n4", "n5"):
         cluster.kubectl("cordon", node)

@@ -198,16 +198,16 @@ open("/no/such/data")
 """
 
 
-def test_a_job_whose_script_fails_before_its_first_step_ends_though_it_was_queued_again(
-    slurm: Slurm,
-) -> None:
+def test_a_job_that_gets_nowhere_after_a_requeue_is_run_five_times_and_ends(slurm: Slurm) -> None:
     (slurm.home / "fails.py").write_text(FAILS)
-    job = submit(slurm, "--nodes=2", *SMALL, "train.sbatch", "fails.py")
+    arguments = ("train.sbatch", "--no-progress-timeout=1", "fails.py")
+    job = submit(slurm, "--nodes=2", *SMALL, *arguments)
     job.expect(r"FileNotFoundError")
     slurm.run("scancel", "--signal=TERM", job.id)
     job.start_again()
-    job.expect_state("FAILED", START_S)
-    job.expect("3 attempts in a row ended before the first step")
+    job.expect_state("FAILED", 3 * START_S)
+    for _ in range(5):
+        job.expect("ERROR .* the job has made no progress in")
 
 
 def test_a_task_of_an_array_shares_a_node_and_leaves_alone(slurm: Slurm) -> None:

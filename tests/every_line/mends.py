@@ -3,8 +3,8 @@
 import msgspec
 
 from everstep.core.lighthouse.completion import Completion
+from everstep.core.lighthouse.job_clock import JobClock
 from everstep.core.lighthouse.membership.founding import Founding
-from everstep.core.restarts import failed_start, restart_policy
 
 
 def any_group_begins_the_history():
@@ -22,5 +22,4 @@ def the_job_is_done_when_any_group_is():
 
 
 def the_start_waits_for_a_group_that_is_given_up():
-    Completion._end_hopeless_start = lambda _: []
-    restart_policy.mistake_in = lambda *_: failed_start.NO_MISTAKE
+    JobClock.judge = lambda *_: None

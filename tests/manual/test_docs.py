@@ -296,7 +296,8 @@ def test_every_shell_command_is_one_that_this_file_knows() -> None:
         # lighthouse/test_command, test_status
         r"everstep (top|why|why 1|kill 1|jobs|page)",
         # launcher/test_launcher_documents
-        r"until everstep run .* train\.py; do|case \$\? in [\d |]+\) break ;; esac|sleep \d+|done",
+        r"for run in [\d ]+; do|code=\$\?|case \$code in [\d |]+\) break ;; esac",
+        r"sleep \d+|done|exit \$code",
         r"python -m tests\.simulator --seed 7 --trace",  # below
         r"python bench/language_model/precision\.py( --[\w-]+ \S+)*",  # test_bench
         # sim/test_rendezvous

@@ -89,4 +89,3 @@ def test_an_exception_that_quotes_a_traceback_keeps_its_own_name_and_words(tmp_p
     assert failure.cause.startswith("ConfigError: checkpoints/step-30 cannot be read")
     assert "EOFError: Ran out of input" in failure.cause
     assert "magic_number" not in failure.cause
-    assert failure.would_fail_again

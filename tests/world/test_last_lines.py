@@ -1,4 +1,4 @@
-"""The exit code tells whether the script's work is done, and restarts stop for a reason.
+"""The exit code tells whether the script's work is done.
 
 tests/every_line has a fault at each line. These are the stories that one fault does not tell.
 """
@@ -64,7 +64,7 @@ def steps_in_final_state(folder):
 @pytest.mark.parametrize(
     ("loop", "options", "code"),
     [
-        ("for _ in manager.steps(5):", [], 93),
+        ("for _ in manager.steps(5):", ["--no-progress-timeout=1"], 1),
         ("for _ in manager.steps(5):", ["--max-restarts=0"], 1),
         # A script that counts by itself would train on if it started again.
         ("for _ in range(5):", [], 1),
@@ -186,55 +186,3 @@ for _ in manager.steps(0, 10**9):
 """
     job = start(script(tmp_path, FRAME + source)).wait()
     assert "exited with 0 before it had joined" in job.log
-
-
-def test_a_typo_in_a_line_of_rank_0_ends_a_job_that_could_train_on(start, tmp_path):
-    source = """
-for n in manager.steps(0, 10**9):
-    step()
-    if dist.get_rank() == 0 and n % 10 == 9:
-        torch.save(net.statedict(), "model.pt")
-"""
-    job = start(script(tmp_path, FRAME + CONVERTED + source))
-    assert codes_of(job) == [93]
-    assert "3 attempts in a row raised this" in job.log
-
-
-RESUMES = """
-saved = torch.load("last.pt") if os.path.exists("last.pt") else {"epoch": 0, **net.state_dict()}
-first = saved.pop("epoch")
-net.load_state_dict(saved)
-for epoch in manager.epochs(first, 40):
-    for _ in range(3):
-        step()
-    if dist.get_rank() == 0:
-        torch.save({"epoch": epoch + 1, **net.state_dict()}, "last.pt")
-    dist.barrier()
-"""
-
-
-def test_a_job_that_dies_sooner_after_each_resume_still_makes_progress(start, tmp_path):
-    source = """
-    if epoch in (12, 20, 27, 33, 36) and is_first(f"{epoch}-{dist.get_rank()}"):
-        os.kill(os.getpid(), signal.SIGKILL)
-"""
-    path = script(tmp_path, FRAME + CONVERTED + RESUMES + source)
-    start("--no-progress-timeout=0.001", path).wait()
-    assert steps_in("last.pt") == {120.0}
-
-
-@pytest.mark.parametrize(("failed_starts", "timeout_s", "code"), [(4, 1800, 0), (99, 5, 1)])
-def test_an_outage_is_retried_until_the_timeout(start, tmp_path, failed_starts, timeout_s, code):
-    before = f"""
-if os.path.exists("down") and int(os.environ["TORCHELASTIC_RESTART_COUNT"]) <= {failed_starts}:
-    raise OSError(116, "Stale file handle")
-"""
-    after = """
-    if epoch == 20 and first == 0:
-        Path("down").touch()
-        raise OSError(116, "Stale file handle")
-"""
-    path = script(tmp_path, FRAME + before + CONVERTED + RESUMES + after)
-    job = start(f"--no-progress-timeout={timeout_s}", path)
-    assert codes_of(job) == [code], job.log
-    assert steps_in("last.pt") == {63.0 if code else 120.0}

@@ -44,6 +44,9 @@ volume:
 # that only render the chart, such as Argo CD, need yours: they would make a new token each time.
 tokenSecret: ""
 
+# A group's Job fails once it has lost this many pods, or its containers have ended this often with
+# an error. That ends a job that gets nowhere. Raise it for nodes that are often preempted.
+retries: 20
 # How long Kubernetes waits before it replaces the pods of a node that it has found to be lost.
 lostNodeSeconds: 30
 # How long a terminating pod has to finish its step and to save.

@@ -617,6 +617,8 @@ class JournalRecord(msgspec.Struct, frozen=True):
     most_groups: int = 0
     # The operator has rejected a state of this job, with `everstep rollback` or `new-history`.
     is_rolled_back: bool = False
+    # The job has committed a step, in this run or in an earlier one that did not complete it.
+    has_stepped: bool = False
 
 
 class Tell(msgspec.Struct, frozen=True):

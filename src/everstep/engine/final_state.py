@@ -97,16 +97,17 @@ def main() -> None:
         is_sharded = True
         return local
 
+    ended = f"the training has ended at step {max(map(step_in, paths))}."
     for rank, path in enumerate(filter(step_in, paths)):
         state = read(path, local_part)
         state = {name: part for name, part in state.items() if name not in _OWN_PARTS}
         if not is_sharded:
             save_on_disk(state, Path(folder))
-            print("the training had ended.", WHERE_IT_IS.format(path=folder))  # noqa: T201
+            print(ended, WHERE_IT_IS.format(path=folder))  # noqa: T201
             return
         save_on_disk(state, Path(folder, f"{os.uname().nodename}-{rank}"))
     if is_sharded:
-        print(f"the training had ended. Each rank's part of the state is in {folder}")  # noqa: T201
+        print(f"{ended} Each rank's part of the state is in {folder}")  # noqa: T201
 
 
 if __name__ == "__main__":

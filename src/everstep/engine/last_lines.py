@@ -7,6 +7,9 @@ the main group, unless it is alone: the main group's node is the one whose loss 
 
 The copy is made where the script's first loop runs out, before the last lines can change the
 weights. A script with further loops, or with a `break`, is copied when its Manager ends.
+
+When the lighthouse ends a job that has no Checkpointer, the group that leaves last makes such a
+copy too. Its agent writes that to the disk.
 """
 
 import itertools
@@ -24,7 +27,7 @@ from everstep.engine.ranks.rank_layout import RankLayout
 from everstep.engine.rescue.committed_state import Fingerprint
 from everstep.engine.state.live_state import LiveState
 from everstep.errors import GroupDrained, first_line
-from everstep.monitor import saves
+from everstep.monitor import agent_notes, saves
 from everstep.monitor.error_file import is_failure
 from everstep.net.memory_file import free_memory_bytes
 from everstep.recovery import Snapshot
@@ -78,6 +81,8 @@ class LastLines:
         self._place_after_loop: Place | None = None
         self._final_state = FinalState.NONE
         self._has_copied = False
+        # The lighthouse has ended the job, and the agent will write this group's copy to the disk.
+        self.is_kept_for_failed_job = False
 
     @property
     def can_rerun(self) -> bool:
@@ -181,8 +186,20 @@ class LastLines:
         if is_over and view.holds_state:
             self._copy_if_keeper()
             self._note_end()
+        elif self._would_lose_weights(error):
+            self.is_kept_for_failed_job = self._copy_once()
         # The fingerprint would keep the model's memory from being freed.
         self._weights_after_loop = None
+
+    def _would_lose_weights(self, error: BaseException | None) -> bool:
+        """Return whether the job fails, and this group would write its last checkpoint if it could."""
+        has_raised = error is not None and is_failure(error)
+        if has_raised or self._live_state.has_checkpointer or not agent_notes.does_job_fail():
+            return False
+        view = self._participant.session.runtime.view()
+        is_first = self._participant.participating_rank() == 0
+        has_trained = view.holds_state and self._participant.commits > 0
+        return is_first and has_trained and not view.others_stay
 
     def _note_end(self, **fields: object) -> None:
         step = self._participant.known_step()
@@ -213,8 +230,13 @@ class LastLines:
         return self._participant.member() in members[:2][-1:]
 
     def _copy_if_keeper(self) -> None:
-        if self._paths is None or self._has_copied or not self._is_keeper():
-            return
+        if self._paths is not None and self._is_keeper():
+            self._copy_once()
+
+    def _copy_once(self) -> bool:
+        """Copy the state to the agent, unless that was tried before. Return whether it is there."""
+        if self._paths is None or self._has_copied:
+            return False
         self._has_copied = True
         runtime = self._participant.session.runtime
         weights = self._weights_after_loop
@@ -226,9 +248,10 @@ class LastLines:
             # The script's own `state_dict` functions may raise anything, and its training is done.
             self._clear()
             runtime.log.warning(_NOT_KEPT, first_line(error))
-            return
+            return False
         if fits_last_lines:
             self._final_state = FinalState.KEPT
+        return True
 
     def _copy(self, own: str, first: str) -> None:
         state = self._live_state.save()

@@ -201,6 +201,7 @@ class World:
         if engine.last_lines.can_rerun and engine.ranges.has_run_out:
             # The last lines will run again if need be. What rank 0 does within the loop will not.
             is_unsaved = self._has_loop_lacked_rank_zero and engine.last_lines.rerun is Rerun.NO
+        is_unsaved = is_unsaved and not engine.last_lines.is_kept_for_failed_job
         if is_first and is_unsaved and engine.participant.batches_committed:
             self._absence.save_final_state()
 

@@ -18,7 +18,7 @@ import msgspec
 import torch
 from torch.utils.data import get_worker_info
 
-from everstep.train.data.read_errors import UnreadablePiece, is_of_storage, why_of
+from everstep.train.data.read_errors import UnreadablePiece, may_pass, why_of
 
 # A leaf has one of these functions. It is called for each file, and yields rows or tables.
 _ROWS = "generate_examples_fn"
@@ -63,16 +63,16 @@ class Guard:
         why = why_of(error)[:_TEXT_CHARS_MAX]
         worker = get_worker_info()
         if worker is not None:
-            note = msgspec.json.encode([piece, why, is_of_storage(error)]).ljust(_NOTE_BYTES)
+            note = msgspec.json.encode([piece, why, may_pass(error)]).ljust(_NOTE_BYTES)
             self._notes[worker.id] = torch.frombuffer(bytearray(note), dtype=torch.uint8)
-        raise UnreadablePiece(piece, why, is_of_storage=is_of_storage(error)) from error
+        raise UnreadablePiece(piece, why, may_pass=may_pass(error)) from error
 
     def failure_of_worker(self) -> UnreadablePiece | None:
         """Return what the first worker that has failed with a piece has raised."""
         for note in self._notes:
             if note.all():
-                piece, why, is_storages = msgspec.json.decode(bytes(note.tolist()))
-                return UnreadablePiece(piece, why, is_of_storage=is_storages)
+                piece, why, is_passing = msgspec.json.decode(bytes(note.tolist()))
+                return UnreadablePiece(piece, why, may_pass=is_passing)
         return None
 
 

@@ -28,8 +28,10 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
+
 from everstep.core.node_news import NodeNews, Order, OrderKind
-from everstep.core.rendezvous.node_messages import ExcludeNode, Incident, Verdict
+from everstep.core.rendezvous.node_messages import ExcludeNode, FailedAttempt, Incident, Verdict
 from everstep.core.restarts.budget import BudgetPolicy
 from everstep.core.restarts.group_state import GroupStage
 from everstep.core.restarts.restart_config import RestartConfig
@@ -44,6 +46,7 @@ from everstep.core.restarts.restart_events import (
     EndRequested,
     Exit,
     GroupEnded,
+    JobNews,
     JoinNext,
     Report,
     ReportEnd,
@@ -65,10 +68,12 @@ from everstep.core.restarts.restart_policy import RestartMachine
 from everstep.launcher.agent_signals import AgentSignals
 from everstep.launcher.config.machine import cpus_near_gpus, cuda_devices, torch_accelerator
 from everstep.launcher.config.settings import JobSettings
+from everstep.launcher.earlier_runs import EarlierRuns
 from everstep.launcher.group_rendezvous import Event, GroupRendezvous, NeededIn
+from everstep.launcher.health.followed_failures import FollowedFailures, name_of_failure
 from everstep.launcher.health.health_verdict import NodeHealth
 from everstep.launcher.health.node_health import quick_checks
-from everstep.launcher.reports.failure_news import FailureNews, job_news_of
+from everstep.launcher.reports.failure_news import FailureNews
 from everstep.launcher.reports.final_report import FinalReport
 from everstep.launcher.reports.notifier import Notifier
 from everstep.launcher.workers.final_states import FinalStates
@@ -98,6 +103,14 @@ _SEPARATE_MODELS = (
     "the replica groups do NOT train one model: none has made an es.Manager, so each has a model of "
     "its own. Convert the script as `everstep help convert` shows, and start it with --job-ranks. To "
     "run it as it is, leave --job-ranks and --replica-groups out"
+)
+_NO_CLOCK = (
+    "the lighthouse is older than release 0.6, and would never end a job whose groups all keep "
+    "failing: upgrade it"
+)
+_NOT_OF_MACHINE = (
+    "node %s was excluded for the same error, so no machine is to blame. That node may join again: "
+    "start it with its usual command"
 )
 
 log = logging.getLogger("everstep.launcher")
@@ -160,12 +173,12 @@ class Agent:
             on_gone=self._on_gone,
             on_request=self._on_request,
         )
+        has_cycles = settings.options.is_given("ft_max_no_progress_cycles")
         self._budget = dataclasses.replace(
             budget or BudgetPolicy(),
             max_restarts=settings.node.max_restarts,
             is_automatic=settings.has_automatic_restarts,
-            no_progress_max=settings.options.ft_max_no_progress_cycles,
-            is_no_progress_max_given=settings.options.is_given("ft_max_no_progress_cycles"),
+            no_progress_cycles=settings.options.ft_max_no_progress_cycles if has_cycles else None,
             no_progress_s=settings.options.no_progress_timeout,
         )
         # None only wakes the loop.
@@ -180,6 +193,8 @@ class Agent:
             self._on_health_fault,
             is_alone=settings.endpoints.is_alone,
         )
+        self._followed_failures = FollowedFailures()
+        self._earlier_runs = EarlierRuns(settings)
         self._workers: dict[str, GroupWorkers] = {}
         self.stores = StoreHost(settings.environment, self._on_store_end)
         self.signals = AgentSignals(settings, self._drain)
@@ -267,11 +282,11 @@ class Agent:
             workers=settings.node.local_world_size,
             policy=settings.restart_policy,
             budget=self._budget,
-            is_alone=settings.endpoints.is_alone,
             shutdown_timeout_s=settings.shutdown_timeout_s,
             is_shutdown_timeout_given=settings.is_shutdown_timeout_given,
             drain_timeout_s=settings.options.term_timeout,
         )
+        self._earlier_runs.read()
         self._machine = RestartMachine(config)
         self._rendezvous = {group: self._make_rendezvous(group) for group in groups}
         for rendezvous in self._rendezvous.values():
@@ -302,7 +317,9 @@ class Agent:
         if code == CODE_OK and agent_notes.unfinished(self._node.scratch):
             code = CODE_DRAINED
         may_lack_manager = self._may_have_trained_without_manager()
-        if not self._final_report.is_job_complete:
+        if self._final_report.is_job_complete:
+            self._earlier_runs.forget()
+        else:
             self._node.final_states.save_all()
         self._node.final_states.close()
         code = self._final_report.conclude(code, self._node.final_states.where)
@@ -320,12 +337,16 @@ class Agent:
         """Poll for the things that send no event.
 
         - Workers that have a Checkpointer, or are writing a checkpoint.
-        - Workers that wait for job ranks.
+        - Workers that wait for job ranks, or have made their first step.
         - In a plain world: a script's request for replica groups.
         - Under `--replica-groups auto`: the end of the job, and a change of this node's group
           assignment.
         """
         self.signals.may_workers_save = any(it.offers_to_save() for it in self._workers.values())
+        if not self._earlier_runs.has_noted_step and any(
+            workers.have_stepped() for workers in self._workers.values()
+        ):
+            self._earlier_runs.note_step()
         for name, workers in list(self._workers.items()):
             if workers.is_saving():
                 self._perform(self._machine.receive(StillSaving(name), time.monotonic()))
@@ -435,13 +456,15 @@ class Agent:
         if not is_new:
             return
         if not incident.is_afterword:
-            for news in job_news_of(incident, self._rendezvous):
-                self._queue.put(news)
+            self._queue.put(JobNews(group=incident.group, others_train=incident.others_train))
         # If the failure ends the job, `ends_with` is the exit code for every node. Else it is 0.
         if incident.ends_with:
             self._final_report.note_job_end(incident.text)
+            agent_notes.announce_job_failure(self._node.scratch)
             for group in self._rendezvous:
-                self._queue.put(Closed.with_code(group, incident.ends_with, incident.text))
+                closed = Closed.with_code(group, incident.ends_with, incident.text)
+                may_hold_state = group in self._workers and self._workers[group].have_joined()
+                self._queue.put(msgspec.structs.replace(closed, may_hold_state=may_hold_state))
 
     def _on_verdict(self, judged: EndJudged, now: float) -> None:
         workers = self._workers.get(judged.group)
@@ -555,6 +578,7 @@ class Agent:
         if group in self._workers:
             self._workers[group].logs.finish()
         self._final_report.forget_failures(group)
+        self._followed_failures.note_start(time.monotonic())
         agent_notes.forget_unfinished(self._node.scratch)
         self._workers[group] = GroupWorkers(self._node, rendezvous, start, rendezvous.round)
         self._workers[group].steps.on_training = self._warn_if_no_manager
@@ -584,12 +608,41 @@ class Agent:
 
     def _report_failure(self, failure: ReportFailure) -> None:
         """Report a failure to the lighthouse, which forwards it to every node for logging."""
-        self.health.worker_failed(failure.why)
+        rendezvous = self._rendezvous[failure.group]
         first = self._final_report.first_failure_of(failure.group)
         report = self._failure_news.make_report(failure, first, self._machine.tally(failure.group))
-        if not self._rendezvous[failure.group].report(report):
+        report = msgspec.structs.replace(
+            report,
+            attempt=self._with_own_knowledge(failure.attempt, rendezvous),
+            exonerated=self._count_against_machine(failure, rendezvous),
+        )
+        if not rendezvous.report(report):
             # The link is down, and sends the report after it reconnects. Log the failure here now.
             self._failure_news.log_directly(report)
+
+    def _with_own_knowledge(
+        self, attempt: FailedAttempt | None, rendezvous: GroupRendezvous
+    ) -> FailedAttempt | None:
+        """Add to the report for the job's clock what the state machine does not know."""
+        if attempt is None:
+            return None
+        if not rendezvous.has_clock:
+            log.warning("%s", _NO_CLOCK)
+        has_job_stepped = attempt.has_job_stepped or self._earlier_runs.has_job_stepped
+        return msgspec.structs.replace(
+            attempt, round=str(rendezvous.round.round), has_job_stepped=has_job_stepped
+        )
+
+    def _count_against_machine(self, failure: ReportFailure, rendezvous: GroupRendezvous) -> str:
+        """Count the failure, unless it has followed its rank here. Then return whence, at first."""
+        now = time.monotonic()
+        name = name_of_failure(failure.group, failure.error)
+        exonerated = self._followed_failures.note_failure(name, rendezvous.excluded, now)
+        if exonerated:
+            log.warning(_NOT_OF_MACHINE, exonerated)
+        has_followed = self._followed_failures.has_followed(name, now)
+        self.health.worker_failed(failure.why, name, counts=not has_followed)
+        return exonerated
 
     def _on_group_ended(self, ended: GroupEnded) -> None:
         if ended.code == CODE_OK and (unfinished := agent_notes.unfinished(self._node.scratch)):

@@ -15,7 +15,12 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from everstep.core.rendezvous.node_messages import ExcludeNode, RendezvousClosed, RoundInfo
+from everstep.core.rendezvous.node_messages import (
+    ExcludedNode,
+    ExcludeNode,
+    RendezvousClosed,
+    RoundInfo,
+)
 from everstep.core.restarts.restart_events import (
     CODE_DRAINED,
     Closed,
@@ -140,6 +145,16 @@ class GroupRendezvous(NodeClient):
     def is_regrouped(self) -> bool:
         return self.closed is not None and self.closed.is_regrouped
 
+    @property
+    def excluded(self) -> tuple[ExcludedNode, ...]:
+        """The machines that the job has excluded."""
+        return self._machine.excluded
+
+    @property
+    def has_clock(self) -> bool:
+        """Whether the lighthouse would end a job that gets nowhere."""
+        return self._machine.has_clock
+
     def leave(self, reason: str = "") -> None:
         """Leave the rendezvous for good. The agent gets no more events."""
         if not self._is_leaving:
@@ -232,7 +247,7 @@ class GroupRendezvous(NodeClient):
         """Exclude this node from the job, instead of joining a round."""
         # Wait for the link, or the lighthouse would never learn of the exclusion.
         self.wait_changed(lambda _: self.is_registered, EXCLUDE_TIMEOUT_S)
-        self.report(ExcludeNode(why))
+        self.report(ExcludeNode(why, self._health.excluding_failure))
         self._send_event(JoinFailed(self.group, CODE_DRAINED, self.exclusion_message(why)))
 
     def exclusion_message(self, why: str) -> str:

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from everstep.core.restarts.budget import BudgetPolicy
-from everstep.core.restarts.restart_events import CODE_OK
+from everstep.core.restarts.restart_events import CODE_DO_NOT_RESTART, CODE_OK
 from everstep.errors import ConfigError, RendezvousEnded
 from everstep.launcher.agent import Agent, JobYielded, Regrouped, link_target
 from everstep.launcher.config import automatic_groups
@@ -164,6 +164,9 @@ def _run_node_as_group(
             with automatic_groups.leaving_on_signals(settings):
                 assignment = assignment_client.wait_for_assignment()
         except RendezvousEnded as ended:
+            if assignment_client.job_failure is not None:
+                log.error("%s", ended)
+                return assignment_client.job_failure.ends_with
             log.info("this node was not needed: %s", ended)
             return CODE_OK
         log.info(
@@ -184,7 +187,11 @@ def _run_node_as_group(
         access.is_complete = (
             assignment_client.closed is not None and not assignment_client.closed.is_stopped
         )
-        return code
+    is_ended_for_good = assignment_client.job_failure is not None and code == CODE_DO_NOT_RESTART
+    if is_ended_for_good and access.hosted is not None:
+        # The other groups may be in the middle of a step, and need the lighthouse to leave with it.
+        wait_for_other_nodes(access.hosted)
+    return code
 
 
 def _run_agent(

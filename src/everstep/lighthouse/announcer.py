@@ -57,6 +57,7 @@ def _announce_job(
     # with the lighthouse, so reporting that death is left to the agents.
     ask = Ask(
         knows_checkpoints=True,
+        knows_failing_groups=True,
         receiver=settings.notify.digest,
         goodput_min=settings.notify_goodput,
         is_beside_lighthouse=True,

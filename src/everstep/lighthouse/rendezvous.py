@@ -7,6 +7,7 @@ This file only routes messages. The rules of a rendezvous are in core/rendezvous
 """
 
 import asyncio
+import contextlib
 import functools
 import itertools
 import logging
@@ -28,6 +29,7 @@ from everstep.core.rendezvous.node_messages import (
     NodeHeartbeat,
     NodeHello,
     ShowLogs,
+    WorkersFailed,
     WorkersRunning,
 )
 from everstep.core.rendezvous.rendezvous import RendezvousConfig, RendezvousMachine
@@ -248,6 +250,10 @@ class RendezvousServer:
             return
         if isinstance(message, NodeHeartbeat) and message.news is not None:
             self._jobs.orders(self._job_of[link]).on_news(link, message.news)
+        if isinstance(message, WorkersFailed) and message.exonerated:
+            # Another node of the group may have reported the same already.
+            with contextlib.suppress(LookupError):
+                self.admit_node(self._job_of[link], message.exonerated)
         if isinstance(message, FromAgent):
             self._pass_to_job(link, message)
             return

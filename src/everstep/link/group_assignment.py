@@ -8,7 +8,8 @@ side is core/rendezvous/group_assignments.py.
 import logging
 import time
 
-from everstep.core.rendezvous.node_messages import NodeSpec, Seat, SeatWish
+from everstep.core.rendezvous.node_messages import Incident, NodeSpec, Seat, SeatWish
+from everstep.errors import RendezvousEnded
 from everstep.link.node import NodeClient
 from everstep.link.node_advice import WAITING_PREFIX
 from everstep.link.websocket.dial import LinkTarget
@@ -31,6 +32,15 @@ class AssignmentClient(NodeClient):
     ) -> None:
         super().__init__(target, world, spec)
         self._machine.wish = SeatWish(preferred)
+        # The incident with which the lighthouse has ended the job, if it has.
+        self.job_failure: Incident | None = None
+        self.on_incident = self._note_incident
+
+    def _note_incident(self, incident: Incident) -> None:
+        if incident.ends_with:
+            with self._changed:
+                self.job_failure = incident
+                self._changed.notify_all()
 
     @property
     def assignment(self) -> Seat | None:
@@ -43,7 +53,10 @@ class AssignmentClient(NodeClient):
         has_said = False
         quiet_until = self._end_of_usual_wait()
         with self._changed:
-            while (assignment := self.assignment) is None:
+            while (assignment := self.assignment) is None or self.job_failure is not None:
+                if self.job_failure is not None:
+                    # A spare must not take the place of a node that leaves, and start over alone.
+                    raise RendezvousEnded(self.job_failure.text)
                 self._raise_if_ended_or_refused()
                 self._raise_if_closed()
                 # This returns False if nothing has changed for a while. That is said once.

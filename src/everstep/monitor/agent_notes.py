@@ -1,4 +1,4 @@
-"""Notes from workers to their agent, which acts on them or prints them.
+"""Notes from workers to their agent, which acts on them or prints them, and one note back.
 
 Each note is a file in the agent's folder, which EVERSTEP_AGENT_FOLDER names. So a note outlives the
 worker, and arrives even if the agent has started the script through a shell. This module imports
@@ -18,6 +18,7 @@ _LAST_LINE = "last-line"
 _UNSAVED = "unsaved"
 _SAVED = "saved"
 _UNFINISHED = "unfinished"
+_JOB_FAILS = "job-fails"
 _SHOWN_PREFIX = "shown-"
 _HISTORY_PREFIX = "history-"
 _FOLDER_PREFIX = "folder-"
@@ -99,6 +100,12 @@ def is_own_history(digest: str) -> bool:
     return bool(folder) and os.path.exists(os.path.join(folder, _HISTORY_PREFIX + digest))
 
 
+def does_job_fail() -> bool:
+    """Return whether the agent stops this worker because the lighthouse has ended the job."""
+    folder = agent_folder()
+    return bool(folder) and os.path.exists(os.path.join(folder, _JOB_FAILS))
+
+
 def was_shown_before(error: BaseException) -> bool:
     """Return whether another worker of this agent has shown this exception, at the same lines.
 
@@ -146,6 +153,12 @@ def _write(name: str, text: str) -> bool:
 
 
 # ---- in the agent
+
+
+def announce_job_failure(folder: os.PathLike[str]) -> None:
+    """Tell the workers that no group will train on after they have left."""
+    with contextlib.suppress(OSError):
+        open(os.path.join(folder, _JOB_FAILS), "wb").close()
 
 
 def wants_groups(folder: os.PathLike[str]) -> bool:

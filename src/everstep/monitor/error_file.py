@@ -55,12 +55,13 @@ def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) 
     """Replace the file atomically, in torch's format."""
     import json
 
+    from everstep.core.error_kinds import judge_error
+
     extra = {
         "py_callstack": stack,
         "timestamp": str(raised_at_ns // 10**9),
-        # This key is ours, and torch ignores it. launcher/workers/blame.py judges the exception by
-        # it.
-        "everstep_types": _related_types(error),
+        # This key is ours, and torch ignores it.
+        "everstep_kind": judge_error(error).name,
     }
     content = {"message": {"message": f"{type(error).__name__}: {error}", "extraInfo": extra}}
     new_path = f"{path}.new"
@@ -70,26 +71,6 @@ def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) 
             json.dump(content, file)
         os.utime(new_path, ns=(raised_at_ns, raised_at_ns))
         os.replace(new_path, path)
-
-
-def _related_types(error: BaseException) -> list[str]:
-    """Return the names of the classes, with their bases, of `error` and of what has led to it."""
-    names: set[str] = set()
-    # A chain of exceptions may form a cycle.
-    seen_ids: set[int] = set()
-    pending: list[BaseException | None] = [error]
-    while pending:
-        current = pending.pop()
-        if current is None or id(current) in seen_ids:
-            continue
-        seen_ids.add(id(current))
-        own_names = {cls.__name__ for cls in type(current).__mro__}
-        names |= own_names
-        pending.append(current.__cause__ if current.__suppress_context__ else current.__context__)
-        # The class is known by its name, because Python 3.10 has it only as a backport.
-        if "BaseExceptionGroup" in own_names:
-            pending.extend(getattr(current, "exceptions", ()))
-    return sorted(names)
 
 
 class Hang(Exception):

@@ -27,6 +27,11 @@ class SlurmTask:
     is_in_batch_script: bool = False
 
 
+def was_requeued(environ: Mapping[str, str]) -> bool:
+    """Return whether Slurm has started this job before."""
+    return spelling.variable(environ, "SLURM_RESTART_COUNT") not in ("", "0")
+
+
 def slurm_task(environ: Mapping[str, str]) -> SlurmTask:
     """Read Slurm's variables. Raises ConfigError if a numeric one is malformed."""
     job = spelling.variable(environ, "SLURM_JOB_ID")

@@ -149,6 +149,8 @@ class ShardedLoader(Generic[Shard]):
         self._was_plain = False
         # Whether no group has had a batch in the latest attempt.
         self._is_job_idle = False
+        # The latest step was the first to commit after the job had been idle.
+        self._has_outage_ended = False
         # How many shards of the path have ended. So `_path[_ended_shards]` is the shard being read.
         self._ended_shards = 0
         # How many batches this step has drawn from the path's first shard, and from its second.
@@ -332,7 +334,7 @@ class ShardedLoader(Generic[Shard]):
     def _await_shard(self, shard: int) -> OpenShard | None:
         """Begin to open the shard if need be, and return it if it is ready in time."""
         reader = self._shard_readers.by_shard.get(shard)
-        timeout_s = IDLE_WAIT_S if self._is_job_idle else 0.0
+        timeout_s = IDLE_WAIT_S if self._is_job_idle or self._has_outage_ended else 0.0
         # Opening may take long, and the other groups must not take that for a hang.
         with self._engine.loop.section("loader"):
             if reader is None:
@@ -547,6 +549,11 @@ class ShardedLoader(Generic[Shard]):
             # The groups that have waited may be the only ones with a batch by now.
             self._queue.waiting = set()
         self._was_plain = decision.committed and not decision.ran_along and not self._is_waiting
+        self._has_outage_ended = decision.committed and self._is_job_idle
+        if self._has_outage_ended:
+            # Another group can read again. It would train alone until this one's pause is over.
+            for reader in self._shard_readers.by_shard.values():
+                reader.end_pause()
         if decision.committed:
             self._is_job_idle = False
             self._recent_sizes.append(sum(map(operator.attrgetter("draws"), drawing.values())))

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from everstep.core.error_kinds import ErrorKind
 from everstep.core.rendezvous.node_messages import NodeHealth
 from everstep.core.restarts.budget import Exhausted, FailedStart, RestartBudget
 from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
@@ -23,6 +24,7 @@ from everstep.core.restarts.restart_events import (
     RestartAction,
     RestartEvent,
     RoundOver,
+    ScriptError,
     StartWorkers,
     Stop,
     StopWorkers,
@@ -185,9 +187,9 @@ def test_no_two_attempts_run_at_once_the_budget_holds_and_it_always_ends(start: 
         assert world.machine.restarts_used <= world.max_restarts + sum(world.others.values())
 
 
-def ask(budget, ran_s, steps, reached=0, raised=""):
-    start = FailedStart(ran_s=ran_s, steps=steps, position=(0, 0, reached), raised=raised)
-    return budget.ask("0", start, now=0.0)
+def ask(budget, ran_s, steps, reached=0):
+    position = (0, 0, reached) if steps else ()
+    return budget.ask("0", FailedStart(ran_s=ran_s, steps=steps, position=position))
 
 
 def test_quick_failures_are_followed_by_growing_pauses() -> None:
@@ -201,7 +203,7 @@ def test_quick_failures_are_followed_by_growing_pauses() -> None:
 
 
 def test_attempts_that_do_not_pass_the_furthest_step_are_given_up_whatever_the_budget() -> None:
-    policy = BudgetPolicy(max_restarts=100, no_progress_max=3, is_no_progress_max_given=True)
+    policy = BudgetPolicy(max_restarts=100, no_progress_cycles=3)
     budget = RestartBudget(policy)
     reached = [50, 50, 51, 51, 40]
     assert all(isinstance(ask(budget, 60.0, 5, step), float) for step in reached)
@@ -211,45 +213,31 @@ def test_attempts_that_do_not_pass_the_furthest_step_are_given_up_whatever_the_b
     assert "3 attempts in a row ended without passing step 51" in answer.why
 
 
-def test_a_script_that_raises_the_same_before_its_first_step_is_given_up() -> None:
-    budget = RestartBudget(BudgetPolicy(max_restarts=100, no_progress_max=3))
-    for raised in (
-        "ValueError: a",
-        "ValueError: a",
-        "",
-        "ValueError: a",
-        "ValueError: b",
-        "ValueError: b",
-    ):
-        assert isinstance(ask(budget, 60.0, 0, 0, raised), float)
-    answer = ask(budget, 60.0, 0, 0, "ValueError: b")
-    assert isinstance(answer, Exhausted)
-    assert answer.why == "3 attempts in a row raised this before the first step"
-
-
 def test_attempts_that_others_ended_before_the_first_step_are_not_given_up_for_that() -> None:
-    budget = RestartBudget(BudgetPolicy(max_restarts=100, no_progress_max=3))
+    budget = RestartBudget(BudgetPolicy(max_restarts=100, no_progress_cycles=3))
     assert all(isinstance(ask(budget, 60.0, 0), float) for _ in range(20))
 
 
 @pytest.mark.parametrize(
-    ("steps", "ran_s", "is_the_end"),
-    [(None, 1.0, True), (0, 60.0, True), (1, 1.0, False), (None, 60.0, False)],
-    ids=["killed at once", "killed before its first step", "it had trained", "it may have trained"],
+    ("group", "ran_s", "is_the_end"),
+    [("", 1.0, True), ("", 60.0, False), ("0", 1.0, False)],
+    ids=["killed at once", "it may have trained", "a replica group is left to the job's clock"],
 )
-def test_a_mistake_after_a_restart_ends_the_job_unless_an_earlier_attempt_has_trained(
-    steps: int | None, ran_s: float, is_the_end: bool
+def test_a_plain_script_that_cannot_start_ends_the_job_unless_an_earlier_attempt_has_trained(
+    group: str, ran_s: float, is_the_end: bool
 ) -> None:
     budget = BudgetPolicy(max_restarts=5)
-    config = RestartConfig(groups=("0",), workers=1, policy=RestartPolicyName.GROUP, budget=budget)
-    machine = RestartMachine(config)
+    machine = RestartMachine(
+        RestartConfig(groups=(group,), workers=1, policy=RestartPolicyName.GROUP, budget=budget)
+    )
     machine.start(0.0)
-    machine.receive(Joined("0"), 0.0)
-    killed = WorkerGone(group="0", start_number=1, local_rank=0, signal=9, steps=steps)
-    assert JoinNext("0", 1) in machine.receive(killed, ran_s)
-    machine.receive(Joined("0", 1), ran_s)
-    mistake = WorkerGone(group="0", start_number=2, local_rank=0, code=1, would_fail_again=True)
-    assert (Exit(93) in machine.receive(mistake, ran_s + 20.0)) == is_the_end
+    machine.receive(Joined(group), 0.0)
+    killed = WorkerGone(group=group, start_number=1, local_rank=0, signal=9)
+    assert JoinNext(group, 1) in machine.receive(killed, ran_s)
+    machine.receive(Joined(group, 1), ran_s)
+    error = ScriptError(kind=ErrorKind.CANNOT_START, type_and_line="ImportError, train.py:1")
+    mistake = WorkerGone(group=group, start_number=2, local_rank=0, code=1, error=error)
+    assert (Exit(93) in machine.receive(mistake, ran_s + 2.0)) == is_the_end
 
 
 def test_without_restarts_progress_does_not_help() -> None:

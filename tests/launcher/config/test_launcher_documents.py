@@ -236,6 +236,15 @@ def test_the_exit_codes_to_start_again_after_are_those_of_the_code() -> None:
     assert leave == in_use - again
 
 
+@pytest.mark.parametrize(("code", "runs"), [(0, 1), (93, 1), (1, 5), (137, 5)])
+def test_the_manuals_shell_loop_ends_with_the_last_runs_code(code: int, runs: int) -> None:
+    page = (ROOT / "docs/command-line.md").read_text()
+    loop = re.search(r"^```sh\n(.*?)^```", page, flags=re.DOTALL | re.MULTILINE)[1]
+    commands = f"everstep() {{ echo run; return {code}; }}; sleep() {{ :; }}\n"
+    done = subprocess.run(["sh", "-c", commands + loop], capture_output=True, timeout=30)
+    assert (done.returncode, done.stdout.count(b"run")) == (code, runs)
+
+
 def _flags(words: list[str]) -> set[str]:
     return {word.partition("=")[0] for word in words if word.startswith("--")}
 

@@ -218,42 +218,6 @@ def test_a_missing_script_ends_the_job_at_once(
     assert "restart 1 of 5" not in stderr_of(agent)
 
 
-FAILS_IN_ONE_GROUP = """
-import os, signal
-os.write(1, b"begins\\n")
-if os.environ["REPLICA_GROUP_ID"] == "b":
-    import no_such_module
-signal.pause()
-"""
-
-
-@pytest.mark.soak
-def test_an_import_error_in_one_group_ends_the_groups_of_other_nodes_too(
-    spawn: Spawner, tmp_path: Path
-) -> None:
-    """Before the first step; they would wait for it otherwise, and then train without it."""
-    source = script(tmp_path, FAILS_IN_ONE_GROUP)
-    with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
-        common = (
-            "--no-standby",
-            "--lighthouse",
-            lighthouse.address,
-            "--rdzv-id",
-            "job",
-            "--max-restarts",
-            "5",
-        )
-        well = start_agent(spawn, tmp_path, *common, source, REPLICA_GROUP_ID="a")
-        well.expect_line("begins")
-        ill = start_agent(spawn, tmp_path, *common, source, REPLICA_GROUP_ID="b")
-        assert ill.wait() == 93
-        assert well.wait() == 93
-    assert (
-        "group b died (ModuleNotFoundError: No module named 'no_such_module', script.py:5"
-        in last_line(well)
-    )
-
-
 TRAINS_ALONE = """
 import os, sys, time
 folder = sys.argv[1]

@@ -9,6 +9,7 @@ import heapq
 import itertools
 import random
 
+from everstep.core.error_kinds import ErrorKind
 from everstep.core.lighthouse.lighthouse import LighthouseMachine, LinkMessage
 from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.messages import LinkClosed, SendToNodes
@@ -32,8 +33,8 @@ ENDS_WITHIN_S = 4 * 3600.0
 HOW_IT_ENDS = {
     "finishes": {"code": 0},
     "killed": {"signal": 9},
-    "outage": {"code": 1, "has_raised": True},
-    "typo": {"code": 1, "has_raised": True, "fault": events.Fault.TYPO, "raised_at": "train.py:9"},
+    "outage": {"code": 1, "has_raised": True, "error": ErrorKind.MAY_PASS},
+    "typo": {"code": 1, "has_raised": True, "error": ErrorKind.PROGRAMMING},
 }
 
 
@@ -51,7 +52,7 @@ class Node:
         self._start_number = 0
         self._alive = set()
         self._arrival = {"up": 0.0, "down": 0.0}
-        budget = BudgetPolicy(is_automatic=True, no_progress_max=3)
+        budget = BudgetPolicy(is_automatic=True)
         config = RestartConfig(
             groups=(group,), workers=job.workers, policy=RestartPolicyName.GROUP, budget=budget
         )
@@ -121,8 +122,9 @@ class Node:
                     self._report = report
                     self._send(WorkersRunning((), report))
                 case events.ReportFailure():
-                    names = ("group", "then", "mistake", "is_mistake_of_main", "exit_code")
-                    self._send(WorkersFailed(what="", **{n: getattr(action, n) for n in names}))
+                    names = ("group", "then", "attempt", "exit_code")
+                    fields = {name: getattr(action, name) for name in names}
+                    self._send(WorkersFailed(what="", step=LAST_STEP, **fields))
                 case events.Exit(code):
                     self.code = code
                     self.job.check_exit(self)
@@ -164,6 +166,9 @@ class Node:
             self.job.unfinished.discard(self.group)
         elif how.get("has_raised"):
             self.job.unfinished.add(self.group)
+        if "error" in how:
+            error = events.ScriptError(kind=how["error"], type_and_line="line 9", note=self._note)
+            how = how | {"error": error}
         gone = events.WorkerGone(
             group=self.group,
             start_number=start,
@@ -211,9 +216,10 @@ class JobEnd:
             JobConfig(job_id="job", lighthouse=f"life{self.born}", history="h")
         )
         self._lighthouse.start(self.now)
-        # A real one finds the job's history in its journal, and does this by itself.
+        # A real one finds the job's history in its journal, and does both by itself.
         if self.nodes:
             self._lighthouse._completion.expect_agents(self.now)
+        self._lighthouse._state.has_stepped = True
         for node in self.nodes.values():
             node.disconnect()
 

@@ -12,6 +12,7 @@ from everstep.core.lighthouse.failures.agents import Agents
 from everstep.core.lighthouse.failures.decision import RoundView, Won, count_round
 from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
 from everstep.core.lighthouse.failures.stuck_members import StuckMembers
+from everstep.core.lighthouse.job_clock import JobClock
 from everstep.core.lighthouse.lighthouse import Event, LighthouseMachine, LinkMessage
 from everstep.core.lighthouse.membership.founding import Founding
 from everstep.core.lighthouse.membership.job_end import JobEnd
@@ -220,6 +221,7 @@ class SabotagedLighthouse(LighthouseMachine):
     founding_type: type[Founding] = Founding
     strangers_type: type[Strangers] = Strangers
     paths_type: type[BrokenPaths] = BrokenPaths
+    clock_type: type[JobClock] = JobClock
     completion_type: type[Completion] = Completion
 
     def __init__(
@@ -244,13 +246,9 @@ class SabotagedLighthouse(LighthouseMachine):
         )
         self._drains = Drains(self._state, self._rounds, self._proposer)
         self._end = JobEnd(self._state, self._founding, self._workers)
+        self._clock = self.clock_type(self._state, self._workers, self._founding, self._setup_hosts)
         self._completion = self.completion_type(
-            self._state,
-            self._workers,
-            self._founding,
-            self._setup_hosts,
-            self._end,
-            self._incidents.lines,
+            self._state, self._workers, self._founding, self._clock, self._end, self._incidents
         )
 
 

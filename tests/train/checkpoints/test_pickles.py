@@ -1,13 +1,13 @@
 """Reading a checkpoint runs none of the code that its pickles name."""
 
-import enum
+import copyreg
 import operator
 import os
 import pickle
 
 import pytest
 import torch
-from torch.distributed.checkpoint import FileSystemReader
+from torch.distributed.checkpoint import FileSystemReader, metadata
 from torch.distributed.checkpoint.metadata import _MEM_FORMAT_ENCODING, MetadataIndex
 
 import everstep as es
@@ -81,7 +81,7 @@ def test_the_rest_of_torch_is_not_admitted_in_an_index(tmp_path, named):
 
 def pickle_enums(monkeypatch, reduce):
     """torch's index holds a member of an enum, which Python pickles in several ways."""
-    monkeypatch.setattr(enum.Enum, "__reduce_ex__", lambda member, _: reduce(member))
+    monkeypatch.setitem(copyreg.dispatch_table, metadata._MEM_FORMAT_ENCODING, reduce)
 
 
 def test_a_job_resumes_on_a_python_that_pickles_an_enum_by_name(tmp_path, monkeypatch):

@@ -1,7 +1,6 @@
 """A stream loses only what is broken, and nobody waits for another group's seek or failed read."""
 
 import contextlib
-import errno
 import http.server
 import threading
 import urllib.error
@@ -14,7 +13,6 @@ from torch.utils.data import DataLoader
 
 import everstep as es
 from everstep.core.batches import read_trial
-from everstep.train.data.read_errors import is_of_storage
 from tests.engine.suspects.spoilt import Numbers
 from tests.kit.counting import Counting
 from tests.kit.groups import DEADLINE_S, Processes, run_groups
@@ -93,6 +91,29 @@ def test_an_outage_of_the_server_ends_nobody_and_costs_no_sample(groups, kind, b
     for script, loader in results:
         assert (untrained(script), loader.skipped) == ([], [])
         assert all(script.sizes), "no step commits without a batch"
+
+
+@pytest.mark.soak
+def test_after_an_outage_no_group_trains_alone_while_another_pauses_between_its_attempts():
+    failures = Counter()
+
+    def train_through_outage(manager, group):
+        def read(index):
+            is_down = bool(failures[group]) or index % SHARD == 5
+            # Group 0 finds the outage over just after group 1 has begun a pause of seconds.
+            if is_down and min(failures[0], failures[1] - 1) < 14 and not failures["over"]:
+                failures[group] += 1
+                raise ConnectionError
+            if is_down and group == 1 and not failures["over"]:
+                raise ConnectionError
+            failures["over"] |= is_down
+
+        script, _ = train(manager, group, stream_of(read))
+        return script
+
+    script, _ = run_groups(2, train_through_outage)
+    assert untrained(script) == []
+    assert script.sizes.count(2) < 10, "so many steps had only one group's batch"
 
 
 @pytest.mark.soak
@@ -286,29 +307,12 @@ def test_a_read_that_fails_on_one_rank_of_a_group_ends_nobody(kind, is_broken, l
     assert results == [list(lost)] * 4
 
 
-@pytest.mark.parametrize(
-    ("error", "expected"),
-    [
-        (TimeoutError(), True),
-        (OSError(errno.ESTALE, "Stale file handle"), True),
-        (urllib.error.HTTPError("", 503, "", None, None), True),
-        (urllib.error.HTTPError("", 404, "", None, None), False),
-        (FileNotFoundError(errno.ENOENT, "No such file"), False),
-        (OSError("image file is truncated"), False),
-    ],
-)
-def test_an_error_is_of_the_storage_by_its_kind_or_that_of_its_cause(error, expected):
-    wrapped = ValueError("cannot open the shard")
-    wrapped.__cause__ = error
-    assert is_of_storage(error) == is_of_storage(wrapped) == expected
-
-
 def test_only_an_unbroken_run_of_failures_after_controls_proves_data_broken():
     trial = read_trial.ReadTrial(place=0, now=0.0)
     for now, has_control_passed in enumerate([True, True, False, True, True]):
-        trial.failed_again(now, has_control_passed=has_control_passed, is_of_storage=False)
+        trial.failed_again(now, has_control_passed=has_control_passed, may_pass=False)
         assert not trial.is_broken
-    trial.failed_again(5.0, has_control_passed=True, is_of_storage=True)
+    trial.failed_again(5.0, has_control_passed=True, may_pass=True)
     assert not trial.is_broken
-    trial.failed_again(1803.0, has_control_passed=True, is_of_storage=False)
+    trial.failed_again(1803.0, has_control_passed=True, may_pass=False)
     assert trial.is_broken

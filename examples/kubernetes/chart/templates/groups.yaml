@@ -18,7 +18,7 @@ spec:
   completionMode: Indexed
   completions: {{ int .Values.nodesPerGroup }}
   parallelism: {{ int .Values.nodesPerGroup }}
-  backoffLimit: 1000
+  backoffLimit: {{ int .Values.retries }}
   # There is no podFailurePolicy. With one, the pod of a node without power is never replaced.
   template:
     metadata:

@@ -11,9 +11,9 @@ from collections.abc import Hashable
 # Data is broken once its proven failures are this many, and span the patience for its error.
 PROOFS_NEEDED = 3
 PATIENCE_S = 5.0
-# An error that speaks of the network or a device may pass although other data can be read, as when
-# one of several servers is down.
-PATIENCE_WITH_STORAGE_S = 1800.0
+# That is for an error that is certain (core/error_kinds.py). Any other may pass although other data
+# can be read, as when one of several servers is down.
+LONG_PATIENCE_S = 1800.0
 # A rank that can read nothing while other groups train ends after this time, so that another group
 # gets its shard.
 ALONE_IN_OUTAGE_MAX_S = 1800.0
@@ -43,7 +43,7 @@ class ReadTrial:
     def is_suspect(self) -> bool:
         return self._proofs > 0
 
-    def failed_again(self, now: float, *, has_control_passed: bool, is_of_storage: bool) -> None:
+    def failed_again(self, now: float, *, has_control_passed: bool, may_pass: bool) -> None:
         self.pause_s = min(PAUSE_MAX_S, max(FIRST_PAUSE_S, 2 * self.pause_s))
         if not has_control_passed:
             self._proofs = 0
@@ -54,8 +54,8 @@ class ReadTrial:
             self._patience_s = PATIENCE_S
         self._proofs += 1
         self._last_control_at = now
-        if is_of_storage:
-            self._patience_s = PATIENCE_WITH_STORAGE_S
+        if may_pass:
+            self._patience_s = LONG_PATIENCE_S
         has_lasted = now - self._first_proof_at >= self._patience_s
         self.is_broken = has_lasted and self._proofs >= PROOFS_NEEDED
 

@@ -9,19 +9,17 @@ when its workers have, but sends an EndReport and waits. This is rule G15 of doc
 2. When no agent is busy any more, the job is complete if the main rank has finished, and no group
    has raised an exception after the training.
 3. Otherwise all groups start again with the final state, so that their loops are empty. If there is
-   no such state, the job fails.
-
-This file also ends a job whose start waits for a group that was given up (rule G16).
+   no such state, or the job's clock has run out (job_clock.py), the job fails.
 
 Nothing here is journalled. The agents repeat their reports on each new link.
 """
 
 from collections.abc import Iterable
 
-from everstep.core.lighthouse.failures.incident_lines import IncidentLines
+from everstep.core.lighthouse.failures.incidents import Incidents
+from everstep.core.lighthouse.job_clock import JobClock, JobFailure
 from everstep.core.lighthouse.membership.founding import GROUP_ZERO, Founding
 from everstep.core.lighthouse.membership.job_end import JobEnd
-from everstep.core.lighthouse.membership.setup_hosts import SetupHosts
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.worker_book import WorkerBook
@@ -51,16 +49,16 @@ class Completion:
         state: JobState,
         book: WorkerBook,
         founding: Founding,
-        setup_hosts: SetupHosts,
+        clock: JobClock,
         end: JobEnd,
-        lines: IncidentLines,
+        incidents: Incidents,
     ) -> None:
         self._state = state
         self._book = book
         self._founding = founding
-        self._setup_hosts = setup_hosts
+        self._clock = clock
         self._end = end
-        self._lines = lines
+        self._incidents = incidents
         self._reports: dict[int, EndReport] = {}
         self._busy: set[int] = set()
         # The links whose reports show that the training is over. Some may have closed.
@@ -145,6 +143,11 @@ class Completion:
 
     # ---- what is decided
 
+    def judge_failures(self, now: float) -> list[Effect]:
+        """End the job if its clock says so. After the training, only a rerun asks the clock."""
+        failure = None if self._is_open else self._clock.judge(now)
+        return [] if failure is None else self._fail(failure)
+
     def tick(self, now: float) -> list[Effect]:
         if self._patient_until and now >= self._patient_until:
             self._patient_until = 0.0
@@ -152,7 +155,7 @@ class Completion:
         if self._after_training and not self._is_open and self._can_nobody_train_on():
             out += self._tell_all(Verdict.TRAINING_IS_OVER)
         if not self._is_open:
-            return self._judge_never_joined(now) + self._end_hopeless_start()
+            return self._judge_never_joined(now)
         return out if self._busy or self._patient_until else out + self._judge_last_lines(now)
 
     def _can_nobody_train_on(self) -> bool:
@@ -181,13 +184,14 @@ class Completion:
             report.is_main and report.ending is Ending.FINISHED for report in reports
         )
         if has_main_finished and not raised:
-            return self._tell_all(Verdict.COMPLETE)
+            self._clock.begin_anew()
+            return self._tell_all(Verdict.COMPLETE) + self._state.forget_steps()
         for report in in_training:
             # A rerun skips the loop. It would hide that the main rank has failed at its work there.
             is_in_last_iteration = has_run_out and report.step == last_step
             is_irreplaceable = report.needs_group_zero and report.has_mistake
             if report.is_main and (is_in_last_iteration or is_irreplaceable):
-                return self._fail(_FAILED_IN_LOOP, CODE_FAILED)
+                return self._fail(JobFailure(_FAILED_IN_LOOP, CODE_FAILED))
         if raised:
             return self._rerun(f"group {raised[0]} has failed after the training", raised, now)
         return self._rerun("the main rank has not finished its script", raised, now)
@@ -199,16 +203,19 @@ class Completion:
         needed = [*raised, *(it.group for it in self._after_training.values() if it.is_main)]
         needed += [GROUP_ZERO] * needs_group_zero
         if given_up := next(filter(None, map(self._book.given_up.get, needed)), None):
-            return self._fail(f"{why}: {given_up.cause}; {given_up.then}", given_up.exit_code)
+            why = f"{why}: {given_up.cause}; {given_up.then}"
+            return self._fail(JobFailure(why, given_up.exit_code))
         if not all(report.may_rerun for report in reports):
-            return self._fail(f"{why}; no restart", CODE_FAILED)
+            return self._fail(JobFailure(f"{why}; no restart", CODE_FAILED))
         # Each node of a group keeps its own ranks' part.
         keepers = {it.group for it in reports if it.final_state is FinalState.KEPT}
         keepers -= {it.group for it in reports if it.final_state is not FinalState.KEPT}
         if not keepers and not any(it.final_state is FinalState.SAVED for it in reports):
-            return self._fail(_CANNOT_RERUN.format(why=why), CODE_FAILED)
+            return self._fail(JobFailure(_CANNOT_RERUN.format(why=why), CODE_FAILED))
         if needs_group_zero and not any(report.group == GROUP_ZERO for report in reports):
             return [] if self._verdict is Verdict.WAIT else self._tell_all(Verdict.WAIT, why)
+        if failure := self._clock.judge_rerun(raised, now):
+            return self._fail(failure)
         out = self._end.end_job(now) if self._state.quorums.current is not None else []
         # The workers that start now do not come too late.
         self._book.job_ended((), now)
@@ -233,31 +240,16 @@ class Completion:
             out += _order(verdict, [link])
         return out
 
-    def _end_hopeless_start(self) -> list[Effect]:
-        """End the job if its groups wait to begin, and need one that nobody restarts."""
-        given_up = self._book.given_up
-        if not given_up or self._state.has_holder():
-            return []
-        needed = self._founding.groups_needed(given_up)
-        # In a converted script's setup, all wait for rank 0.
-        if self._setup_hosts.is_job_starting and self._founding.is_state_gone:
-            needed += [GROUP_ZERO] * (GROUP_ZERO in given_up)
-        if not needed:
-            return []
-        failed = given_up[needed[0]]
-        why = f"the job cannot begin without group {failed.group}: {failed.cause}; {failed.then}"
-        return self._fail(why, failed.exit_code)
-
     def _tell_all(self, verdict: Verdict, why: str = "") -> list[Effect]:
         self._verdict = verdict
         if not self._is_open:
             self._forget(verdict)
         return _order(verdict, self._reports, why)
 
-    def _fail(self, why: str, exit_code: int) -> list[Effect]:
+    def _fail(self, failure: JobFailure) -> list[Effect]:
         self._forget(None)
-        self._book.given_up.clear()
-        return self._lines.end_job(why, exit_code)
+        self._clock.begin_anew()
+        return self._incidents.end_job(failure.why, failure.exit_code, failure.culprit)
 
     def _forget(self, verdict: Verdict | None) -> None:
         self._verdict = verdict

@@ -1,4 +1,4 @@
-"""The lighthouse's state machine for one job (rules G1 to G14 of docs/protocol.md).
+"""The lighthouse's state machine for one job (rules G1 to G17 of docs/protocol.md).
 
 It decides which groups train together, and takes no part in training steps. After a failure it
 opens a numbered round, collects the members' answers, and sends the survivors a Grant with their
@@ -18,6 +18,8 @@ This file receives every event, and hands most of the work on:
     twin_halt.py       a second job of the same name
     group_numbers.py   the groups' numbers, for `manager.rank`
     job_end.py         the end of the job
+    completion.py      whether the script's work is done
+    job_clock.py       whether failures end the job
 
 All these parts share one JobState (lighthouse_state.py), and change it through its methods.
 """
@@ -39,6 +41,7 @@ from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
 from everstep.core.lighthouse.failures.fencing import fence_left_out
 from everstep.core.lighthouse.failures.incidents import Incidents, has_stepped
 from everstep.core.lighthouse.failures.stuck_members import StuckMembers
+from everstep.core.lighthouse.job_clock import JobClock
 from everstep.core.lighthouse.membership import donors, leaving
 from everstep.core.lighthouse.membership.founding import Founding
 from everstep.core.lighthouse.membership.group_numbers import GroupNumbers
@@ -79,7 +82,7 @@ from everstep.core.messages import (
     ToLighthouse,
 )
 from everstep.core.own_pauses import OwnPauses
-from everstep.core.rendezvous.node_messages import FromAgent, WorkersRunning
+from everstep.core.rendezvous.node_messages import FromAgent, WorkersFailed, WorkersRunning
 from everstep.core.status.books import Books
 from everstep.core.status.pace import Pace, Stragglers
 from everstep.core.types import Cause, MemberId, QuorumId
@@ -163,13 +166,9 @@ class LighthouseMachine:
         self._drains = Drains(self._state, self._rounds, self._proposer)
         self._end = JobEnd(self._state, self._founding, self._workers)
         self._setup_hosts = SetupHosts(self._state, self._workers)
+        self._clock = JobClock(self._state, self._workers, self._founding, self._setup_hosts)
         self._completion = Completion(
-            self._state,
-            self._workers,
-            self._founding,
-            self._setup_hosts,
-            self._end,
-            self._incidents.lines,
+            self._state, self._workers, self._founding, self._clock, self._end, self._incidents
         )
         self._own_pauses = OwnPauses()
         # These four only collect what people are shown of the job.
@@ -211,6 +210,8 @@ class LighthouseMachine:
                     out += self._agents.receive(link, message, now)
                     if isinstance(message, WorkersRunning) and message.end is not None:
                         out += self._completion.note_report(link, message.end, now)
+                    elif isinstance(message, WorkersFailed):
+                        out += self._clock.note_failure(message, now)
                 else:
                     out += self._on_message(link, message, now)
                 if not out and isinstance(message, Heartbeat):
@@ -268,6 +269,8 @@ class LighthouseMachine:
         if self._state.suspicions.round is None:
             out += self._stuck.probe(now)
         out += fence_left_out(self._state, self._workers, self._incidents, now)
+        # If a failure ends the job, the line on that failure must not promise a restart.
+        out += self._completion.judge_failures(now)
         out += self._incidents.announce_failures(self._pace, now)
         out += self._completion.tick(now)
         out += self._numbers.tick(now)
@@ -419,6 +422,7 @@ class LighthouseMachine:
             self._pace.troubles.heard(peer.member, beat.troubles)
             if beat.steps and not peer.has_said_goodbye:
                 self._workers.has_run_trained = True
+                out += self._clock.note_step(beat.step)
                 out += self._completion.note_training(beat.step)
             out += self._stragglers.heard(peer.member, beat, state.quorums.current, now)
         elif shows_pace and peer.left_history == state.quorums.history:
@@ -593,6 +597,7 @@ class LighthouseMachine:
     def _on_start_new_history(self) -> list[Effect]:
         former_members = list(self._state.quorums.known_members)
         self._strangers.give_all_up()
+        self._clock.begin_anew()
         out = self._founding.start_new_history()
         # That call has made joiners of the connected members that hold no training state. The
         # failure detector can forget all other members.
@@ -612,6 +617,9 @@ class LighthouseMachine:
     def _on_link_closed(self, link: int, detail: str, now: float) -> list[Effect]:
         """Give a member a short grace to connect again, and forget any other process at once."""
         self._numbers.link_closed(link)
+        is_last_agent = self._workers.workers_of.keys() == {link}
+        if is_last_agent:
+            self._clock.begin_anew()
         # The link may have been an agent's. For any other link, these three calls do nothing.
         self._workers.agent_gone(link)
         self._incidents.link_closed(link)

@@ -31,28 +31,30 @@ class Exclusions:
     """The excluded machines of one job. Each group's rendezvous uses this same object."""
 
     def __init__(self) -> None:
-        self._reasons: dict[str, str] = {}
+        self._excluded: dict[str, ExcludedNode] = {}
         # For each machine, the losses of its agents, by the lost process's nonce (its random id).
         self._losses: dict[str, dict[str, _Loss]] = BoundedDict(LOST_KEPT_MAX)
         # This grows with every change of the list.
         self.version = 0
 
-    def add(self, name: str, reason: str) -> bool:
+    def add(self, name: str, reason: str, failure: str = "") -> bool:
         """Exclude a machine.
 
         Return False if it is excluded already, the list is full, or the name is empty or too long.
         """
-        if name in self._reasons or len(self._reasons) >= EXCLUDED_MAX:
+        if name in self._excluded or len(self._excluded) >= EXCLUDED_MAX:
             return False
         if not 0 < len(name) <= REPLICA_ID_CHARS_MAX:
             return False
-        self._reasons[name] = reason[:REASON_CHARS_MAX]
+        self._excluded[name] = ExcludedNode(
+            name, reason[:REASON_CHARS_MAX], failure[:REASON_CHARS_MAX]
+        )
         self.version += 1
         return True
 
     def admit(self, name: str) -> bool:
         """Let a machine in again, and forget its losses. Return False if it was not excluded."""
-        if self._reasons.pop(name, None) is None:
+        if self._excluded.pop(name, None) is None:
             return False
         self._losses.pop(name, None)
         self.version += 1
@@ -78,16 +80,16 @@ class Exclusions:
         recent = [loss for loss in losses.values() if now - loss.at < HOUR_S]
         # A `failures_max` of 0 sets no limit.
         has_failed_too_often = 0 < node.failures_max <= len(recent)
-        if not has_failed_too_often or node.machine_name in self._reasons:
+        if not has_failed_too_often or node.machine_name in self._excluded:
             return ""
         return f"{len(recent)} failures within an hour, the last: {recent[-1].why}"
 
     def why_excluded(self, name: str) -> str:
         """Return the error text for an excluded machine's agent, or "" if it is not excluded."""
-        if name not in self._reasons:
+        if name not in self._excluded:
             return ""
-        return f"node {name} is excluded: {self._reasons[name]}"
+        return f"node {name} is excluded: {self._excluded[name].reason}"
 
     @property
     def nodes(self) -> tuple[ExcludedNode, ...]:
-        return tuple(ExcludedNode(name, reason) for name, reason in self._reasons.items())
+        return tuple(self._excluded.values())

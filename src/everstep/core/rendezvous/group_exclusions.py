@@ -23,8 +23,8 @@ class GroupExclusions:
         # The version of the list that `announce` has seen last.
         self._announced_version = exclusions.version
 
-    def exclude(self, name: str, reason: str) -> list[Effect]:
-        if not self._exclusions.add(name, reason):
+    def exclude(self, name: str, reason: str, failure: str = "") -> list[Effect]:
+        if not self._exclusions.add(name, reason, failure):
             why = "it is excluded already, or the list of excluded nodes is full"
             return [Log("node not excluded", {"node": name, "why": why})]
         event = JobEvent(
@@ -48,7 +48,7 @@ class GroupExclusions:
         if is_from_before_restart:
             # The Hello has the node's copy of the list, which it received before the restart.
             for excluded in hello.excluded:
-                self._exclusions.add(excluded.machine, excluded.reason)
+                self._exclusions.add(excluded.machine, excluded.reason, excluded.failure)
         if why := self._exclusions.note_connect(hello.node, now):
             return self.exclude(hello.node.machine_name, why)
         return []

@@ -71,8 +71,9 @@ class NodeMachine:
         self.lighthouse = ""
         # The lighthouse has welcomed this node on the link that is open.
         self.is_registered = False
-        # This is from the last NodeWelcome too.
+        # These are from the last NodeWelcome too.
         self.judges_ends = False
+        self.has_clock = True
 
         self.stage = NodeStage.IDLE
         # This is the last completed round that the node was in.
@@ -103,7 +104,7 @@ class NodeMachine:
         self._ended_workers: collections.deque[WorkerEnded] = collections.deque(
             maxlen=ENDED_KEPT_MAX
         )
-        self._excluded: tuple[ExcludedNode, ...] = ()
+        self.excluded: tuple[ExcludedNode, ...] = ()
 
         # These reports wait for the next NodeWelcome, and are then sent once.
         self._unsent: collections.deque[FromNode] = collections.deque(maxlen=REPORTS_KEPT_MAX)
@@ -130,11 +131,12 @@ class NodeMachine:
                 self.lighthouse = lighthouse
                 self.is_registered = True
                 self.judges_ends = message.judges_ends
+                self.has_clock = message.has_clock
                 unsent = list(self._unsent)
                 self._unsent.clear()
                 return unsent
             case NodesExcluded(nodes):
-                self._excluded = nodes
+                self.excluded = nodes
             case HostStore(round_):
                 if self.stage is NodeStage.JOINING:
                     self.round_to_host = round_
@@ -202,7 +204,7 @@ class NodeMachine:
             is_joining=self.stage is NodeStage.JOINING,
             is_closed=self.closed is not None,
             restarts=self.restarts,
-            excluded=self._excluded,
+            excluded=self.excluded,
             wish=self.wish,
         )
 

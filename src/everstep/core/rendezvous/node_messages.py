@@ -157,6 +157,8 @@ class ExcludedNode(msgspec.Struct, frozen=True, array_like=True):
 
     machine: str
     reason: str
+    # This is as in ExcludeNode.
+    failure: str = ""
 
 
 class Seat(msgspec.Struct, frozen=True, array_like=True):
@@ -291,7 +293,7 @@ class EndReport(msgspec.Struct, frozen=True, kw_only=True):
     has_run_out: bool = False
     # The script has raised an exception after the training, and has not finished since.
     owes_last_lines: bool = False
-    # Its exception looks like a mistake in the script, and not like an outage or a bad sample.
+    # Its exception is a programming error, and no bad sample can have caused it.
     has_mistake: bool = False
     is_main: bool = False
     # The script keeps torchrun's ranks, so no other group does the work of group 0.
@@ -353,6 +355,33 @@ class WorkerEnded(msgspec.Struct, frozen=True, tag="worker_ended"):
     may_be_of_batch: bool = False
 
 
+class FailedAttempt(msgspec.Struct, frozen=True, kw_only=True):
+    """What the job's clock needs to know of a group's failure (core/lighthouse/job_clock.py)."""
+
+    # The attempt's rendezvous round. All nodes of a group name the same one.
+    round: str = ""
+    # The loop, the epoch and the step of its last commit. This is empty if it has made none.
+    position: tuple[int, ...] = ()
+    # The script has no es.Manager, and has run for so long that this counts as progress.
+    is_progress: bool = False
+    # The agent knows that the job has made a step, perhaps in an earlier run.
+    has_job_stepped: bool = False
+    # The exception's type and line, and the job's step then. `error` is "" unless the script has
+    # raised one of the errors that core/error_kinds.py knows.
+    error: str = ""
+    step: int = 0
+    # That is a programming error, or a lack of GPU memory.
+    is_certain: bool = False
+    # That is a programming error, and no bad sample can have caused it.
+    is_mistake: bool = False
+    is_of_main: bool = False
+    # The node's `--no-progress-timeout`, and whether its `--max-restarts` is a number.
+    no_progress_s: Seconds | None = None
+    has_own_budget: bool = False
+    # A job that ends for this failure before its first step exits with this code.
+    code_without_step: int = 93
+
+
 class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_failed"):
     """Workers of this node have failed. Every node logs what happened and what follows."""
 
@@ -361,9 +390,6 @@ class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_fail
     what: str
     # This says what the agent does about it: "restart 2 of 10".
     then: str
-    # This is nonzero if a restart would fail in the same way. The job then ends with this exit
-    # code, unless it has already committed a step.
-    ends_with: int = 0
     # This is the cause alone: "ValueError: bad record, train.py:48, gpu02".
     cause: str = ""
     host: str = ""
@@ -379,14 +405,14 @@ class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_fail
     last_words: str = ""
     # The job's step that the workers had reached, or 0 if that is not known.
     step: int = 0
-    # This identifies the exception and its line, if it looks like a mistake in the script.
-    mistake: str = ""
     # The job has this many groups, or 0 if the agent does not know.
     groups: int = 0
-    # The main rank has made that mistake, and the next main rank would make it too.
-    is_mistake_of_main: bool = False
     # If the group is given up, its nodes exit with this code.
     exit_code: int = 0
+    # This is None if the node's options replace the job's clock, or the agent is older than 0.6.
+    attempt: FailedAttempt | None = None
+    # This machine was excluded for the same failure, which has followed its rank to this node.
+    exonerated: str = ""
 
 
 class Vouched(msgspec.Struct, frozen=True, tag="vouched"):
@@ -411,6 +437,9 @@ class ExcludeNode(msgspec.Struct, frozen=True, tag="exclude_node"):
     """
 
     reason: str
+    # If the machine is excluded for its workers' exceptions, this identifies the last one by its
+    # rank, its type and its line.
+    failure: str = ""
 
 
 class RankReport(msgspec.Struct, frozen=True, kw_only=True, tag="rank_report"):
@@ -442,6 +471,8 @@ class NodeWelcome(msgspec.Struct, frozen=True, tag="node_welcome"):
     heartbeat_interval_s: Interval
     # The lighthouse answers EndReports. Release 0.4 does not.
     judges_ends: bool = False
+    # The lighthouse ends a job that gets nowhere. Up to release 0.5, each agent did that itself.
+    has_clock: bool = False
 
 
 class HostStore(msgspec.Struct, frozen=True, tag="host_store"):
@@ -560,15 +591,15 @@ class Incident(msgspec.Struct, frozen=True, tag="incident"):
     # An agent with several groups gets one copy of the incident on each group's link. This serial
     # number tells such a copy from a new incident with the same text.
     number: int = 0
-    # Other groups hold trained state, so the job can go on without the failed group.
+    # The job can train without the failed group.
     others_train: bool = False
     # The line tells of no new failure, and only adds to an earlier line.
     is_afterword: bool = False
-    # The group that has failed, and whether the job has committed steps since that group's previous
-    # failure. Release 0.4 sends neither.
+    # The group that has failed. Release 0.4 does not name it.
     group: str | None = None
+    # Only agents of release 0.5 read these: whether the job has made progress since that group's
+    # previous failure, and whether it has ever made a step.
     has_job_advanced: bool = False
-    # The job has committed a step since its nodes were started.
     has_job_trained: bool = False
 
 

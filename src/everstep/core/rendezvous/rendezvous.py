@@ -258,8 +258,8 @@ class RendezvousMachine:
                     refusal = _refusal(link, NodeRefusal.EXCLUDED, why)
                     return [refusal, *self._remove(node, "it is excluded", now)]
                 return self._join(node, last_round)
-            case ExcludeNode(reason):
-                return self._group_exclusions.exclude(node.spec.machine_name, reason)
+            case ExcludeNode(reason, failure):
+                return self._group_exclusions.exclude(node.spec.machine_name, reason, failure)
             case NodeStands(round_, health) if self._round.has(node_id, round_):
                 # The node reports its workers' health: all run, one has failed, or all are done.
                 node.health = health
@@ -357,7 +357,7 @@ class RendezvousMachine:
             self._wait_for_the_others(node, hello, now)
         node.restarts = max(node.restarts, hello.restarts)
         welcome = NodeWelcome(
-            self._config.life, self._config.heartbeat_interval_s, judges_ends=True
+            self._config.life, self._config.heartbeat_interval_s, judges_ends=True, has_clock=True
         )
         out.append(SendToNodes(welcome, (link,)))
         if self._exclusions.nodes:

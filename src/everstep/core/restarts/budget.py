@@ -1,26 +1,15 @@
-"""Decides whether a failed group is restarted, and after which pause.
+"""Paces the restarts of one node's groups, and keeps the limits that the user has given in numbers.
 
-The rule is that a failure is retried until the job has made no progress for a while. *Progress*
-means that the group has got further in the script's loop than before, or that the other groups have
-trained on. A start without progress is *futile*.
-
-Where somebody is probably watching, a few futile starts are enough. That is so before the job's
-first step, and for an exception after its last one that does not look like an outage.
-
-A number in `--max-restarts` or `--ft-max-no-progress-cycles` sets a limit of its own. A mistake in
-the script ends the job sooner (core/lighthouse/failures/mistakes.py).
+Those are `--max-restarts N` and `--ft-max-no-progress-cycles N`. Without them a node never stops
+restarting by itself: the lighthouse decides when the whole job ends (core/lighthouse/job_clock.py).
 """
 
 import dataclasses
 
 import msgspec
 
-from everstep.core.restarts.restart_events import (
-    CODE_DO_NOT_RESTART,
-    CODE_FAILED,
-    Fault,
-    JobNews,
-)
+from everstep.core.restarts.frontier import NOWHERE, Frontier, Position
+from everstep.core.restarts.restart_events import CODE_DO_NOT_RESTART, CODE_FAILED
 
 # A start that has committed this many steps refills the budget, and ends a series of pauses.
 STEPS_OF_PROGRESS = 10
@@ -30,11 +19,6 @@ AUTOMATIC_PAUSE_MAX_S = 1800.0
 FAILURES_WITHOUT_PAUSE = 1
 # A pause doubles at most this often, so that the power cannot overflow.
 DOUBLINGS_MAX = 30
-
-# A place in the training: the script's range loop, the epoch within that, and the job's step. The
-# step alone would not do, since a converted script that resumes does not know its earlier steps.
-Position = tuple[int, int, int]
-NOWHERE: Position = (0, 0, 0)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -52,11 +36,10 @@ class BudgetPolicy:
     quick_s: float = 10.0
     # A start that runs for this long refills the budget, whatever its steps.
     progress_s: float = 3600.0
-    # No group is given up before this many futile starts in a row. 0 gives none up.
-    no_progress_max: int = 0
-    # The user has chosen that number, so it holds however short those starts were.
-    is_no_progress_max_given: bool = False
-    # A group is given up when the job has made no progress for this long. None sets no limit.
+    # If the user gives this number, it replaces the job's clock: a group is given up after so many
+    # starts in a row without progress, and with 0 never.
+    no_progress_cycles: int | None = None
+    # The job's clock ends a job that has stood still for this long. None sets no limit.
     no_progress_s: float | None = 1800.0
 
     @property
@@ -65,19 +48,15 @@ class BudgetPolicy:
 
 
 class FailedStart(msgspec.Struct, frozen=True, kw_only=True):
-    """How far a start of a group has come, and what has ended it."""
+    """How far a start of a group has come."""
 
     ran_s: float = 0.0
     # The steps that it has committed, or None for a script that has no es.Manager.
     steps: int | None = 0
+    # The place of its last step.
     position: Position = NOWHERE
-    # The script has no es.Manager, and has stepped an optimizer.
-    has_stepped_alone: bool = False
-    is_after_training: bool = False
-    # These are as in WorkerGone.
-    raised: str = ""
-    fault: Fault = Fault.PASSING
-    has_raised: bool = False
+    # It has raised an exception that nothing outside of the script seems to have caused.
+    has_own_error: bool = False
 
 
 class Exhausted(msgspec.Struct, frozen=True):
@@ -92,26 +71,12 @@ class Exhausted(msgspec.Struct, frozen=True):
 class _Failures:
     """What a budget remembers of the failed starts of one group."""
 
-    # The furthest place that any start of the group has reached.
-    furthest: Position = NOWHERE
-    # The furthest place of the starts after that one, which may have gone back to a checkpoint.
-    furthest_since: Position = NOWHERE
-    # The number of futile starts in a row, and the time of the first failure since any progress.
-    futile_starts: int = 0
-    stalled_since: float | None = None
     # The pause grows with this. A start with STEPS_OF_PROGRESS begins a new series.
     in_series: int = 0
+    # The fields below serve `--ft-max-no-progress-cycles`.
+    frontier: Frontier = dataclasses.field(default_factory=Frontier)
+    without_progress: int = 0
     latest: FailedStart = dataclasses.field(default_factory=FailedStart)
-
-    def gets_further(self, position: Position) -> bool:
-        """Note the place that a start has reached, and return whether that is progress."""
-        if position > self.furthest:
-            self.furthest = position
-            self.furthest_since = NOWHERE
-            return True
-        is_further = position > self.furthest_since > NOWHERE
-        self.furthest_since = max(position, self.furthest_since)
-        return is_further
 
 
 class RestartBudget:
@@ -126,7 +91,6 @@ class RestartBudget:
         self._failures: dict[str, _Failures] = {}
         # This many starts in a row, of any group, have failed quickly.
         self._quick_failures = 0
-        self.has_job_trained = False
         self._do_others_train = False
 
     def adopt_count(self, group: str, restarts: int) -> None:
@@ -143,15 +107,13 @@ class RestartBudget:
             count - self._forgiven_restarts.get(group, 0) for group, count in self._restarts.items()
         )
 
-    def ask(self, group: str, start: FailedStart, now: float) -> float | Exhausted:
+    def ask(self, group: str, start: FailedStart) -> float | Exhausted:
         """Ask for a restart of a failed group. Return the seconds to pause first, or a refusal."""
         policy = self._policy
         if not policy.allows_restarts:
             return Exhausted("no restarts (--max-restarts auto brings it back)", CODE_FAILED)
         failures = self._failures.setdefault(group, _Failures())
-        self.has_job_trained |= bool(start.steps) or start.has_stepped_alone
-        self._count(failures, start, now)
-        if refusal := self._refusal(failures, now):
+        if refusal := self._count_cycle(failures, start):
             return refusal
         has_run_well = start.ran_s >= policy.progress_s or (start.steps or 0) >= STEPS_OF_PROGRESS
         if policy.is_automatic:
@@ -168,22 +130,14 @@ class RestartBudget:
         self._restarts[group] = self.restarts(group) + 1
         return _pause(self._quick_failures, policy.pause_s, policy.pause_max_s)
 
-    def note_news(self, news: JobNews) -> None:
-        """Note how the job stands after a failure, which `ask` has counted already."""
-        self.has_job_trained |= news.has_job_trained or news.others_train
-        self._do_others_train = news.others_train
-        failures = self._failures.get(news.group)
-        if failures is None:
+    def note_news(self, group: str | None, *, do_others_train: bool) -> None:
+        """Note how the job stands after this group's failure, which `ask` has counted already."""
+        self._do_others_train = do_others_train
+        if not do_others_train or not self._policy.is_automatic:
             return
-        if news.has_job_advanced:
-            failures.stalled_since = None
-        if self._policy.is_no_progress_max_given:
-            is_excused = self._policy.is_automatic and news.others_train
-            is_excused = is_excused and not failures.latest.steps
-        else:
-            is_excused = news.has_job_advanced
-        if is_excused:
-            failures.futile_starts = 0
+        for name, failures in self._failures.items():
+            if group in (None, name) and not failures.latest.steps:
+                failures.without_progress = 0
 
     def forgive(self, group: str) -> None:
         """Reset the whole budget, since an operator has restarted this group."""
@@ -205,49 +159,30 @@ class RestartBudget:
         self._forgiven_restarts = dict(self._restarts)
         self._quick_failures = 0
 
-    def _count(self, failures: _Failures, start: FailedStart, now: float) -> None:
-        """Note whether this start was futile."""
+    def _count_cycle(self, failures: _Failures, start: FailedStart) -> Exhausted | None:
+        """Count the start for `--ft-max-no-progress-cycles`, and refuse if that is reached."""
         policy = self._policy
-        earlier, failures.latest = failures.latest, start
+        if not policy.no_progress_cycles:
+            return None
+        failures.latest = start
+        frontier = failures.frontier
+        frontier.begin_pass()
         if start.steps is None:
             # Nothing is known of this script's loop. A number of restarts means what torchrun's does.
             is_progress = not policy.is_automatic or start.ran_s >= policy.progress_s
         else:
-            is_progress = start.steps > 0 and failures.gets_further(start.position)
-        if is_progress or failures.stalled_since is None:
-            failures.stalled_since = now
+            is_progress = frontier.advances_to(start.position)
         if is_progress:
-            failures.futile_starts = int(start.is_after_training)
-        elif policy.is_automatic or self.has_job_trained:
-            failures.futile_starts += 1
-        elif start.raised:
-            # The user's number of restarts is cut short only for the same exception again and again.
-            is_repeated = start.raised == earlier.raised
-            failures.futile_starts = failures.futile_starts + 1 if is_repeated else 1
-
-    def _refusal(self, failures: _Failures, now: float) -> Exhausted | None:
-        policy = self._policy
-        start = failures.latest
-        if not 0 < policy.no_progress_max <= failures.futile_starts:
+            failures.without_progress = 0
+        elif policy.is_automatic or frontier.furthest > NOWHERE or start.has_own_error:
+            failures.without_progress += 1
+        if failures.without_progress < policy.no_progress_cycles:
             return None
-        attempts = f"{failures.futile_starts} attempts in a row"
-        is_outage = start.has_raised and start.fault is Fault.PASSING
-        if not self.has_job_trained:
-            how = "ended" if policy.is_automatic else "raised this"
-            code = CODE_FAILED if is_outage else CODE_DO_NOT_RESTART
-            return Exhausted(f"{attempts} {how} before the first step", code)
-        if start.is_after_training and start.fault is not Fault.PASSING:
-            return Exhausted(f"{attempts} failed after the training", CODE_DO_NOT_RESTART)
-        if policy.is_no_progress_max_given:
-            how = f"without passing step {failures.furthest[-1]}"
-            how = how if start.steps else "before their first step"
-            return Exhausted(f"{attempts} ended {how}", CODE_DO_NOT_RESTART)
-        assert failures.stalled_since is not None
-        stalled_s = now - failures.stalled_since
-        if policy.no_progress_s is None or stalled_s < policy.no_progress_s:
-            return None
-        why = f"the job has made no progress in {stalled_s:.0f} s (--no-progress-timeout)"
-        return Exhausted(f"{why}, and {attempts} have failed", CODE_FAILED)
+        how = "before their first step"
+        if start.steps:
+            how = f"without passing step {frontier.furthest[-1]}"
+        why = f"{failures.without_progress} attempts in a row ended {how}"
+        return Exhausted(why, CODE_DO_NOT_RESTART)
 
 
 def _pause(failures: int, first_s: float, longest_s: float) -> float:

@@ -1,64 +1,16 @@
-"""Reads a worker's failure: how far its start had come, and whether the script has a mistake."""
+"""Describes a failed start of a group, for the node's budget and for the job's clock."""
 
-from typing import NamedTuple
+import msgspec
 
-from everstep.core.restarts.budget import FailedStart
+from everstep.core.error_kinds import ErrorKind
+from everstep.core.rendezvous.node_messages import FailedAttempt
+from everstep.core.restarts.budget import BudgetPolicy, FailedStart
+from everstep.core.restarts.frontier import NOWHERE
 from everstep.core.restarts.group_state import GroupState
-from everstep.core.restarts.last_lines import is_after_training
-from everstep.core.restarts.restart_config import RestartConfig
-from everstep.core.restarts.restart_events import Fault, WorkerGone
-from everstep.core.restarts.script_note import Rerun
+from everstep.core.restarts.restart_events import CODE_FAILED, WorkerGone
 
 
-class Mistake(NamedTuple):
-    """The two fields of WorkersFailed by which the lighthouse finds a mistake that recurs."""
-
-    text: str
-    is_of_main: bool
-
-
-NO_MISTAKE = Mistake("", is_of_main=False)
-
-
-def describe_start(group: GroupState, gone: WorkerGone, now: float) -> FailedStart:
-    """Describe the group's latest start, in which `gone` was the first worker to fail."""
-    return FailedStart(
-        ran_s=now - group.started_at,
-        steps=group.steps if _counts_steps(group, gone) else None,
-        position=(*gone.note.place, group.reached),
-        has_stepped_alone=gone.has_stepped_alone,
-        is_after_training=is_after_training(gone) or group.last_lines.rerun is not Rerun.NO,
-        raised=gone.raised,
-        fault=gone.fault,
-        has_raised=gone.has_raised,
-    )
-
-
-def mistake_in(
-    group: GroupState, gone: WorkerGone, config: RestartConfig, has_job_trained: bool
-) -> Mistake:
-    """Return what would prove a mistake in the script if it recurred, or else NO_MISTAKE."""
-    budget = config.budget
-    note = gone.note
-    is_as_under_torchrun = not budget.is_automatic and not _counts_steps(group, gone)
-    if budget.is_no_progress_max_given or is_as_under_torchrun:
-        return NO_MISTAKE
-    if gone.fault is Fault.TYPO:
-        # Others have passed the lines before the loop, so this machine's installation may be broken.
-        # But no other group runs rank 0's lines.
-        is_of_machine = has_job_trained and not note.has_joined and not config.is_alone
-        if is_of_machine and not (note.needs_group_zero and note.is_main):
-            return NO_MISTAKE
-    elif gone.fault is not Fault.SUSPECT or not group.steps:
-        # During an outage, no start would have got as far as a step.
-        return NO_MISTAKE
-    if gone.may_be_of_sample:
-        # A bad sample is skipped or passed. Only a failure at one and the same step says more.
-        return Mistake(f"{gone.raised_at} at step {note.raised_in_step}", is_of_main=False)
-    return Mistake(gone.raised_at, is_of_main=note.is_main and gone.fault is Fault.TYPO)
-
-
-def _counts_steps(group: GroupState, gone: WorkerGone) -> bool:
+def counts_steps(group: GroupState, gone: WorkerGone) -> bool:
     """Return whether the worker's script counts steps, as a script with an es.Manager does.
 
     The script of a replica group is taken to do so, even if it failed before it made its Manager.
@@ -66,3 +18,64 @@ def _counts_steps(group: GroupState, gone: WorkerGone) -> bool:
     # A job without replica groups runs as one group, whose name is "".
     is_replica_group = group.name != ""
     return is_replica_group or gone.steps is not None
+
+
+def describe_start(group: GroupState, gone: WorkerGone, now: float) -> FailedStart:
+    """Describe the group's latest start, in which `gone` was the first worker to fail."""
+    return FailedStart(
+        ran_s=now - group.started_at,
+        steps=group.steps if counts_steps(group, gone) else None,
+        # The step alone would not do: a converted script that resumes forgets its earlier steps.
+        position=(*gone.note.place, group.reached) if group.steps else NOWHERE,
+        has_own_error=gone.error is not None and gone.error.kind is not ErrorKind.MAY_PASS,
+    )
+
+
+def attempt_for_clock(
+    start: FailedStart, gone: WorkerGone, policy: BudgetPolicy
+) -> FailedAttempt | None:
+    """Return what the job's clock is told, or None if the user's options replace that clock."""
+    is_as_under_torchrun = start.steps is None and not policy.is_automatic
+    if is_as_under_torchrun or policy.no_progress_cycles is not None:
+        return None
+    error = gone.error
+    attempt = FailedAttempt(
+        position=start.position,
+        has_job_stepped=gone.has_stepped_alone,
+        error=error.type_and_line if error is not None and start.has_own_error else "",
+        no_progress_s=policy.no_progress_s,
+        has_own_budget=not policy.is_automatic,
+    )
+    if start.steps is None:
+        return _without_manager(attempt, start, gone, policy)
+    is_out_of_memory = error is not None and error.kind is ErrorKind.OUT_OF_GPU_MEMORY
+    return msgspec.structs.replace(
+        attempt,
+        step=error.note.raised_in_step if error is not None else 0,
+        is_certain=gone.has_programming_error or is_out_of_memory,
+        is_of_main=_is_of_main(gone),
+        is_mistake=gone.has_mistake,
+    )
+
+
+def _is_of_main(gone: WorkerGone) -> bool:
+    note = gone.note if gone.error is None else gone.error.note
+    # In the native loop, group 0 takes itself for the main group until it has made a step.
+    has_role = note.needs_group_zero or bool(gone.steps) or note.ended_at is not None
+    return note.is_main and has_role
+
+
+def _without_manager(
+    attempt: FailedAttempt, start: FailedStart, gone: WorkerGone, policy: BudgetPolicy
+) -> FailedAttempt:
+    """Add what holds for a script whose loop is unknown. Each of its ranks stops the whole job."""
+    kind = gone.error.kind if gone.error is not None else None
+    if kind in (ErrorKind.MAY_PASS, ErrorKind.OUT_OF_GPU_MEMORY):
+        # Such a script may have made steps that nobody has counted.
+        attempt = msgspec.structs.replace(attempt, code_without_step=CODE_FAILED)
+    return msgspec.structs.replace(
+        attempt,
+        is_progress=start.ran_s >= policy.progress_s,
+        is_of_main=True,
+        is_mistake=gone.has_programming_error,
+    )

@@ -31,6 +31,7 @@ from everstep.core.restarts.restart_events import (
     GroupEnded,
     Report,
     RestartAction,
+    ScriptError,
     Stop,
     StopWorkers,
     WorkerGone,
@@ -39,6 +40,9 @@ from everstep.core.restarts.restart_events import (
 # Each report that a worker is saving gives the workers this long. The agent reports once a second.
 # After the last report, the time serves for the workers to end.
 SAVING_S = 10.0
+# When the lighthouse ends a job, its members have this long to finish their step, and to hand the
+# weights to their agent. It allows for steps of minutes.
+LAST_STEP_S = 600.0
 _SAVING_TEXT = "the workers get more time, because they are writing a checkpoint"
 
 
@@ -97,9 +101,9 @@ class GroupState(msgspec.Struct):
     # A failure before this instant is put down to a loss of contact to one of the round's nodes.
     excused_until: float = 0.0
 
-    # The number of the first start that has trained, or 0. A start has trained if it has committed
-    # a step or, if its script counts no steps, has run for at least the budget's `quick_s`.
-    first_trained_start: int = 0
+    # A start has trained: it has committed a step or, if its script counts no steps, has run for at
+    # least the budget's `quick_s`.
+    has_trained: bool = False
     # `--restart-policy min-healthy` may let a failure pass without a restart. This is the cause of
     # the last such failure.
     tolerated_failure: str = ""
@@ -135,10 +139,9 @@ class GroupState(msgspec.Struct):
         return self.stage is GroupStage.RUNNING and bool(self.alive)
 
     @property
-    def has_never_trained(self) -> bool:
-        """Whether the latest start has committed no step, and no earlier start has trained."""
-        has_trained_earlier = 0 < self.first_trained_start < self.start_number
-        return self.steps == 0 and not has_trained_earlier
+    def first_error(self) -> ScriptError | None:
+        """The exception for which the latest start has failed, if there was one."""
+        return next((gone.error for gone in self.gone if not gone.is_clean), None)
 
     @property
     def code(self) -> int | None:
@@ -179,9 +182,8 @@ class GroupState(msgspec.Struct):
         self.has_departed |= gone.has_departed
         has_run_long = now - self.started_at >= config.budget.quick_s
         # A script without an es.Manager counts no steps.
-        has_trained = has_run_long if gone.steps is None else gone.steps > 0
-        if has_trained and not self.first_trained_start:
-            self.first_trained_start = self.start_number
+        self.has_trained |= has_run_long if gone.steps is None else gone.steps > 0
+        self.has_trained |= gone.has_stepped_alone
 
     def end_report(self, budget: BudgetPolicy, now: float) -> EndReport:
         """Return what the lighthouse should know of the end of the group's script."""
@@ -201,7 +203,7 @@ class GroupState(msgspec.Struct):
             is_busy=is_busy,
             is_last=self.stage is GroupStage.ENDED,
             is_restart=self.start_number > 1,
-            may_rerun=last_lines.may_rerun(budget, now),
+            may_rerun=budget.allows_restarts,
         )
 
     # ---- stopping workers
@@ -252,6 +254,11 @@ class GroupState(msgspec.Struct):
         elif config.drain_timeout_s is not None:
             self.kill_at = now + config.drain_timeout_s
             self.is_kill_time_given = True
+
+    def allow_last_step(self, now: float) -> None:
+        """Give workers that are being stopped the time for a step, unless the user has set one."""
+        if self.kill_at is not None and not self.is_kill_time_given:
+            self.kill_at = max(self.kill_at, now + LAST_STEP_S)
 
     def put_off_kill(self, now: float) -> list[RestartAction]:
         """Give the workers more time, since one of them may be saving the job's only state."""

@@ -10,17 +10,12 @@ from collections.abc import Sequence
 import msgspec
 
 from everstep.core.rendezvous.node_messages import Ending, EndReport, FinalState, Verdict
-from everstep.core.restarts.budget import BudgetPolicy
-from everstep.core.restarts.restart_events import Fault, WorkerGone
+from everstep.core.restarts.restart_events import WorkerGone
 from everstep.core.restarts.script_note import Rerun
 
 
 def is_after_training(gone: WorkerGone) -> bool:
     return gone.note.ended_at is not None and gone.note.ended_at >= gone.reached
-
-
-def _has_mistake(gone: WorkerGone) -> bool:
-    return gone.fault in (Fault.TYPO, Fault.SUSPECT) and not gone.may_be_of_sample
 
 
 @dataclasses.dataclass
@@ -34,9 +29,8 @@ class LastLines:
     # The lighthouse has said that the training is over, so no workers start until its verdict.
     is_training_over: bool = False
     rerun: Rerun = Rerun.NO
-    # The number of reruns so far, and since when the job has needed one.
+    # The number of reruns so far.
     reruns: int = 0
-    unfinished_since: float | None = None
 
     def note_start_ended(self, workers: Sequence[WorkerGone], *, was_stopped: bool) -> None:
         """Note how the latest start has ended, now that all its workers on this node are gone."""
@@ -50,7 +44,6 @@ class LastLines:
             self.report = EndReport()
             self.rerun = Rerun.NO
             self.reruns = 0
-            self.unfinished_since = None
         is_after = any(map(is_after_training, workers)) or self.rerun is not Rerun.NO
         ending = Ending.NONE
         if any(note.is_too_late for note in notes):
@@ -68,7 +61,7 @@ class LastLines:
             is_after_training=is_after,
             has_run_out=is_after and any(note.has_run_out for note in notes),
             owes_last_lines=still_owes or (is_after and ending is Ending.RAISED),
-            has_mistake=any(map(_has_mistake, workers)),
+            has_mistake=any(gone.has_mistake for gone in workers),
             is_main=any(note.is_main for note in notes),
             needs_group_zero=any(note.needs_group_zero for note in notes),
             final_state=final_state if self.rerun is Rerun.NO else self.report.final_state,
@@ -108,15 +101,7 @@ class LastLines:
         self.is_training_over = False
         self.report = EndReport()
 
-    def may_rerun(self, budget: BudgetPolicy, now: float) -> bool:
-        if self.unfinished_since is None or budget.no_progress_s is None:
-            return budget.allows_restarts
-        has_tried_enough = 0 < budget.no_progress_max <= self.reruns
-        return not has_tried_enough or now < self.unfinished_since + budget.no_progress_s
-
-    def begin_rerun(self, verdict: Verdict, now: float) -> None:
-        if self.unfinished_since is None:
-            self.unfinished_since = now
+    def begin_rerun(self, verdict: Verdict) -> None:
         self.is_training_over = False
         self.reruns += 1
         if verdict is Verdict.RERUN_FROM_SAVED:

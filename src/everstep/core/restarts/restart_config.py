@@ -31,8 +31,6 @@ class RestartConfig(msgspec.Struct, frozen=True, kw_only=True):
     workers: int
     policy: RestartPolicyName
     budget: BudgetPolicy
-    # The job has no other machine.
-    is_alone: bool = False
     # Workers have this long from the signal that asks them to stop, usually SIGTERM, to SIGKILL.
     shutdown_timeout_s: float = 30.0
     # The user has set that time, so it holds even while a worker writes a checkpoint.

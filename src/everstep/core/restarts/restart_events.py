@@ -10,7 +10,8 @@ import enum
 
 import msgspec
 
-from everstep.core.rendezvous.node_messages import EndOrder, EndReport, NodeHealth
+from everstep.core.error_kinds import ErrorKind
+from everstep.core.rendezvous.node_messages import EndOrder, EndReport, FailedAttempt, NodeHealth
 from everstep.core.restarts.script_note import Rerun, ScriptNote
 
 # These are exit codes of agents and workers. everstep/exit_codes.py explains them.
@@ -39,17 +40,15 @@ class Joined(msgspec.Struct, frozen=True):
     is_end_judged: bool = False
 
 
-class Fault(enum.Enum):
-    """What a worker's exception says about the next attempt. launcher/workers/blame.py judges."""
+class ScriptError(msgspec.Struct, frozen=True, kw_only=True):
+    """The exception that has ended a worker."""
 
-    # There was no exception, or one of the storage, the network, the memory or a GPU.
-    PASSING = enum.auto()
-    # The exception is of a library's own class, and could mean anything.
-    UNKNOWN = enum.auto()
-    # A wrong value or path raises this, but so does a bad sample or a storage that is down.
-    SUSPECT = enum.auto()
-    # The exception is of a kind that a typo raises.
-    TYPO = enum.auto()
+    kind: ErrorKind
+    # This is the same each time that the error is met, whereas its message may differ.
+    type_and_line: str
+    # The worker that has raised it has this rank in its group, and has left this note.
+    rank: int = 0
+    note: ScriptNote = ScriptNote()
 
 
 class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,13 +70,10 @@ class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
     # The first failure among the group's workers on this node, as text for logs.
     # It is "" if this worker has exited cleanly.
     detail: str = ""
-    # The cause is a mistake in the script, or in how the script was called.
-    would_fail_again: bool = False
-    # The exception that ended the worker, or "" if the cause was a signal, the network or a peer.
-    raised: str = ""
-    fault: Fault = Fault.PASSING
-    # The type and the line of the exception, which are the same each time that a mistake is met.
-    raised_at: str = ""
+    # The exception of that first failure, if it had one.
+    error: ScriptError | None = None
+    # The worker could not be started at all.
+    was_never_started: bool = False
     # The worker has ended by an exception or an exit code of its own, or another of its group has.
     has_raised: bool = False
     note: ScriptNote = ScriptNote()
@@ -89,9 +85,28 @@ class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
         return self.code == 0
 
     @property
-    def may_be_of_sample(self) -> bool:
-        """Whether a bad sample may have caused the exception."""
-        return self.note.had_batch or (self.note.was_within_step and self.fault is not Fault.TYPO)
+    def cannot_start(self) -> bool:
+        """Whether the script, or the way in which it was called, is wrong from its start."""
+        kind = self.error.kind if self.error is not None else None
+        return self.was_never_started or kind is ErrorKind.CANNOT_START
+
+    @property
+    def has_programming_error(self) -> bool:
+        if self.error is None:
+            return False
+        if self.error.kind is ErrorKind.WRONG_VALUE:
+            # During an outage of the storage, the script would not have come this far.
+            return bool(self.steps) or self.note.ended_at is not None
+        return self.error.kind >= ErrorKind.PROGRAMMING
+
+    @property
+    def has_mistake(self) -> bool:
+        """Whether there is a programming error that no bad sample can have caused."""
+        if self.error is None or not self.has_programming_error:
+            return False
+        note = self.error.note
+        is_of_values = note.was_within_step and self.error.kind is ErrorKind.WRONG_VALUE
+        return not note.had_batch and not is_of_values
 
     @property
     def cause(self) -> str:
@@ -142,6 +157,8 @@ class Closed(msgspec.Struct, frozen=True):
     was_spare: bool = False
     # All nodes are to stop their workers and end with this code. With None the workers run on.
     exit_code: int | None = None
+    # The workers may hold the job's only state, so they get the time to finish their step.
+    may_hold_state: bool = False
 
     @classmethod
     def with_code(cls, group: str, code: int, why: str) -> "Closed":
@@ -199,10 +216,8 @@ class EndRequested(msgspec.Struct, frozen=True):
 class JobNews(msgspec.Struct, frozen=True, kw_only=True):
     """How the job stands after a failure of `group`, on any node. The fields are as in Incident."""
 
-    group: str
-    others_train: bool = False
-    has_job_advanced: bool = False
-    has_job_trained: bool = False
+    group: str | None
+    others_train: bool
 
 
 class EndJudged(msgspec.Struct, frozen=True):
@@ -325,14 +340,11 @@ class ReportFailure(msgspec.Struct, frozen=True):
     why: str
     # This says what follows, such as "restart 2 of 10".
     then: str
-    # Asks the lighthouse to end the whole job with this exit code, because a restart would fail in
-    # the same way. 0 asks nothing. The lighthouse agrees only if no group has committed a step.
-    ends_with: int = 0
     is_restarted: bool = False
     is_before_first_step: bool = False
-    # These three are as in WorkersFailed.
-    mistake: str = ""
-    is_mistake_of_main: bool = False
+    error: ScriptError | None = None
+    # These two are as in WorkersFailed.
+    attempt: FailedAttempt | None = None
     exit_code: int = 0
 
 

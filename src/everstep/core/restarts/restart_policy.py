@@ -20,22 +20,21 @@ evicted. It is also free just after the lighthouse has lost contact to a node of
 
 Two kinds of failure are never followed by a restart:
 
-- Before the job has ever trained, a failure that would recur ends the job. A missing module is
-  such a failure.
+- A script without a Manager cannot start, as when a module is missing.
 - A worker that exits with a code of NO_RESTART_CODES ends its group on all nodes.
 
-The lighthouse also ends a job in which the same mistake recurs
-(core/lighthouse/failures/mistakes.py). And it says whether a group whose workers have exited with 0
-is done, or starts again. Until then the group is WAITING (last_lines.py).
+The lighthouse ends a job that gets nowhere (core/lighthouse/job_clock.py). And it says whether a
+group whose workers have exited with 0 is done, or starts again. Until then the group is WAITING
+(last_lines.py).
 
 A node that gives up a group closes the group's rendezvous with an exit code. The group's other
 nodes then end with the same code.
 """
 
-from everstep.core.rendezvous.node_messages import EndOrder, NodeHealth, Verdict
+from everstep.core.rendezvous.node_messages import EndOrder, FailedAttempt, NodeHealth, Verdict
 from everstep.core.restarts.budget import BudgetPolicy as BudgetPolicy
-from everstep.core.restarts.budget import Exhausted, FailedStart, RestartBudget
-from everstep.core.restarts.failed_start import NO_MISTAKE, Mistake, describe_start, mistake_in
+from everstep.core.restarts.budget import Exhausted, RestartBudget
+from everstep.core.restarts.failed_start import attempt_for_clock, counts_steps, describe_start
 from everstep.core.restarts.group_state import (
     JOB_COMPLETE,
     SUCCESS,
@@ -43,7 +42,7 @@ from everstep.core.restarts.group_state import (
     GroupState,
     Outcome,
 )
-from everstep.core.restarts.last_lines import LastLines
+from everstep.core.restarts.last_lines import LastLines, is_after_training
 from everstep.core.restarts.restart_config import RestartConfig, RestartPolicyName
 from everstep.core.restarts.restart_events import (
     CODE_DO_NOT_RESTART,
@@ -59,7 +58,6 @@ from everstep.core.restarts.restart_events import (
     EndJudged,
     EndRequested,
     Exit,
-    Fault,
     GroupEnded,
     GroupEvent,
     JobNews,
@@ -226,7 +224,7 @@ class RestartMachine:
         return []
 
     def _on_job_news(self, news: JobNews, now: float) -> None:
-        self._budget.note_news(news)
+        self._budget.note_news(news.group, do_others_train=news.others_train)
         if not news.others_train:
             self._shorten_pauses(now)
 
@@ -256,8 +254,7 @@ class RestartMachine:
             # Only under MIN_HEALTHY is a group still RUNNING after a failure. The restart was put
             # off until the round ends, so it is charged to the budget now.
             failed = next(gone for gone in group.gone if not gone.is_clean)
-            start = describe_start(group, failed, now)
-            return self._ask_budget(group, group.tolerated_failure or over.why, start, now)
+            return self._ask_budget(group, group.tolerated_failure or over.why, failed, now)
         if group.stage is GroupStage.WAITING:
             # The verdict says whether this group needs another round.
             return []
@@ -340,34 +337,35 @@ class RestartMachine:
         if gone.code in NO_RESTART_CODES:
             assert gone.code is not None
             return self._give_up(group, gone.code, why, "it asks not to be started again", now)
-        has_trained = self._budget.has_job_trained or not group.has_never_trained
-        if gone.would_fail_again and not has_trained:
+        if gone.cannot_start and not counts_steps(group, gone) and not group.has_trained:
             # Without restarts the exit code is torchrun's, which lets a scheduler try again.
             allows_restarts = self._config.budget.allows_restarts
             then = "no restart: it would fail again" if allows_restarts else "no restart"
             code = CODE_DO_NOT_RESTART if allows_restarts else CODE_FAILED
-            return self._give_up(group, code, why, then, now, ends_job=True)
+            return self._give_up(group, code, why, then, now)
         if self._config.policy is RestartPolicyName.MIN_HEALTHY and not group.is_closed:
             group.tolerated_failure = why
             is_reported_already = group.failures > 1
             if is_reported_already:
                 return []
+            then = "no restart while enough nodes are healthy"
             return [
-                ReportFailure(group.name, why, "no restart while enough nodes are healthy"),
+                ReportFailure(group.name, why, then, error=gone.error),
                 ReportHealth(group.name, NodeHealth.UNHEALTHY),
             ]
-        start = describe_start(group, gone, now)
-        if start.is_after_training and group.name and not group.last_lines.is_judged:
+        if is_after_training(gone) and group.name and not group.last_lines.is_judged:
             # An earlier release's lighthouse would tell the next start that nothing is left to do.
             return self._give_up(group, CODE_FAILED, why, "no restart: the training is over", now)
-        mistake = mistake_in(group, gone, self._config, self._budget.has_job_trained)
-        return self._ask_budget(group, why, start, now, mistake)
+        return self._ask_budget(group, why, gone, now)
 
     def _on_closed(self, group: GroupState, closed: Closed, now: float) -> list[RestartAction]:
         group.is_closed = True
         match group.stage:
             case GroupStage.RUNNING if closed.exit_code is not None:
-                return group.stop_for_good(_closed_by_others(closed), self._config, now)
+                actions = group.stop_for_good(_closed_by_others(closed), self._config, now)
+                if closed.may_hold_state:
+                    group.allow_last_step(now)
+                return actions
             case GroupStage.RUNNING if group.failures and not group.alive:
                 # MIN_HEALTHY has tolerated this node's failure, and the others have done the work.
                 return group.end(SUCCESS)
@@ -440,18 +438,13 @@ class RestartMachine:
         return []
 
     def _on_never_joined(self, group: GroupState, now: float) -> list[RestartAction]:
-        start = FailedStart(
-            ran_s=now - group.started_at,
-            is_after_training=group.last_lines.rerun is not Rerun.NO,
-            fault=Fault.UNKNOWN,
-        )
-        return self._ask_budget(group, _NEVER_JOINED_TEXT, start, now)
+        return self._ask_budget(group, _NEVER_JOINED_TEXT, group.gone[0], now)
 
     def _rerun(self, group: GroupState, order: EndOrder, now: float) -> list[RestartAction]:
         """Start the workers again, only to run the script's last lines."""
         last_lines = group.last_lines
         group.give_up_at = None
-        last_lines.begin_rerun(order.verdict, now)
+        last_lines.begin_rerun(order.verdict)
         again = "again" if last_lines.reruns == 1 else f"again ({last_lines.reruns} times so far)"
         text = f"{order.why}, so all groups start {again}, and run the lines after the loop"
         actions: list[RestartAction] = [Report(text, is_warning=True)]
@@ -509,12 +502,7 @@ class RestartMachine:
     # ---- starting again, and giving up
 
     def _ask_budget(
-        self,
-        group: GroupState,
-        why: str,
-        start: FailedStart,
-        now: float,
-        mistake: Mistake = NO_MISTAKE,
+        self, group: GroupState, why: str, gone: WorkerGone, now: float
     ) -> list[RestartAction]:
         """Restart the workers after a failure if the budget allows it, and give up otherwise."""
         if group.is_closed:
@@ -523,13 +511,15 @@ class RestartMachine:
             return self._give_up(group, CODE_FAILED, why, "no restart: the job is stopped", now)
         if now < group.excused_until:
             return self._restart_for_free(group, why, now)
-        answer = self._budget.ask(group.name, start, now)
+        start = describe_start(group, gone, now)
+        attempt = attempt_for_clock(start, gone, self._config.budget)
+        answer = self._budget.ask(group.name, start)
         if isinstance(answer, Exhausted):
-            return self._give_up(group, answer.code, why, answer.why, now, mistake=mistake)
-        return self._restart_after_failure(group, why, pause_s=answer, now=now, mistake=mistake)
+            return self._give_up(group, answer.code, why, answer.why, now, attempt)
+        return self._restart_after_failure(group, why, pause_s=answer, now=now, attempt=attempt)
 
     def _restart_after_failure(
-        self, group: GroupState, why: str, pause_s: float, now: float, mistake: Mistake
+        self, group: GroupState, why: str, pause_s: float, now: float, attempt: FailedAttempt | None
     ) -> list[RestartAction]:
         then = self._budget.describe(group.name)
         if pause_s >= 1:
@@ -540,8 +530,8 @@ class RestartMachine:
             then,
             is_restarted=True,
             is_before_first_step=not group.steps,
-            mistake=mistake.text,
-            is_mistake_of_main=mistake.is_of_main,
+            error=group.first_error,
+            attempt=attempt,
         )
         actions: list[RestartAction] = [failure]
         for affected in self._affected_by(group):
@@ -589,26 +579,20 @@ class RestartMachine:
         why: str,
         then: str,
         now: float,
-        *,
-        ends_job: bool = False,
-        mistake: Mistake = NO_MISTAKE,
+        attempt: FailedAttempt | None = None,
     ) -> list[RestartAction]:
         """Tell everybody of the failure, and end the groups that it affects, on all their nodes.
 
         Both texts go into the log: `why` is the failure, and `then` says why no restart follows.
         """
-        # If `ends_with` is nonzero, the lighthouse ends the whole job with that exit code. It does
-        # so only if the job has committed no step yet.
-        ends_with = code if ends_job else 0
         actions: list[RestartAction] = [
             ReportFailure(
                 group.name,
                 why,
                 then,
-                ends_with,
                 is_before_first_step=not group.steps,
-                mistake=mistake.text,
-                is_mistake_of_main=mistake.is_of_main,
+                error=group.first_error,
+                attempt=attempt,
                 exit_code=code,
             )
         ]

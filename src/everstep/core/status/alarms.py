@@ -38,6 +38,8 @@ SAMPLE_S = 30.0
 GOODPUT_MIN = 0.8
 # LOW_GOODPUT is also raised if the job made at most this share of its usual speed in the last hour.
 SPEED_SHARE_MIN = 0.55
+# A group that is restarted is reported once it has failed this often in a row.
+FAILURES_IN_A_ROW = 3
 RECEIVERS_MAX = 100
 ASKERS_MAX = 10_000
 _OCCURRENCES_MAX = 10_000
@@ -54,6 +56,7 @@ class AlarmCause(str, enum.Enum):
     """What a notification is about."""
 
     GIVEN_UP = "group-given-up"
+    KEEPS_FAILING = "group-keeps-failing"
     STANDS_STILL = "stands-still"
     LOW_GOODPUT = "low-goodput"
     CHECKPOINTS_FAIL = "checkpoints-fail"
@@ -87,6 +90,8 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True):
     is_last: bool = False
     # An agent of release 0.3.0 cannot read the causes CHECKPOINTS_FAIL, DIVERGED and TWO_JOBS.
     knows_checkpoints: bool = False
+    # An agent before release 0.6.0 cannot read the cause KEEPS_FAILING.
+    knows_failing_groups: bool = False
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
@@ -227,6 +232,9 @@ class Alarms:
                 else "groups are no longer restarted"
             )
             raised.append((Alarm(AlarmCause.GIVEN_UP, title), given_up))
+        if ask.knows_failing_groups and (failing := _failing_groups(summary)):
+            title = "a group keeps failing" if len(failing) == 1 else "groups keep failing"
+            raised.append((Alarm(AlarmCause.KEEPS_FAILING, title), failing))
         if resumed := summary["resumed"]:
             alarm = Alarm(AlarmCause.RESUMED, _resumed_title(resumed["step"]))
             raised.append((alarm, [_Occurrence(AlarmCause.RESUMED, resumed["at"])]))
@@ -292,6 +300,19 @@ def _given_up_groups(summary: Summary) -> list[_Occurrence]:
         for row in summary["groups"]
         if row["state"] == GroupState.FAILED
         and (row["is_given_up"] or summary["at"] >= row["since"] + STANDSTILL_S)
+    ]
+
+
+def _failing_groups(summary: Summary) -> list[_Occurrence]:
+    """Return the series of failures of the groups that are restarted, while the others train."""
+    if summary["state"] not in STEPPING_STATES:
+        return []
+    return [
+        _Occurrence(AlarmCause.KEEPS_FAILING, row["failing_since"], row["name"])
+        for row in summary["groups"]
+        if row["failures_in_a_row"] >= FAILURES_IN_A_ROW
+        and not row["is_well"]
+        and row["state"] != GroupState.FAILED
     ]
 
 

@@ -9,6 +9,7 @@ In a job without replica groups, all workers count as one group whose name is ""
 
 import collections
 import enum
+import math
 from collections.abc import Collection, Mapping
 
 import msgspec
@@ -23,6 +24,9 @@ GROUPS_MAX = 10_000
 INCIDENTS_MAX = 200
 # A group's timeline keeps this many changes of its state.
 TIMELINE_MAX = 60
+# Failures of a group are "in a row" if they are at most this far apart. That allows for the longest
+# pause before a restart, and for a start that takes as long again.
+IN_A_ROW_WITHIN_S = 3600.0
 
 
 class GroupState(str, enum.Enum):
@@ -99,6 +103,10 @@ class GroupRecord(msgspec.Struct):
     dissolved_at: float = 0.0
     restarts: int = 0
     restarts_max: int = 0
+    # The agent has reported this many failures in a row, the first of them at `failing_since`.
+    failures_in_a_row: int = 0
+    failing_since: float = 0.0
+    last_reported_at: float = -math.inf
     # The group's timeline: when it entered which state.
     timeline: "collections.deque[tuple[float, GroupState]]" = msgspec.field(
         default_factory=lambda: collections.deque(maxlen=TIMELINE_MAX)
@@ -361,6 +369,11 @@ class Chronicle:
         incident.cause = event.evidence
         incident.agent_action = event.action
         incident.log = f"{event.node}:{event.log}" if event.log else ""
+        if event.at > record.last_reported_at + IN_A_ROW_WITHIN_S:
+            record.failures_in_a_row = 0
+            record.failing_since = event.at
+        record.failures_in_a_row += 1
+        record.last_reported_at = event.at
         record.failure = event.evidence
         record.failed_at = incident.at
         record.agent_action = event.action

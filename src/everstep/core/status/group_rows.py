@@ -98,6 +98,8 @@ def _default_row(
         "restarts_max": record.restarts_max if restarts else rendezvous.get("restarts_max", 0),
         "failure": record.failure,
         "failed_at": round(record.failed_at, 3),
+        "failures_in_a_row": record.failures_in_a_row,
+        "failing_since": round(record.failing_since, 3),
         "log": record.log,
         "has_last_words": bool(record.last_words),
         "has_agent": _has_agent(record, job),

@@ -90,8 +90,8 @@ class EverstepOptions:
     )
     no_progress_timeout: float | None = option(
         LIMIT,
-        "Stop restarting once the job has made no progress for this long; null means never. "
-        "The node then exits with 1, so that a scheduler may try again.",
+        "End a job whose failures have kept it from making progress for this long; null means "
+        "never. All nodes then exit with 1, so that a scheduler may try again.",
         metavar="SECONDS",
         default="1800",
     )
@@ -107,7 +107,8 @@ class EverstepOptions:
     max_node_failures: int = option(
         COUNT,
         "Exclude this node after N failures within an hour; 0 means never. "
-        "This includes failures of its workers and crashes of the node.",
+        "This includes failures of its workers and crashes of the node, but no exception that has "
+        "followed its rank here from another node.",
         metavar="N",
         default="0",
     )
@@ -474,7 +475,7 @@ class FtLauncherOptions:
     ft_max_no_progress_cycles: int = option(
         COUNT,
         "Stop restarting a group after this many attempts in a row without progress; 0 means "
-        "never. Unless this is given, a job that has trained also waits for --no-progress-timeout.",
+        "never. This holds only if it is given, and then replaces --no-progress-timeout.",
         default="3",
     )
     ft_restart_policy: str | None = option(RESTART_POLICY, "Another name for --restart-policy.")

@@ -77,6 +77,9 @@ class NodeHealth:
         # The times of the last `failures_max` failures, on the monotonic clock.
         self._failure_times: deque[float] = deque(maxlen=max(1, failures_max))
         self._last_failure = ""
+        self._name_of_last_failure = ""
+        # If the verdict rests on the number of failures, this is the name of the last one.
+        self.excluding_failure = ""
         self._lock = threading.Lock()
         self._must_check = command != OFF
         # Only one thread at a time makes the quick checks in the background.
@@ -89,14 +92,17 @@ class NodeHealth:
         self._tolerated: set[Finding] | None = None
         self._verdict = ""
 
-    def worker_failed(self, why: str) -> None:
-        """Count a worker's failure, and have the next `verdict` check this node again.
+    def worker_failed(self, why: str, name: str = "", *, counts: bool = True) -> None:
+        """Have the next `verdict` check this node again, and count the failure against it.
 
-        Call this only for a failure that began on this node.
+        Call this only for a failure that began on this node. `name` identifies the exception, if
+        there was one (followed_failures.py).
         """
         with self._lock:
-            self._failure_times.append(time.monotonic())
-            self._last_failure = why
+            if counts:
+                self._failure_times.append(time.monotonic())
+                self._last_failure = why
+                self._name_of_last_failure = name
             self._must_check = self._command != OFF
 
     def verdict(self) -> str:
@@ -109,6 +115,7 @@ class NodeHealth:
                 self._verdict = (
                     f"{self._failures_max} failures within an hour, the last: {self._last_failure}"
                 )
+                self.excluding_failure = self._name_of_last_failure
             return self._verdict
 
     def _check(self) -> str:

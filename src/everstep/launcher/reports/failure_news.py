@@ -8,10 +8,9 @@ agent logs its own failure directly.
 import collections
 import logging
 import socket
-from collections.abc import Iterable
 
 from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
-from everstep.core.restarts.restart_events import JobNews, ReportFailure, Tally
+from everstep.core.restarts.restart_events import ReportFailure, Tally
 from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.workers.report import Failure, last_words
 
@@ -48,9 +47,6 @@ class FailureNews:
             group=failure.group,
             what=what,
             then=failure.then,
-            ends_with=failure.ends_with,
-            mistake=failure.mistake,
-            is_mistake_of_main=failure.is_mistake_of_main,
             exit_code=failure.exit_code,
             groups=self._settings.replica_groups_total,
             cause=failure.why,
@@ -95,21 +91,3 @@ class FailureNews:
         if incident.text != self._logged_failure:
             log.log(logging.INFO if incident.is_afterword else logging.WARNING, "%s", incident.text)
         return True
-
-
-def job_news_of(incident: Incident, own_groups: Iterable[str]) -> list[JobNews]:
-    """Return what the incident says of the job's progress."""
-    if incident.group is None:
-        # A lighthouse of release 0.4 names no group, and tells only whether others hold the state.
-        trains = incident.others_train
-        return [
-            JobNews(group=group, others_train=trains, has_job_advanced=trains)
-            for group in own_groups
-        ]
-    news = JobNews(
-        group=incident.group,
-        others_train=incident.others_train,
-        has_job_advanced=incident.has_job_advanced,
-        has_job_trained=incident.has_job_trained,
-    )
-    return [news]

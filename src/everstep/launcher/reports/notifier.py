@@ -117,6 +117,7 @@ class Notifier:
         assert self._settings.notify is not None
         ask = Ask(
             knows_checkpoints=True,
+            knows_failing_groups=True,
             receiver=self._settings.notify.digest,
             asker=self._agent_id,
             goodput_min=self._settings.options.notify_goodput,

@@ -18,9 +18,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from everstep.core.error_kinds import ErrorKind, judge_error
 from everstep.core.hangs.stacks import own_line
-from everstep.core.restarts.restart_events import Fault
-from everstep.launcher.workers.blame import Blame, blame_for
+from everstep.core.restarts.restart_events import ScriptError
+from everstep.core.restarts.script_note import ScriptNote
 from everstep.launcher.workers.death_watch import ExitStatus
 from everstep.launcher.workers.output_stream import LAST_WORDS_CHARS_MAX
 from everstep.launcher.workers.worker_logs import WorkerFiles
@@ -48,7 +49,7 @@ class Raised:
     cause: str
     # This is the same without the exception's message, which may differ each time.
     type_and_line: str
-    blame: Blame
+    kind: ErrorKind
     stack: str
     at: float  # seconds since the epoch
 
@@ -84,24 +85,16 @@ class Failure:
             return self.raised.cause
         return self.detail or self.status.describe()
 
-    @property
-    def would_fail_again(self) -> bool:
-        """Whether the script or its command line seems to be wrong, so that no restart helps."""
-        was_never_started = self.pid == 0
-        has_raised_mistake = self.raised is not None and self.raised.blame.is_mistake
-        return was_never_started or self.status.code == CODE_USAGE or has_raised_mistake
-
-    @property
-    def fault(self) -> Fault:
-        """What the failure says about the next attempt."""
-        if self.raised is not None:
-            return self.raised.blame.fault
-        return Fault.UNKNOWN if self.status.code else Fault.PASSING
-
-    @property
-    def is_of_the_script(self) -> bool:
-        """Whether the worker raised an exception that no peer or network seems to have caused."""
-        return self.raised is not None and not self.raised.blame.is_external
+    def as_script_error(self, note: ScriptNote) -> ScriptError | None:
+        """Return what the restart policy is told of the exception, or None if there was none."""
+        if self.status.code == CODE_USAGE:
+            kind = ErrorKind.CANNOT_START
+        elif self.raised is not None:
+            kind = self.raised.kind
+        else:
+            return None
+        where = self.raised.type_and_line if self.raised is not None else self.cause
+        return ScriptError(kind=kind, type_and_line=where, rank=self.rank, note=note)
 
 
 def first_failure(failures: Sequence[Failure]) -> Failure:
@@ -148,16 +141,17 @@ def read_error(path: str) -> Raised | None:
             if not isinstance(extra, dict):
                 extra = {}
             stack = extra.get("py_callstack") or type_and_text or NOT_AVAILABLE
-            related_types = [str(name) for name in extra.get("everstep_types", [])]
+            kind = ErrorKind.__members__.get(str(extra.get("everstep_kind")))
         else:
             exception_text = ""
             stack = entry
-            related_types = []
+            kind = None
         printed, where = _last_exception(_without_quoted_frames(str(stack), exception_text))
         return Raised(
             cause=_cause_line(printed, where),
             type_and_line=f"{printed.partition(':')[0]}, {where}",
-            blame=blame_for(printed, related_types),
+            # Only the worker has seen the exception itself. Another writer leaves just its text.
+            kind=judge_error(str(stack)) if kind is None else kind,
             stack=str(stack),
             at=at,
         )

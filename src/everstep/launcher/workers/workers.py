@@ -26,7 +26,8 @@ from typing import Any
 import msgspec
 
 from everstep.core.rendezvous.node_messages import RoundInfo
-from everstep.core.restarts.restart_events import Fault, StartWorkers, Stop, WorkerGone
+from everstep.core.restarts.restart_events import StartWorkers, Stop, WorkerGone
+from everstep.core.restarts.script_note import ScriptNote
 from everstep.core.types import worker_name
 from everstep.launcher.config.settings import JobSettings, RunAs
 from everstep.launcher.workers.death_watch import ExitStatus
@@ -195,6 +196,12 @@ class GroupWorkers:
         """Return whether any of the workers has been a member of the job."""
         progresses = (_progress_in(worker.steps_file) for worker in self._workers.values())
         return any(progress and progress["note"].has_joined for progress in progresses)
+
+    def have_stepped(self) -> bool:
+        """Return whether a worker has made a step. All ranks of a group make the same ones."""
+        first = next(iter(self._workers.values()), None)
+        progress = read_progress(first.steps_file) if first is not None else None
+        return bool(progress and progress.steps) or self.steps.has_stepped_without_manager
 
     def is_saving(self) -> bool:
         """Return whether a worker writes a checkpoint, and asks not to be killed yet."""
@@ -433,15 +440,12 @@ class GroupWorkers:
         workers on this node, and may be the same. Both are None after a clean exit.
         """
         detail = ""
-        raised = ""
+        error = None
         if root_cause is not None:
             rank = f"rank {root_cause.rank}: " if self._ranks.world_size > 1 else ""
             host = self._node.settings.options.node_name or socket.gethostname()
             detail = f"{rank}{root_cause.cause}, {host}"
-            # Pass the exception on, unless a lost peer or the network seems to have caused it.
-            if root_cause.is_of_the_script:
-                raised = root_cause.cause
-        exception = root_cause.raised if root_cause is not None else None
+            error = root_cause.as_script_error(self._note_of(root_cause.local_rank))
         gone = WorkerGone(
             group=self._start.group,
             start_number=self._start.start_number,
@@ -449,16 +453,18 @@ class GroupWorkers:
             code=status.code,
             signal=status.signal,
             detail=detail,
-            would_fail_again=root_cause is not None and root_cause.would_fail_again,
-            raised=raised,
-            fault=root_cause.fault if root_cause is not None else Fault.PASSING,
-            raised_at=exception.type_and_line if exception is not None else "",
-            has_raised=root_cause is not None and bool(exception or root_cause.status.code),
+            error=error,
+            was_never_started=root_cause is not None and root_cause.pid == 0,
+            has_raised=root_cause is not None and bool(root_cause.raised or root_cause.status.code),
             has_stepped_alone=self.steps.has_stepped_without_manager,
             **progress,
         )
         if not self._is_replaced:
             self._node.on_gone(gone, failure)
+
+    def _note_of(self, local_rank: int) -> ScriptNote:
+        files = (it.steps_file for it in self._workers.values() if it.local_rank == local_rank)
+        return next(map(read_note, files), ScriptNote())
 
 
 def _call_later(after_s: float, call: Callable[..., None], argument: object) -> None:

@@ -6,7 +6,7 @@ folder $TMPDIR/everstep-UID, which only this user can open. The folder also hold
 
 - an *entry* for each lighthouse: a file named after its port, with its address and its job;
 - the *reports* (saved web pages) of the last jobs that ended;
-- the files of known_nodes.py.
+- the files of known_nodes.py and of launcher/earlier_runs.py.
 """
 
 import contextlib

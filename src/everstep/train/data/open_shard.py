@@ -22,7 +22,7 @@ import xxhash
 from everstep.engine.evaluation.loader_batches import indices_of, loader_like
 from everstep.errors import ConfigError, EverstepError
 from everstep.recovery.packing import pack, unpack
-from everstep.train.data.read_errors import UnreadablePiece, is_of_storage
+from everstep.train.data.read_errors import UnreadablePiece
 from everstep.train.data.shard_queue import batch_after
 
 log = logging.getLogger("everstep")
@@ -134,7 +134,7 @@ class OpenShard:
         except Exception as error:
             # The script's loader may raise anything, and cannot be read on after that.
             self._batches = iter(())
-            has_other_cause = isinstance(error, UnreadablePiece) or is_of_storage(error)
+            has_other_cause = isinstance(error, UnreadablePiece | OSError)
             self.failure = Failure(
                 batch=max(self._read_count, self.committed),
                 error=error,

@@ -17,7 +17,7 @@ import torch
 from everstep.core.batches.read_trial import FIRST_PAUSE_S, ReadTrial
 from everstep.errors import EverstepError
 from everstep.train.data.open_shard import Failure, OpenShard, Start
-from everstep.train.data.read_errors import free_frames, is_of_storage, why_of
+from everstep.train.data.read_errors import free_frames, may_pass, why_of
 
 # A seek that decodes in Python holds the interpreter's lock. The training thread has to get that
 # back after each of torch's operations, which takes 5 ms each time by default.
@@ -44,6 +44,7 @@ class ShardReader:
         self._open_at = open_at
         self._can_read_other_data = can_read_other_data
         self._is_closed = threading.Event()
+        self._ends_pause = threading.Event()
         self._thread: threading.Thread | None = None
 
         # While the thread runs, only it writes the fields below.
@@ -98,8 +99,14 @@ class ShardReader:
         if self._thread is not None:
             self._has_tried.wait()
 
+    def end_pause(self) -> None:
+        """Have the next attempt at a failed read begin at once."""
+        if self.trouble is not None:
+            self._ends_pause.set()
+
     def close(self, *, waits: bool = False) -> None:
         self._is_closed.set()
+        self._ends_pause.set()
         if waits and self._thread is not None:
             self._thread.join(_JOIN_TIMEOUT_S)
 
@@ -124,7 +131,9 @@ class ShardReader:
         if failure is not None:
             free_frames(failure.error)
         pause_s = trial.pause_s if trial else 0.0
-        if self._is_closed.wait(pause_s):
+        self._ends_pause.wait(pause_s)
+        self._ends_pause.clear()
+        if self._is_closed.is_set():
             return True
         has_control_passed = pause_s > 0 and self._can_read_other_data()
         start = self._start
@@ -154,7 +163,7 @@ class ShardReader:
             trial.failed_again(
                 now,
                 has_control_passed=has_control_passed,
-                is_of_storage=is_of_storage(failure.error),
+                may_pass=may_pass(failure.error),
             )
         else:
             trial = ReadTrial(place, now)

@@ -15,7 +15,7 @@ from everstep.core.batches.evidence import Remedy
 from everstep.errors import ConfigError, EverstepError
 from everstep.train.data.loader_states import LoaderStates
 from everstep.train.data.open_shard import Failure, OpenShard, Start
-from everstep.train.data.read_errors import free_frames, is_of_storage
+from everstep.train.data.read_errors import free_frames, may_pass
 from everstep.train.data.shard_queue import ShardQueue
 from everstep.train.data.shard_reader import ShardReader
 
@@ -175,9 +175,9 @@ class ShardReaders:
             failure, trial = reader.trouble or (None, None)
             if failure is None or trial is None or failure.piece in self._queue.lost_pieces:
                 continue
-            # Nothing is given up at its first trial while there is other work, and a fault of the
-            # storage only when there is none.
-            deserves_time = is_of_storage(failure.error) or shard not in self._queue.postponed
+            # Nothing is given up at its first trial while there is other work, and an error that
+            # may pass only when there is none.
+            deserves_time = may_pass(failure.error) or shard not in self._queue.postponed
             if trial.is_suspect and deserves_time and self._queue.can_postpone:
                 found.append((shard, failure, Remedy.POSTPONE))
             elif trial.is_broken and (remedy := self._loss_of(failure)):

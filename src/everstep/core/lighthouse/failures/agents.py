@@ -108,6 +108,8 @@ class Agents:
         match message:
             case WorkersRunning(workers):
                 self._book.runs(link, workers)
+                if message.end is not None:
+                    self._book.group_of[link] = message.end.group[:NAME_CHARS_MAX]
                 return fence_on_reconnect(self._state, self._book, workers)
             case WorkerEnded():
                 return self._worker_ended(message, now)

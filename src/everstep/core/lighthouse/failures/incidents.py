@@ -18,14 +18,12 @@ import msgspec
 
 from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.lighthouse.failures.incident_lines import IncidentLines, Line
-from everstep.core.lighthouse.failures.mistakes import GROUPS_MAX, IN_A_ROW, Mistakes
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.operator_advice import awaited_groups
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.worker_book import WorkerBook
 from everstep.core.messages import Effect
 from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
-from everstep.core.restarts.restart_events import CODE_DO_NOT_RESTART
 from everstep.core.status.pace import Pace
 from everstep.core.types import BoundedDict, FailureRound, MemberId
 
@@ -35,6 +33,7 @@ TEXT_CHARS_MAX = 1000
 LAST_WORDS_CHARS_MAX = 4000
 # At most this many reports of failures wait for the decision of a round.
 PENDING_FAILURES_MAX = 100
+GROUPS_MAX = 10_000
 
 
 class _Aftermath(NamedTuple):
@@ -59,9 +58,6 @@ class Incidents:
             maxlen=PENDING_FAILURES_MAX
         )
         self.lines = IncidentLines(state, book)
-        self._mistakes = Mistakes()
-        # This report has completed the proof that the script has a mistake.
-        self._proof: WorkersFailed | None = None
         # This outlasts a history, since a start may die before it has told of its checkpoint.
         self._knows_checkpoint = False
         # The key is the failed group's name.
@@ -74,12 +70,6 @@ class Incidents:
     def note_failure(self, failed: WorkersFailed) -> None:
         """Keep an agent's report until `announce_failures` passes it on."""
         self._book.has_run_trained |= failed.step > 0
-        if self._mistakes.is_proven_by(failed):
-            then = f"no restart: {IN_A_ROW} attempts in a row raised this, so it would fail again"
-            # This becomes the last line of every node's log, so it spells the cause out.
-            what = f"group {failed.group} died ({failed.cause})"
-            failed = msgspec.structs.replace(failed, what=what, then=then, is_restarted=False)
-            self._proof = failed
         self._pending_failures.append(failed)
 
     def note_how_others_went_on(self, member: MemberId) -> None:
@@ -130,8 +120,6 @@ class Incidents:
         for group, aftermath in self._aftermaths.items():
             if aftermath.agent_link == closed:
                 self._report_node_lost(group)
-        if not self._book.workers_of:
-            self._mistakes.forget()
 
     def note_hello(self, group: str) -> None:
         """Note that a new process of this group said Hello.
@@ -182,18 +170,9 @@ class Incidents:
                     and not may_return
                 ):
                     about_others = _without_survivors(failed, self._knows_checkpoint)
-            # The agent sets `failed.ends_with` if a restart would fail in the same way. The whole
-            # job then ends with that exit code, unless it has made a step already.
-            ends_with = 0 if has_job_stepped else failed.ends_with
-            if self._proof is not None:
-                survived_round = None
-                about_others = ""
-            if failed is self._proof:
-                ends_with = CODE_DO_NOT_RESTART
             incident = Incident(
                 "",
-                ends_with,
-                others_train=has_job_stepped and is_anybody_left,
+                others_train=has_job_stepped and is_anybody_left and self._state.can_train(),
                 group=failed.group,
                 has_job_advanced=self._has_job_advanced_since_failure_of(failed.group),
                 has_job_trained=self._book.has_run_trained,
@@ -202,8 +181,27 @@ class Incidents:
             out += self.lines.send_due(now)
             out.append(_event_of(failed))
         self._pending_failures.clear()
-        self._proof = None
         return out
+
+    def end_job(self, why: str, exit_code: int, culprit: WorkersFailed | None) -> list[Effect]:
+        """Have every node log `why` and exit. That line replaces the one on the culprit's failure."""
+        others = [
+            failed
+            for failed in self._pending_failures
+            if culprit is None or failed.group != culprit.group
+        ]
+        self._pending_failures.clear()
+        self._aftermaths.clear()
+        self._book.given_up.clear()
+        out: list[Effect] = []
+        for failed in others:
+            then = "no restart: the job ends" if failed.is_restarted else failed.then
+            last = msgspec.structs.replace(failed, then=then, is_restarted=False)
+            self.lines.add(Line(last, Incident(""), made_at=0.0, round=None))
+            out.append(_event_of(last))
+        if culprit is not None:
+            out.append(_event_of(msgspec.structs.replace(culprit, is_restarted=False)))
+        return out + self.lines.end_job(why, exit_code)
 
     def _has_job_advanced_since_failure_of(self, group: str) -> bool:
         """Return whether others have trained on since the group's previous failure, and note this."""
@@ -215,8 +213,6 @@ class Incidents:
 
     def _is_outcome_known(self) -> bool:
         """Return whether it is clear by now what the other groups do: go on, or wait."""
-        if self._proof is not None:
-            return True
         round_ = self._state.suspicions.round
         if round_ is None:
             return not any(map(self._is_awaited, self._pending_failures))

@@ -4,6 +4,7 @@ All parts of the lighthouse's state machine share one JobState, which also holds
 (job_config.py) and its processes (roster.py). `JobState.persist` builds the job's record from it.
 """
 
+import itertools
 from collections.abc import Iterator
 
 from everstep.core.branches import Branch
@@ -90,6 +91,8 @@ class JobState:
         # These have said Goodbye, but are still in the quorum or in a proposal. The value says
         # whether the member held the training state then.
         self.departed: dict[MemberId, bool] = {}
+        # The job has made a step, in this run or in an earlier one.
+        self.has_stepped = record.has_stepped
 
     def _skip_ids_that_may_be_used(self) -> None:
         """Skip the epochs and incarnations that may have been issued since the record was written.
@@ -194,6 +197,28 @@ class JobState:
     def has_holder(self) -> bool:
         return next(self.connected_holders(), None) is not None
 
+    def can_train(self) -> bool:
+        """Return whether enough members hold the state to commit a step."""
+        first = next(self.connected_holders(), None)
+        if first is None:
+            return False
+        needed = max(self.config.min_replicas, first.hello.min_replicas)
+        return len(list(itertools.islice(self.connected_holders(), needed))) == needed
+
+    # ---- whether the job has ever made a step
+
+    def note_first_step(self) -> list[Effect]:
+        """Note that the job has made a step. That is journalled the first time."""
+        if self.has_stepped:
+            return []
+        self.has_stepped = True
+        return [self.persist()]
+
+    def forget_steps(self) -> list[Effect]:
+        """Note that the job is complete. The next one of its name has yet to make a step."""
+        self.has_stepped = False
+        return [self.persist()]
+
     # ---- quorums
 
     def current_suspects(self) -> tuple[MemberId, ...]:
@@ -207,6 +232,8 @@ class JobState:
         first = self.quorums.found(members, self.config.history, start_step)
         self._let_in(first)
         self.ending.history_begins(members)
+        # A job that resumes from a checkpoint has made steps in an earlier run.
+        self.has_stepped = self.has_stepped or start_step > 0
         return first
 
     def adopt_proposal(self, quorum_id: QuorumId) -> Quorum:
@@ -308,6 +335,7 @@ class JobState:
             failed=tuple(self.ending.failed),
             most_groups=self.quorums.most_groups,
             is_rolled_back=self.quorums.is_rolled_back,
+            has_stepped=self.has_stepped,
         )
         return Persist(record)
 

@@ -23,6 +23,8 @@ class WorkerBook:
         self.agent_of: dict[str, int] = {}
         # For each agent's link, these are the workers that it runs.
         self.workers_of: dict[int, tuple[str, ...]] = {}
+        # For each agent's link, the replica group that it has said to run.
+        self.group_of: dict[int, str] = {}
         # The workers that have ended, each with the cause. This includes workers that no Hello has
         # named, because their Hello may still be on the way.
         self._ended: dict[str, str] = BoundedDict(KEPT_MAX)
@@ -49,6 +51,7 @@ class WorkerBook:
         self.agent_of.update(dict.fromkeys(workers, link))
 
     def agent_gone(self, link: int) -> None:
+        self.group_of.pop(link, None)
         self._forget_workers_of(link)
 
     def _forget_workers_of(self, link: int) -> None:

@@ -1,0 +1,279 @@
+"""Decides when a job's failures end it (rules G16 and G17 of docs/protocol.md).
+
+Agents restart their groups, and report each failed attempt. The *clock* counts those since the job
+last made progress, and alone decides for the whole job:
+
+    the job                                              ends                           code
+    can make steps                                       never
+    stands still, and each group has failed three times
+        at the same place with a certain error           at once                        93
+    stands still for any other reason                    after --no-progress-timeout    1
+    has never made a step                                at the third attempt           93
+
+The job *stands still* if the groups that do not fail cannot train by themselves. So one broken node
+ends nothing, not even while the others load their data or validate for an hour.
+
+There is one exception to the first row. If the main rank makes the same mistake three times in a
+row, nobody would ever save.
+
+The counts are not journalled. A lighthouse that takes over begins to count anew.
+"""
+
+import collections
+import itertools
+from collections.abc import Collection
+from typing import NamedTuple
+
+import msgspec
+
+from everstep.core.lighthouse.membership.founding import GROUP_ZERO, Founding
+from everstep.core.lighthouse.membership.setup_hosts import SetupHosts
+from everstep.core.lighthouse.state.lighthouse_state import JobState
+from everstep.core.lighthouse.state.worker_book import WorkerBook
+from everstep.core.messages import Effect
+from everstep.core.rendezvous.node_messages import FailedAttempt, WorkersFailed
+from everstep.core.restarts.frontier import Frontier, Position
+from everstep.core.restarts.restart_events import CODE_DO_NOT_RESTART, CODE_FAILED
+from everstep.core.types import BoundedDict
+
+ATTEMPTS = 3
+GROUPS_MAX = 10_000
+
+_WOULD_FAIL_AGAIN = f"{ATTEMPTS} attempts in a row raised this, so it would fail again"
+_NOBODY_SAVES = f"{ATTEMPTS} attempts in a row raised this on the main rank, so nobody would save"
+_NO_FIRST_STEP = f"{ATTEMPTS} attempts in a row ended before the first step"
+
+
+class JobFailure(NamedTuple):
+    """The decision that the job ends on all nodes."""
+
+    why: str
+    exit_code: int
+    # This is the report of the failure that ends it, unless the nodes have been told of that.
+    culprit: WorkersFailed | None = None
+
+
+class _Series:
+    """The latest failed attempts of one group, or of the main rank."""
+
+    def __init__(self) -> None:
+        self._attempts: collections.deque[FailedAttempt] = collections.deque(maxlen=ATTEMPTS)
+        self.failed = WorkersFailed(group="", what="", then="")
+        self.failed_at = 0.0
+
+    def add(self, failed: WorkersFailed, attempt: FailedAttempt, now: float) -> None:
+        # Each node of a group may report the same attempt. Most of them have only lost a peer.
+        if self._attempts and attempt.round and attempt.round == self.latest.round:
+            if self.latest.error or not attempt.error:
+                return
+            self._attempts.pop()
+        self._attempts.append(attempt)
+        self.failed = failed
+        self.failed_at = now
+
+    @property
+    def latest(self) -> FailedAttempt:
+        return self._attempts[-1]
+
+    @property
+    def is_full(self) -> bool:
+        return len(self._attempts) == ATTEMPTS
+
+    @property
+    def repeats_error(self) -> bool:
+        errors = {attempt.error for attempt in self._attempts}
+        return self.is_full and len(errors) == 1 and "" not in errors
+
+    @property
+    def repeats_mistake(self) -> bool:
+        return self.repeats_error and all(attempt.is_mistake for attempt in self._attempts)
+
+    @property
+    def is_certain(self) -> bool:
+        """Whether all attempts have raised the same certain error, at the same line and step."""
+        step = self.latest.step
+        return self.repeats_error and all(
+            it.is_certain and it.step == step for it in self._attempts
+        )
+
+    @property
+    def cannot_begin(self) -> bool:
+        """Whether the group has had its attempts at the job's first step."""
+        # A number in `--max-restarts` is cut short only for the same error again and again.
+        return self.repeats_error if self.latest.has_own_budget else self.is_full
+
+
+class JobClock:
+    """Follows the progress and the failures of one job. A heartbeat costs O(1)."""
+
+    def __init__(
+        self, state: JobState, book: WorkerBook, founding: Founding, setup_hosts: SetupHosts
+    ) -> None:
+        self._state = state
+        self._book = book
+        self._founding = founding
+        self._setup_hosts = setup_hosts
+        # Heartbeats say only the job's step. Agents also know the loop and the epoch.
+        self._steps = Frontier()
+        self._places = Frontier()
+        # The history in which the frontiers' current pass runs.
+        self._history = ""
+        self._of_main = _Series()
+        # The fields below begin anew at each progress.
+        self._failures: dict[str, _Series] = BoundedDict(GROUPS_MAX)
+        self._stands_still_since: float | None = None
+        self._reruns = 0
+
+    # ---- what is heard
+
+    def note_step(self, step: int) -> list[Effect]:
+        """Note that a member has committed this step."""
+        if self._advances(self._steps, (step,)):
+            self._note_progress()
+        return self._state.note_first_step()
+
+    def note_failure(self, failed: WorkersFailed, now: float) -> list[Effect]:
+        attempt = failed.attempt
+        if attempt is None:
+            return []
+        out = self.note_step(failed.step) if attempt.position else []
+        if attempt.has_job_stepped:
+            out += self._state.note_first_step()
+        if self._advances(self._places, attempt.position) or attempt.is_progress:
+            self._note_progress()
+        if attempt.is_of_main:
+            self._of_main.add(failed, attempt, now)
+        if not attempt.is_progress:
+            if failed.group not in self._failures:
+                self._failures[failed.group] = _Series()
+            self._failures[failed.group].add(failed, attempt, now)
+        return out
+
+    def begin_anew(self) -> None:
+        """Forget all failures and places, since the job is started again or is rolled back."""
+        self._steps = Frontier()
+        self._places = Frontier()
+        self._of_main = _Series()
+        self._note_progress()
+
+    def _advances(self, frontier: Frontier, position: Position) -> bool:
+        # Between two histories there is none, and the reports that come then are of the old one.
+        history = self._state.quorums.history
+        if history and history != self._history:
+            self._history = history
+            self._steps.begin_pass()
+            self._places.begin_pass()
+        return frontier.advances_to(position)
+
+    def _note_progress(self) -> None:
+        self._failures.clear()
+        self._stands_still_since = None
+        self._reruns = 0
+
+    # ---- what is decided
+
+    def judge(self, now: float) -> JobFailure | None:
+        """Return why the job must end, or None while it may go on."""
+        if self._of_main.repeats_mistake:
+            reason = _NOBODY_SAVES if self._state.can_train() else _WOULD_FAIL_AGAIN
+            return _ends_for(self._of_main, reason, CODE_DO_NOT_RESTART)
+        has_failures = bool(self._failures or self._book.given_up)
+        if not has_failures or self._state.can_train():
+            return None
+        if self._stands_still_since is None:
+            self._stands_still_since = now
+        return self._judge_given_up() or self._judge_failing(now)
+
+    def judge_rerun(self, raised: Collection[str], now: float) -> JobFailure | None:
+        """Count another run of the script's last lines. These groups have raised in the last one."""
+        if self._stands_still_since is None:
+            self._stands_still_since = now
+        self._reruns += 1
+        if not self._failures or self._reruns < ATTEMPTS:
+            return None
+        of_raised = [self._failures[group] for group in raised if group in self._failures]
+        latest = _latest_of(of_raised or self._failures.values())
+        if of_raised and all(series.is_certain for series in of_raised):
+            return _ends_for(latest, _WOULD_FAIL_AGAIN, CODE_DO_NOT_RESTART)
+        if not self._state.has_stepped:
+            return _ends_for(latest, _NO_FIRST_STEP, latest.latest.code_without_step)
+        return self._times_out(latest, now) if self._is_past_timeout(latest, now) else None
+
+    def _judge_given_up(self) -> JobFailure | None:
+        """End a job whose start needs a group that is no longer restarted (rule G16)."""
+        given_up = self._book.given_up
+        needed = self._needed_to_begin(given_up) if given_up else []
+        if not needed or self._state.has_holder():
+            return None
+        failed = given_up[needed[0]]
+        why = f"the job cannot begin without group {failed.group}: {failed.cause}; {failed.then}"
+        return JobFailure(why, failed.exit_code)
+
+    def _judge_failing(self, now: float) -> JobFailure | None:
+        failures = self._failures
+        if not self._state.has_stepped:
+            failing = {group: it for group, it in failures.items() if it.cannot_begin}
+            if culprit := self._culprit_among(failing):
+                return _ends_for(culprit, _NO_FIRST_STEP, culprit.latest.code_without_step)
+            return None
+        certain = {group: it for group, it in failures.items() if it.is_certain}
+        if certain and not self._groups_besides(certain) and self._founding.is_state_gone:
+            return _ends_for(_latest_of(certain.values()), _WOULD_FAIL_AGAIN, CODE_DO_NOT_RESTART)
+        # An attempt that is under way when the time is up may yet succeed, so it is awaited.
+        overdue = {
+            group: series
+            for group, series in failures.items()
+            if series.is_full and self._is_past_timeout(series, series.failed_at)
+        }
+        culprit = self._culprit_among(overdue)
+        return None if culprit is None else self._times_out(culprit, now)
+
+    def _culprit_among(self, failing: dict[str, _Series]) -> _Series | None:
+        """Return one of these groups if the others cannot train without them."""
+        if not failing:
+            return None
+        if len(self._groups_besides(failing)) < self._min_replicas():
+            return _latest_of(failing.values())
+        needed = self._needed_to_begin(failing)
+        return failing[needed[0]] if needed else None
+
+    def _groups_besides(self, failing: Collection[str]) -> set[str]:
+        """Return the other groups that have an agent or a process here."""
+        connected = (peer for peer in self._state.roster.peers() if peer.link is not None)
+        with_process = (peer.member.replica_id for peer in connected)
+        return set(itertools.chain(self._book.group_of.values(), with_process)).difference(failing)
+
+    def _min_replicas(self) -> int:
+        connected = (peer for peer in self._state.roster.peers() if peer.link is not None)
+        return max([self._state.config.min_replicas, *(it.hello.min_replicas for it in connected)])
+
+    def _needed_to_begin(self, absent: Collection[str]) -> list[str]:
+        """Return those of the absent groups without which no new history would begin."""
+        needed = self._founding.groups_needed(absent)
+        # In a converted script's setup, all wait for rank 0.
+        is_in_setup = self._setup_hosts.is_job_starting and self._founding.is_state_gone
+        if is_in_setup and GROUP_ZERO in absent:
+            needed.append(GROUP_ZERO)
+        return needed
+
+    def _is_past_timeout(self, series: _Series, at: float) -> bool:
+        assert self._stands_still_since is not None
+        timeout_s = series.latest.no_progress_s
+        return timeout_s is not None and at >= self._stands_still_since + timeout_s
+
+    def _times_out(self, series: _Series, now: float) -> JobFailure:
+        assert self._stands_still_since is not None
+        seconds = now - self._stands_still_since
+        why = f"the job has made no progress in {seconds:.0f} s (--no-progress-timeout)"
+        return _ends_for(series, why, CODE_FAILED)
+
+
+def _latest_of(several: Collection[_Series]) -> _Series:
+    return max(several, key=lambda series: series.failed_at)
+
+
+def _ends_for(series: _Series, reason: str, exit_code: int) -> JobFailure:
+    """Return the decision. Its text is the last line of every node's log, so it has the cause."""
+    failed = msgspec.structs.replace(series.failed, then=f"no restart: {reason}")
+    who = f"group {failed.group}" if failed.group else "a worker"
+    return JobFailure(f"{who} died ({failed.cause}); {failed.then}", exit_code, failed)

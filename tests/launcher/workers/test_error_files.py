@@ -1,0 +1,64 @@
+"""The agent learns the kind of a worker's exception from its error file, whoever has written that."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from everstep.core.error_kinds import ErrorKind
+from everstep.launcher.workers.report import read_error
+
+WRITTEN_BY_US = """
+from everstep.monitor.error_file import write_error
+try:
+    exec(compile({source!r}, "/project/No module named.py", "exec"))
+except BaseException as error:
+    write_error(error, error.__traceback__)
+"""
+WRITTEN_BY_TORCH = """
+from torch.distributed.elastic.multiprocessing.errors import record
+record(lambda: exec(compile({source!r}, "/project/No module named.py", "exec")))()
+"""
+OWN_CLASS = "class StoreDown(ConnectionError, ValueError): pass\nraise StoreDown('n1')"
+
+
+def kind_in_file(writer, source, folder):
+    path = folder / "error.json"
+    subprocess.run(
+        [sys.executable, "-c", writer.format(source=source)],
+        env=os.environ | {"TORCHELASTIC_ERROR_FILE": str(path)},
+        start_new_session=True,
+        capture_output=True,
+        timeout=120,
+    )
+    return read_error(str(path)).kind
+
+
+@pytest.mark.parametrize(
+    ("source", "kind"),
+    [
+        ("object().wieght", ErrorKind.PROGRAMMING),
+        (OWN_CLASS, ErrorKind.MAY_PASS),
+        ("try: raise TimeoutError\nexcept OSError: raise TypeError from None", ErrorKind.MAY_PASS),
+        (
+            "import sys\ntry: import no_such\nexcept ImportError: sys.exit(1)",
+            ErrorKind.CANNOT_START,
+        ),
+    ],
+    ids=["typo", "base class", "hidden cause", "exit"],
+)
+def test_a_worker_judges_its_own_exception(source, kind, tmp_path):
+    assert kind_in_file(WRITTEN_BY_US, source, tmp_path) is kind
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("source", "kind"),
+    [
+        ("object().wieght", ErrorKind.PROGRAMMING),
+        ("raise TypeError('no data') from ConnectionResetError()", ErrorKind.MAY_PASS),
+    ],
+)
+def test_the_agent_judges_the_file_of_torchs_record(source, kind, tmp_path):
+    assert kind_in_file(WRITTEN_BY_TORCH, source, tmp_path) is kind
