@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 from everstep.engine.divergence.comparison import Comparison
-from everstep.engine.rescue.committed_state import Fingerprint
+from everstep.engine.divergence.fingerprint import Fingerprint
 from everstep.engine.state.registry import Part, Registry
 
 STEPS = 200

@@ -21,15 +21,15 @@ from torch.utils.data import DataLoader
 
 import everstep as es
 from everstep.engine.state.generators import BorrowedGenerators
+from everstep.engine.suspects.diagnosis import Diagnosis
 from everstep.engine.suspects.divergence_watch import DivergenceWatch
-from everstep.engine.suspects.inquest import Inquest
 from everstep.engine.suspects.probes import Probes
 from everstep.train import optimizer as optimizer_module
 from everstep.train.data.exactness import Exactness
 
 WATCHING = {
     Probes: ("note_sent", "note_average", "pass_ended", "end_attempt"),
-    Inquest: ("step_decided",),
+    Diagnosis: ("step_decided",),
     DivergenceWatch: ("step_committed",),
     optimizer_module: ("are_finite",),
 }

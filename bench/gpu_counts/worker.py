@@ -82,14 +82,14 @@ def time_hooks():
     Reducer._on_gradient_ready = timed_hook
 
 
-def watch(has_siblings):
+def watch(has_group_peers):
     def note_exchange(*_):
         # The helper confirms results beside the backward pass. The host waits for its last only.
         counts["exchanges"] += threading.current_thread().name != HELPER_NAME
 
     def note_unit(log):
         works = map(backends_work, log.units[log.given].works)
-        counts["exchanges"] += any(isinstance(work, NcclWork) for work in works) + has_siblings
+        counts["exchanges"] += any(isinstance(work, NcclWork) for work in works) + has_group_peers
 
     before(Wires, "exchange", note_exchange)
     before(ReductionLog, "wait_next", note_unit)
@@ -113,7 +113,7 @@ def main():
         model = torch.nn.parallel.DistributedDataParallel(net, bucket_cap_mb=25 / SMALLER)
         steps = range(WARM_STEPS[layout] + STEPS)
     else:
-        watch(has_siblings=layout == "several")
+        watch(has_group_peers=layout == "several")
         manager = es.init_process_group("nccl")
         model = es.DistributedDataParallel(manager, net)
         optimizer = es.Optimizer(manager, optimizer)

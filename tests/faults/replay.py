@@ -26,6 +26,7 @@ from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.store import HostedStore
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.types import Lineage, LineageEntry, Member, MemberId, Quorum, QuorumId, genesis
+from everstep.engine.api import EngineApi
 from everstep.engine.engine import Engine
 from everstep.engine.reductions.buckets import GradientReduction
 from everstep.engine.reductions.header import Contribution, StepHeader
@@ -125,8 +126,9 @@ class Conductor(Engine):
             max_skips=0,
         )
         # There is no job to join. Whether all draw the same batches is asked in the job itself.
-        self.loop.begin_step_for_forward = self.loop.note_forward = lambda: None
         self.participant.num_participants = lambda: 1
+        self.api = EngineApi(self)
+        self.api.forward_begins = self.api.note_forward = lambda *_, **__: None
         self._group = group
         self._reduction_log = ReductionLog()
         self._header: StepHeader | None = None
@@ -193,7 +195,7 @@ class Rank:
         with group:
             conductor = Conductor(group)
             manager = es.Manager()
-            manager._engine = conductor
+            manager._api = conductor.api
             model = es.DistributedDataParallel(manager, self._net, broadcast_buffers=False)
             for quorum, steps in itertools.groupby(
                 self._course.steps, key=lambda step: step.quorum

@@ -16,8 +16,8 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore, TCPStore  # type: ignore[attr-defined]  # torch's stubs do not export them
 
 import everstep as es
-from everstep.inprocess.interrupt import fail_function
 from everstep.inprocess.leftovers import OBJECTS_MAX
+from everstep.running_function import fail_function
 from tests.kit.loop import sgd, wrap
 
 Say = Callable[..., None]

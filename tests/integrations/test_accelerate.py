@@ -187,7 +187,7 @@ for epoch in loader.epochs(1):
         if (group, completed_steps) == ("1", 5):
             replica = manager._engine.participant.session.runtime.replica
             with manager.section("return"):
-                wait_until(lambda: replica.does_proposal_await_top or replica.lets_in, 150)
+                wait_until(lambda: replica.does_proposal_await_boundary or replica.lets_in, 150)
         if completed_steps >= 12:
             break
 """

@@ -5,7 +5,6 @@ import threading
 import torch
 
 from everstep.integrations.trainer import write_on_main
-from everstep.train.manager import engine_of
 from tests.kit.groups import DEADLINE_S, run_groups
 from tests.kit.loop import make_step, wrap
 
@@ -20,7 +19,7 @@ def test_if_the_writer_dies_the_next_group_writes_before_the_lighthouse_has_noti
             make_step(model, optimizer, torch.randn(8, 4))
         if group == 0:
             # So a death looks at first: its port is closed, and it is still in the quorum.
-            engine_of(manager).participant.session.runtime._store.close()
+            manager._engine.participant.session.runtime._store.close()
         else:
             write_on_main(manager, lambda _: None, lambda: writers.append(group))
         have_all_returned.wait()

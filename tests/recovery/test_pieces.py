@@ -46,7 +46,7 @@ def test_a_piece_whose_partner_was_cut_off_is_fetched_again():
     assert names(pieces, lasting) == [("optimizer.momentum", 0), ("model.weight", 0)]
 
 
-def test_a_siblings_chunk_counts_as_done_only_after_its_check():
+def test_a_group_peers_chunk_counts_as_done_only_after_its_check():
     _, pieces = begun()
     pieces.chunk(0)
     pieces.filled(0)
@@ -55,8 +55,8 @@ def test_a_siblings_chunk_counts_as_done_only_after_its_check():
     assert pieces.fetched_that_count_as_done() == {0}
 
 
-def test_a_siblings_chunk_is_checked_before_the_own_slice_is_complete():
-    plan = ChunkPlan(100, donor_count=1, sibling_of={7: 1})
+def test_a_group_peers_chunk_is_checked_before_the_own_slice_is_complete():
+    plan = ChunkPlan(100, donor_count=1, group_peer_of={7: 1})
     plan.appoint(0)
     plan.arrived_from(1, b"digest", needs_check=True)
     assert plan.claim(0, now=0.0) == (range(7, 8), True)

@@ -168,7 +168,7 @@ class LossWatch:
         if process.name in self._world.operator.gave_up:
             return False
         # A group fails as a whole, even before its other ranks have noticed the death.
-        if self._world.teams.has_dead_sibling(process):
+        if self._world.teams.has_dead_group_peer(process):
             return False
         return not any(self._carries_on(other, replica.lineage) for other in self._world.leavers)
 

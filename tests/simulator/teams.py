@@ -8,6 +8,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from everstep.core.loop.machine import LoopMachine
 from everstep.core.member.attempts import AttemptId, Beginning, Outcome
 from everstep.core.member.group_messages import FromRank, GroupEnds
 from everstep.core.member.replica_config import ReplicaConfig
@@ -208,6 +209,7 @@ class Script:
         self.has_epochs = False
         # A stop of the job waits for such a top.
         self.stops_at_top = False
+        self.loop_type = LoopMachine
         self._faults = faults
         # by the norm over all ranks of its group, before the vote
         self.clips = self._rng.random() < 0.5
@@ -252,7 +254,7 @@ class Teams:
         if replica_id in self._newest:
             self._newest[replica_id].reap()
 
-    def has_dead_sibling(self, party: Party) -> bool:
+    def has_dead_group_peer(self, party: Party) -> bool:
         return isinstance(party, GroupRank) and not all(it.is_alive for it in party.team.parties)
 
     def everyone(self) -> list[RankParty]:

@@ -1,10 +1,12 @@
 """What every training thread of the virtual world does: its collectives, and live state, served and taken over."""
 
+import functools
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
 
+from everstep.core.loop.machine import VoteTerms
 from everstep.core.member.learners import CatchUpStage, Setback
 from everstep.core.member.moves import Ballot, Recover, VoteCast
 from everstep.core.member.replica_events import (
@@ -24,6 +26,7 @@ from everstep.core.recovery import Claim
 from everstep.core.types import NO_ROUND, Lineage, MemberId, Quorum, QuorumId
 from tests.simulator.catching_up import CatchUp, Trouble
 from tests.simulator.checkers import TORN, Arrived, Batch, Memory, Offer, Unit, Violation, Weights
+from tests.simulator.loops.epoch_loop import EpochLoop
 from tests.simulator.network import RUBBISH, NoAnswer, Outcome
 from tests.simulator.party import Party
 
@@ -295,6 +298,12 @@ class Trainer(Party):
     def _take_turn(self, *, is_evicted: bool) -> None:
         """The next step's optimizer. Who was left out skips what is left of its iteration."""
         self._turn = 0 if is_evicted else (self._turn + 1) % self._world.script.optimizers
+        if self._world.script.has_epochs:
+            self._loop.take_turn(is_boundary=self._turn + 1 == self._world.script.optimizers)
+
+    @functools.cached_property
+    def _loop(self) -> EpochLoop:
+        return EpochLoop(self._world.script)
 
     def _ballot(self, objection: str) -> Ballot:
         first, samples = self._seen[0], repr(self._seen).encode()
@@ -305,17 +314,19 @@ class Trainer(Party):
                 objection = "its own loss"
         script = self._world.script
         is_last_turn = self._turn + 1 == script.optimizers
-        if script.has_epochs and is_last_turn:
-            objection = "the top of an epoch"
+        terms = VoteTerms(ends_iteration=is_last_turn, holds_joiners=False)
+        if script.has_epochs:
+            terms = self._loop.vote_terms()
+            objection = "the top of an epoch" if is_last_turn else objection
         return Ballot(
             objection=objection,
             reduced_in=first.quorum_id,
             contributors=len(first.batches),
             samples=samples,
             shares=samples,
-            ends_iteration=is_last_turn or script.has_epochs,
-            holds_joiners=script.has_epochs and not is_last_turn,
-            holds_end=script.stops_at_top and not is_last_turn,
+            ends_iteration=terms.ends_iteration,
+            holds_joiners=terms.holds_joiners,
+            holds_end=terms.holds_end,
             stage=stage,
         )
 

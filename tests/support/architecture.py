@@ -19,6 +19,7 @@ SHELLS_ALL = frozenset({"core", "errors", "exit_codes", "logs", "net", "settings
 MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "core": frozenset({"core"}),
     "exit_codes": frozenset(),
+    "running_function": frozenset(),
     "errors": frozenset({"core", "exit_codes"}),
     "logs": frozenset({"core", "errors", "settings"}),
     "net": frozenset({"net"}),
@@ -30,8 +31,9 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "lighthouse": SHELLS_ALL | {"lighthouse", "link"},
     "launcher": SHELLS_ALL | {"launcher", "lighthouse", "monitor", "link"},
     "commands": SHELLS_ALL | {"commands", "launcher", "link"},
-    "inprocess": SHELLS_ALL | {"inprocess", "collectives", "monitor"},
-    "engine": SHELLS_ALL | {"engine", "inprocess", "collectives", "recovery", "monitor", "link"},
+    "inprocess": SHELLS_ALL | {"inprocess", "running_function", "collectives", "monitor"},
+    "engine": SHELLS_ALL
+    | {"engine", "running_function", "collectives", "recovery", "monitor", "link"},
     "train": SHELLS_ALL | {"train", "engine", "collectives", "recovery", "monitor"},
     "integrations": SHELLS_ALL
     | {"integrations", "train", "engine", "inprocess", "monitor", "link"},
@@ -48,12 +50,12 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
 # import all its rooms, and no room imports the top.
 ROOMS: dict[str, dict[str, tuple[str, ...]]] = {
     "engine": {
-        "suspects": ("step", "state", "divergence", "reductions", "member"),
-        "step": ("joining", "loop", "divergence", "reductions", "member"),
+        "suspects": ("step", "state", "loop", "divergence", "reductions", "member"),
+        "step": ("joining", "divergence", "reductions", "member"),
         "joining": ("state", "divergence", "reductions", "member"),
-        "evaluation": ("ranks", "state", "divergence", "reductions", "member"),
+        "evaluation": ("ranks", "loop", "state", "divergence", "reductions", "member"),
         "setup": ("ranks", "member"),
-        "rescue": ("state", "divergence", "member"),
+        "rescue": ("loop", "state", "divergence", "member"),
         "loop": ("state", "reductions", "member"),
         "ranks": ("state", "divergence", "reductions", "member"),
         "divergence": ("state",),
@@ -88,7 +90,7 @@ ALWAYS_IMPORTABLE = (
     f"{PACKAGE}.__version__",
     f"{PACKAGE}.compat.releases",
     f"{PACKAGE}.compat.former_methods",
-    f"{PACKAGE}.compat.guessed_loop",
+    f"{PACKAGE}.compat.guesses",
 )
 
 TORCH_UNITS = frozenset(
@@ -371,6 +373,29 @@ def the_engine_is_told_and_not_written_to(source: Source) -> Iterator[str]:
         is_through_engine = re.search(r"engine(_of\(.*\))?\.", ast.unparse(node))
         if isinstance(node.ctx, ast.Store) and is_through_engine:
             yield _at(source, node.lineno, "this assigns through the engine; give it a method")
+
+
+def the_engine_is_seen_through_one_file(source: Source) -> Iterator[str]:
+    if source.unit not in ("train", "integrations"):
+        return
+    for use in source.imports:
+        is_whole_engine = use.name.startswith(f"{PACKAGE}.engine.engine")
+        if is_whole_engine and not source.path.endswith("train/manager.py"):
+            yield _at(source, use.line, "only the Manager makes an Engine; use engine/api.py")
+    for node in source.nodes:
+        is_private = isinstance(node, ast.Attribute) and _is_private(node.attr)
+        if is_private and re.search(r"engine(_of\(.*\))?$", ast.unparse(node.value)):
+            yield _at(source, node.lineno, "this reaches behind engine/api.py; give that a call")
+
+
+def only_the_loops_machine_changes_its_state(source: Source) -> Iterator[str]:
+    if source.unit not in ABOVE_THE_MACHINE:
+        return
+    for node in source.nodes:
+        if isinstance(node, ast.Attribute | ast.Subscript) and isinstance(node.ctx, ast.Store):
+            owner = ast.unparse(node.value)
+            if re.search(r"(machine|\._loop|\.loop|position|since_vote|step_so_far)\b", owner):
+                yield _at(source, node.lineno, "this assigns to the loop's state; report an event")
 
 
 def core_is_pure(source: Source) -> Iterator[str]:

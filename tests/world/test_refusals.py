@@ -58,6 +58,13 @@ def manager(own_environment):
     started.shutdown()
 
 
+def test_enumerate_may_be_a_converted_scripts_only_loop(manager):
+    step = trainer(manager)
+    for _ in manager.enumerate("abc"):
+        step()
+    assert manager.current_step() == 3
+
+
 def trainer(manager):
     model = es.DistributedDataParallel(manager, torch.nn.Linear(2, 1))
     optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters()))

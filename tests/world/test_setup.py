@@ -21,7 +21,7 @@ class Group:
     def __init__(self, manager):
         self.manager = manager
         engine = engine_of(manager)
-        session = engine.participant.session
+        session = manager._engine.participant.session
         self.setup = SetupCollectives(session.runtime, None, engine.job_ranks)
         self.setup.start(session.at_end)
         wait_until(lambda: session.runtime.view().setup_host.address, DEADLINE_S)

@@ -99,7 +99,7 @@ def install(folder: str, *, keeps_weights: bool) -> None:
     _probe = Probe(Path(folder), keeps_weights)
     sys.meta_path.insert(0, _AfterImport("torch", _probe.watch_torch))
     sys.meta_path.insert(0, _AfterImport("everstep.engine.engine", _probe.watch_votes))
-    sys.meta_path.insert(0, _AfterImport("everstep.engine.suspects.inquest", _probe.watch_blame))
+    sys.meta_path.insert(0, _AfterImport("everstep.engine.suspects.diagnosis", _probe.watch_blame))
     sys.meta_path.insert(0, _AfterImport("everstep.train.sampler", _probe.watch_samplers))
     sys.meta_path.insert(
         0, _AfterImport("everstep.train.checkpoints.storage", _probe.watch_storage)
@@ -187,9 +187,9 @@ class Probe:
 
         storage.Storage.open = watched_open
 
-    def watch_blame(self, inquest: Any) -> None:
+    def watch_blame(self, diagnosis: Any) -> None:
         # A bad GPU stays with one life of a group, even if the process goes on to another.
-        self._suspects.watch_inquiries(inquest, on_left_out=self._drop_order)
+        self._suspects.watch_inquiries(diagnosis, on_left_out=self._drop_order)
 
     def note_batch(self, indices: list[int], dataset_size: int) -> None:
         self._samples += indices

@@ -24,8 +24,8 @@ class Suspects:
         self._bad_sample_file = orders / BAD_SAMPLE_FILE
         self._node = node
         self._write = write
-        # The dealer of each source, by the source's name (engine/suspects/sources.py).
-        self._dealers: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+        # The tracker of each source, by the source's name (engine/suspects/sources.py).
+        self._trackers: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         # This life of the worker's group. Each life begins with an inquiry, which tells it.
         self._member = ""
         # How often the attempt at hand has called `backward()` and `note_batch()`.
@@ -37,16 +37,16 @@ class Suspects:
         self.has_set_aside = False
         self.has_spoilt = False
 
-    def watch_inquiries(self, inquest: Any, on_left_out: Callable[[], None]) -> None:
-        """Hook into the module engine/suspects/inquest.py."""
-        add_source = inquest.Inquest.add_source
-        hold = inquest.Inquest.hold
-        carry_out = inquest.Dealers.carry_out
+    def watch_inquiries(self, diagnosis: Any, on_left_out: Callable[[], None]) -> None:
+        """Hook into the module engine/suspects/diagnosis.py."""
+        add_source = diagnosis.Diagnosis.add_source
+        hold = diagnosis.Diagnosis.hold
+        carry_out = diagnosis.Trackers.carry_out
 
         @functools.wraps(add_source)
-        def watched_add_source(instance: Any, name: str, dealer: Any) -> None:
-            self._dealers[name] = dealer
-            add_source(instance, name, dealer)
+        def watched_add_source(instance: Any, name: str, tracker: Any) -> None:
+            self._trackers[name] = tracker
+            add_source(instance, name, tracker)
 
         @functools.wraps(hold)
         def watched_hold(instance: Any, runtime: Any, stepper: Any) -> None:
@@ -59,17 +59,19 @@ class Suspects:
                 raise
 
         @functools.wraps(carry_out)
-        def watched_carry_out(dealers: Any, name: str, ruling: Any, step: int, *more: Any) -> None:
-            carry_out(dealers, name, ruling, step, *more)
-            self.has_set_aside |= bool(ruling.set_aside)
-            for skip in ruling.skips:
+        def watched_carry_out(
+            trackers: Any, name: str, resolution: Any, step: int, *more: Any
+        ) -> None:
+            carry_out(trackers, name, resolution, step, *more)
+            self.has_set_aside |= bool(resolution.set_aside)
+            for skip in resolution.skips:
                 self.skipped += self._indices_of(skip.samples, name)
                 names = [_name_of(*sample) for sample in sorted(skip.samples)]
                 self._write(Skip(time.monotonic(), step, names, skip.why))
 
-        inquest.Inquest.add_source = watched_add_source
-        inquest.Inquest.hold = watched_hold
-        inquest.Dealers.carry_out = watched_carry_out
+        diagnosis.Diagnosis.add_source = watched_add_source
+        diagnosis.Diagnosis.hold = watched_hold
+        diagnosis.Trackers.carry_out = watched_carry_out
 
     def note_batch(self, indices: list[int]) -> None:
         self._noted_indices.update(dict.fromkeys(self._batch(self._notes), indices))
@@ -114,17 +116,17 @@ class Suspects:
         The newest batch would not do: a trainer may draw all of a step before its first pass.
         """
         names = []
-        for source, dealer in self._dealers.items():
-            if held := dealer.held(only_reduced=False):
+        for source, tracker in self._trackers.items():
+            if held := tracker.held(only_reduced=False):
                 names += [_name_of(source, it) for it in held[min(number, len(held) - 1)]]
         return names
 
     def _indices_of(self, samples: Iterable[tuple[str, int]], source: str) -> list[int]:
         """Return the dataset's indices for those of the samples that are from this source."""
         numbers = [number for name, number in samples if name == source]
-        dealer = self._dealers[source]
-        if hasattr(dealer, "indices_of"):
-            return list(dealer.indices_of(numbers))
+        tracker = self._trackers[source]
+        if hasattr(tracker, "indices_of"):
+            return list(tracker.indices_of(numbers))
         # A ShardedLoader numbers whole batches. Only a worker that has tried one knows its content.
         noted = self._noted_indices
         return [index for it in numbers for index in noted.get(_name_of(source, it), [])]

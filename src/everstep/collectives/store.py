@@ -28,6 +28,7 @@ board keeps the values in the order of their arrival, even after their senders h
 """
 
 import contextlib
+import select
 import socket
 import threading
 import time
@@ -68,6 +69,8 @@ CONNECT_TIMEOUT_S = 10.0
 ASK_MISSING_TIMEOUT_S = 1.0
 # A socket's timeout must stay above 0, since 0 would make the socket non-blocking.
 _SOCKET_TIMEOUT_MIN_S = 0.001
+
+_PATIENT_POLL_S = 0.05
 
 
 class Bring(msgspec.Struct, frozen=True, tag="bring"):
@@ -307,6 +310,30 @@ class StoreClient:
             raise PeerLost(
                 f"ranks {missing} did not come within {timeout_s:g} s", missing[0]
             ) from None
+
+    def gather_patiently(
+        self,
+        key: str,
+        rank: int,
+        size: int,
+        value: bytes,
+        timeout_s: float,
+        meanwhile: Callable[[], object],
+    ) -> list[bytes]:
+        """Do as `gather`, but wait for the others until `meanwhile` raises. It is called often.
+
+        `timeout_s` only limits the store's own answers.
+        """
+        self.bring(key, rank, size, value, timeout_s)
+        while not self.has_reply(_PATIENT_POLL_S):
+            meanwhile()
+        return self.take(key, size, timeout_s)
+
+    def has_reply(self, timeout_s: float) -> bool:
+        """Wait at most this long for the reply to `bring`, and return whether it has come."""
+        poll = select.poll()
+        poll.register(self.fileno(), select.POLLIN)
+        return bool(poll.poll(timeout_s * 1e3))
 
     def bring(
         self,

@@ -11,8 +11,10 @@ from types import CodeType
 import torch
 
 from everstep.compat.releases import takes_before_step
+from everstep.core.loop.kinds import DRAWS
+from everstep.core.loop.turns import BY_SCRIPT
+from everstep.engine.api import EngineApi, Voice
 from everstep.engine.engine import Engine
-from everstep.engine.loop.turns import BY_SCRIPT
 from everstep.engine.reductions.reduction_log import Reduction
 from everstep.engine.reductions.sample_sources import Samples
 from everstep.engine.reductions.step_result import StepResult
@@ -20,6 +22,7 @@ from everstep.engine.state.live_state import Checkpoints, LiveState
 from everstep.engine.state.registry import WrappedOptimizer
 from everstep.engine.state.wrapped_modules import Reducer
 from everstep.engine.step.script_reductions import AllReduce
+from everstep.train.gradients.reducer import PASSES_WITHOUT_STEP
 
 
 class _ShowsOnlyUsersMethods(type):
@@ -34,6 +37,7 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
     """A base of the Manager, for programs of earlier releases."""
 
     _engine: Engine
+    _api: EngineApi
 
     # ---- a step
 
@@ -46,10 +50,13 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
         self._engine.loop.zero_grad(place)
 
     def ends_loop(self, is_over: bool) -> bool:
-        return self._engine.loop.ends_loop(is_over)
+        ends = is_over and self._engine.participant.did_last_step_commit
+        if ends:
+            self._engine.loop.loop_runs_out(DRAWS)
+        return ends
 
     def skip_open_step(self) -> None:
-        self._engine.loop.skip_open_step()
+        self._engine.loop.end_open_step()
 
     def issue(self, reduction: Reduction) -> AllReduce:
         return self._engine.issue(reduction)
@@ -58,7 +65,7 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
         self._engine.reduce(reduction)
 
     def end_batches(self) -> None:
-        self._engine.loop.end_batches()
+        self._api.end_batches()
 
     def complete_reductions(self) -> None:
         self._engine.complete_reductions()
@@ -69,7 +76,7 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
     # ---- what the script registers
 
     def add_optimizer(self, name: str, prepare: Callable[[], object]) -> str:
-        return self._engine.add_optimizer(name, WrappedOptimizer(None, prepare))
+        return self._api.add_optimizer(name, WrappedOptimizer(None, prepare))
 
     def add_reducer(self, name: str, reducer: Reducer) -> None:
         self._engine.modules.add(name, reducer)
@@ -86,16 +93,16 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
         return self._engine.loop.loading()
 
     def note_evaluation(self) -> None:
-        self._engine.loop.note_evaluation()
+        self._api.note_forward(is_training=False)
 
     def note_forward(self) -> None:
-        self._engine.loop.note_forward()
+        self._api.note_forward(is_training=True)
 
     def say_overruled(self, what: str) -> None:
         self._engine.advice.overruled(what)
 
     def say_undecided(self, passes: int) -> None:
-        self._engine.advice.undecided(passes)
+        self._api.warn_once(PASSES_WITHOUT_STEP, passes, by=Voice.EACH_GROUP)
 
     def say_same_batches(self) -> None:
         if self._engine.participant.is_main():
@@ -141,7 +148,7 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
 
     @property
     def has_begun_batch(self) -> bool:
-        return self._engine.loop.has_begun_batch
+        return self._api.iteration.has_begun_batch
 
     @property
     def has_one_reducer(self) -> bool:
@@ -161,16 +168,16 @@ class FormerMethods(metaclass=_ShowsOnlyUsersMethods):
 
     @property
     def accumulated(self) -> int:
-        return self._engine.loop.step_so_far.batches_handed_out
+        return self._engine.step_so_far.batches_handed_out
 
     @accumulated.setter
     def accumulated(self, value: int) -> None:
-        self._engine.loop.step_so_far.batches_handed_out = value
+        self._engine.step_so_far.hand_out_batch(value, are_more_to_come=self.accumulates)
 
     @property
     def accumulates(self) -> bool:
-        return self._engine.loop.step_so_far.has_more_batches
+        return self._engine.step_so_far.has_more_batches
 
     @accumulates.setter
     def accumulates(self, value: bool) -> None:
-        self._engine.loop.step_so_far.has_more_batches = value
+        self._engine.step_so_far.hand_out_batch(self.accumulated, are_more_to_come=value)

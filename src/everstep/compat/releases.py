@@ -58,7 +58,7 @@ def takes_before_step(decide: Callable[P, T]) -> Callable[P, T]:
             before_step = args[0]
             args = args[1:]
         if before_step is not None:
-            run_before_step(manager._engine, before_step)
+            run_before_step(manager._api, before_step)
         call: Callable[..., T] = decide
         return call(manager, *args, **kwargs)
 
@@ -68,9 +68,9 @@ def takes_before_step(decide: Callable[P, T]) -> Callable[P, T]:
 def run_before_step(engine: Any, before_step: Callable[[], object]) -> None:
     """Call `before_step` as 0.1.0 did: when all reductions of the step have their results."""
     say_outdated("before_step", "call that function yourself, between backward() and step()")
-    engine.loop.start_step()
-    engine.loop.end_batches()
-    if engine.participant.has_open_step:
+    engine.begin_work()
+    engine.end_batches()
+    if engine.has_open_step:
         engine.complete_reductions()
     before_step()
 

@@ -116,7 +116,7 @@ class Manager(everstep.train.manager.Manager):
 
     def start_quorum(self, *_: object, **__: object) -> None:
         # If the script has reduced tensors but never voted on that step, abort the step first.
-        self._engine.loop.skip_open_step()
+        self._api.end_open_step()
         self.start_step()
 
     def wait_quorum(self) -> None:
@@ -182,7 +182,7 @@ class _CountsSteps(everstep.train.diloco.DiLoCo):
     """
 
     def __enter__(self) -> Any:
-        self._engine.loop.start_step()
+        self._engine.begin_work()
         self._hooks = [
             self._optimizer.register_step_pre_hook(lambda *_: self.begin_step()),
             self._optimizer.register_step_post_hook(self._after_step),

@@ -435,6 +435,8 @@ class Donor(msgspec.Struct, frozen=True, tag="donor"):
     has_holders: bool = False
     # Where one of the members that hold the state is in its loop, as of its latest heartbeat.
     loop: LoopProgress | None = None
+    # Those members are too few to train, so they do not get further in that loop.
+    lacks_groups: bool = False
 
     @property
     def exists(self) -> bool:

@@ -1,16 +1,16 @@
 """The engine that runs a training step. Scripts import nothing from here: train/ calls it for them.
 
-Begin with engine.py, which starts and ends one Manager, and decides its steps. script_loop.py
-begins them. Each folder says its job in its `__init__.py`. docs/ARCHITECTURE.md has the map, and
-what each may import.
+api.py has all that they may call. Behind it, begin with engine.py, which starts and ends one
+Manager, and decides its steps. script_loop.py begins them. Each folder says its job in its
+`__init__.py`. docs/ARCHITECTURE.md has the map, and what each may import.
 
-- A step *begins* at the first sign of it, such as a draw from the sampler or a forward pass. That
-  is where state is sent to joiners, fetched, or saved.
+- A step *begins* at the first sign of it, such as an iteration's start or a forward pass. That is
+  where state is sent to joiners, or fetched.
 - A step is *open* once the script has reduced gradients or a tensor of its own in it. An open step
   ends only with a vote.
 - A group is *left out* if it has lost its place in the quorum. It has *returned* once it has joined
   again after a failure.
-- The *machine* is the member's state machine. core/member/__init__.py has its words.
+- A *machine* is a state machine of core/: the member's (core/member/), or the loop's (core/loop/).
 """
 
 import torch

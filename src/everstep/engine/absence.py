@@ -29,7 +29,7 @@ class Absence:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._ranks = engine.job_ranks
+        self._ranks = engine.participant.numbers.job_ranks()
         # The numbers of the groups that were in the quorum at the latest committed step.
         self._present: Set[int] = frozenset(range(self._ranks.num_groups))
         self._rank_zero_left_at = 0.0

@@ -5,7 +5,9 @@ from collections.abc import Callable, Sequence
 
 from everstep.engine.default_group import DefaultGroupWatch
 from everstep.engine.member.runtime import MemberRuntime
+from everstep.engine.participant import Participant
 from everstep.engine.reductions.step_result import StepResult
+from everstep.engine.state.live_state import LiveState
 from everstep.settings.config import JoinMode
 
 
@@ -22,17 +24,21 @@ class SkipReason(str, enum.Enum):
     BETWEEN_STEPS = "nothing was to be committed: only manager.allreduce was called"
 
 
+class Voice(enum.Enum):
+    """Which ranks give a warning that all of them come to."""
+
+    MAIN_RANK = enum.auto()
+    # Unlike the main rank, this follows a failure at once.
+    FIRST_RANK_PRESENT = enum.auto()
+    EACH_GROUP = enum.auto()
+
+
 _DIFFERS_FROM_CHECKPOINT = (
     "this script and the checkpoint have different settings: %s. Those of the checkpoint are used"
 )
 _DIFFERS_FROM_FIRST_GROUP = (
     "this group was started with other settings than the first group: %s. All groups use those of "
     "the first"
-)
-_PASSES_WITHOUT_STEP = (
-    "%d backward passes since the last step: until the next step nothing is committed, and no "
-    "group can join. Step an es.Optimizer, or call manager.should_commit() before you change the "
-    "weights. To accumulate gradients, use no_sync()"
 )
 _GROUP_LOST_AFTER_COUNT = (
     "step %d has the gradients of %d replica groups, but the script had reduced a tensor over %d "
@@ -48,69 +54,53 @@ _SUMS_OVER_COPIES = (
     'manager.process_group. To silence this warning, write ranks="copies" in the model\'s wrapper, '
     "or start the job with --replica-groups auto (`everstep help copies`)"
 )
-_VALIDATES_WITH_SAMPLER = (
-    "an es.DistributedSampler is read without gradients. Its batches count as trained on, and the "
-    "next loop over it gets no batches. For a validation, make a plain DataLoader and call "
-    "manager.evaluate(loader, measure) (`everstep help validation`). If the batches are for "
-    "training, draw them outside of torch.no_grad()"
-)
-_SHARES_BATCHES = (
-    "the model has DTensors and no FSDP2, so it is taken to be tensor parallel, and all %d ranks "
-    "of a replica group draw the same batches. If each needs its own, give es.DistributedSampler "
-    "shard=(rank, ranks). To silence this warning, give it (0, 1) there"
-)
 _SAME_BATCHES = (
     "%s train on the same batches, so they learn no more than one group would. Draw the batches "
     "with an es.DistributedSampler, or take the seed and the share of the data from manager.rank, "
     "which differs between the groups (`everstep help data`)"
 )
 _GROUPS_NAMED_MAX = 8
-_NO_PARTICIPANTS_YET = (
-    "manager.num_participants() is 0, because this group has not begun its first step. To scale a "
-    "learning rate or an accumulation, or to divide the data, use manager.world_size"
-)
 _PAUSES_FOR_JOINER = (
     "all groups pause while a group that joins copies the state. With "
     'es.Manager(join="run_along") or EVERSTEP_JOIN=run_along they train on, and its first batches '
     "do not count (`everstep help loops`)"
-)
-# bfloat16 has 8 significant bits, so a sum of this many equal terms grows no further.
-BFLOAT16_TERMS_MAX = 256
-_SUMS_IN_BFLOAT16 = (
-    "the gradients of %d replica groups are added up in bfloat16, which may round the later terms "
-    "away and make the average too small. Give es.DistributedDataParallel "
-    "reduce_dtype=torch.float32, or make fewer and larger groups"
 )
 
 
 class Advice:
     """Logs the warnings of one engine."""
 
-    def __init__(
-        self,
-        *,
-        warn: Callable[..., None],
-        is_main: Callable[[], bool],
-        is_resumed: Callable[[], bool],
-        is_before_first_step: Callable[[], bool],
-    ) -> None:
-        """`warn` logs a format and its values. `is_resumed` tells if a checkpoint was loaded."""
-        self._warn = warn
-        self._is_main = is_main
-        self._is_resumed = is_resumed
-        self._is_before_first_step = is_before_first_step
+    def __init__(self, participant: Participant, live_state: LiveState) -> None:
+        self._participant = participant
+        self._live_state = live_state
+        self._is_main = participant.is_main
+        self._given: set[str] = set()
         self._last_abort_reason = ""
         self._has_last_step_committed = False
         # The warning _GROUP_LOST_AFTER_COUNT is logged at most once.
         self.may_warn_of_counts = True
         # An integration adds the packages whose collectives it means for this group's ranks alone.
         self.packages_within_group: set[str] = set()
-        self._has_summed_over_copies = False
-        self._has_shared_batches = False
-        self._has_counted_early = False
-        self._has_warned_of_bfloat16 = False
         # _PAUSES_FOR_JOINER is logged once in a job. Joiners fetch this flag with the state.
         self.has_named_running_along = False
+
+    def _warn(self, text: str, *values: object) -> None:
+        self._participant.session.runtime.log.warning(text, *values)
+
+    def warn_once(self, text: str, *values: object, by: Voice = Voice.MAIN_RANK) -> None:
+        """Log a format with its values, unless this process has come here with it before."""
+        if text in self._given:
+            return
+        self._given.add(text)
+        participant = self._participant
+        if by is Voice.EACH_GROUP:
+            speaks = participant.group_place()[0] == 0
+        elif by is Voice.FIRST_RANK_PRESENT:
+            speaks = participant.is_first_rank_present()
+        else:
+            speaks = participant.is_main()
+        if speaks:
+            self._warn(text, *values)
 
     def step_decided(
         self, decision: StepResult, *, has_script_reduction: bool, join: JoinMode
@@ -166,9 +156,9 @@ class Advice:
         A group that joins after the job's first step gets no warning, since the settings may well
         have changed during training.
         """
-        if self._is_resumed():
+        if self._live_state.is_from_checkpoint:
             self._warn(_DIFFERS_FROM_CHECKPOINT, what)
-        elif self._is_before_first_step():
+        elif self._participant.batches_committed == 0:
             self._warn(_DIFFERS_FROM_FIRST_GROUP, what)
 
     def sums_over_copies(self, ranks: int, *, are_copies_assumed: bool) -> None:
@@ -176,32 +166,8 @@ class Advice:
 
         A script of release 0.2.0 expects one term from each group, and not one from each rank.
         """
-        if self._has_summed_over_copies:
-            return
-        self._has_summed_over_copies = True
-        if are_copies_assumed and self._is_main():
-            self._warn(_SUMS_OVER_COPIES, ranks)
-
-    def sums_in_bfloat16(self, groups: int) -> None:
-        """Warn once on the main rank if the groups are too many for that."""
-        if groups > BFLOAT16_TERMS_MAX and not self._has_warned_of_bfloat16 and self._is_main():
-            self._has_warned_of_bfloat16 = True
-            self._warn(_SUMS_IN_BFLOAT16, groups)
-
-    def undecided(self, passes: int) -> None:
-        """Warn that the script makes backward passes and no step."""
-        self._warn(_PASSES_WITHOUT_STEP, passes)
-
-    def validates_with_sampler(self) -> None:
-        """Warn on the main rank that one of several samplers seems to serve a validation."""
-        if self._is_main():
-            self._warn(_VALIDATES_WITH_SAMPLER)
-
-    def shares_batches(self, ranks: int) -> None:
-        """Say once on the main rank that a group's ranks get the same batches, by a guess."""
-        if ranks > 1 and not self._has_shared_batches and self._is_main():
-            self._warn(_SHARES_BATCHES, ranks)
-        self._has_shared_batches = True
+        if are_copies_assumed:
+            self.warn_once(_SUMS_OVER_COPIES, ranks)
 
     def same_batches(self, alike: Sequence[str] = (), groups: int = 0) -> None:
         """Warn that those of the job's `groups` train on the same batches. By default, all do."""
@@ -209,12 +175,6 @@ class Advice:
         if len(alike) > _GROUPS_NAMED_MAX:
             who += f" and {len(alike) - _GROUPS_NAMED_MAX} more"
         self._warn(_SAME_BATCHES, "all replica groups" if len(alike) == groups else who)
-
-    def no_participants_yet(self) -> None:
-        """Warn once that the script has counted the training groups before it has joined them."""
-        if not self._has_counted_early:
-            self._has_counted_early = True
-            self._warn(_NO_PARTICIPANTS_YET)
 
     def watch_default_group(
         self,

@@ -31,7 +31,7 @@ def explain_missing_file(engine: Engine) -> None:
         return
     path = os.fspath(error.filename)
     session = engine.participant.session
-    ranks = engine.job_ranks
+    ranks = engine.participant.numbers.job_ranks()
     group_size = engine.participant.ranks_per_group
     everyone = range(ranks.world_size)
     # Before its loop, a group that returns knows only of its own absence.

@@ -32,7 +32,10 @@ class LastCheckpoint:
         live_state: LiveState,
         main_rank: MainRank,
         recovery: Recovery,
+        committed_state: Save | None,
     ) -> None:
+        """`committed_state` reads the state of `step`, if the script has gone on from there."""
+        self._committed_state = committed_state
         self._step = step
         self._runtime = runtime
         self._live_state = live_state
@@ -56,14 +59,11 @@ class LastCheckpoint:
         with self._runtime.timekeeper.section("checkpoint"):
             self._write(self._live_state.save)
 
-    def write_after_leaving(self, state: Save | None = None) -> None:
-        """Write the checkpoint once this group has left the job.
-
-        `state` returns what is saved. By default that is the script's state as it is now.
-        """
+    def write_after_leaving(self) -> None:
+        """Write the checkpoint once this group has left the job."""
         # The group's view of the quorum no longer changes, so all its ranks choose the same writer.
         self._choose_writer_again()
-        self._write(state or self._live_state.save)
+        self._write(self._committed_state or self._live_state.save)
 
     def _choose_writer_again(self) -> None:
         """Work out whether this group is the writer now, and tell the Checkpointer."""

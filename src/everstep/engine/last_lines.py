@@ -16,15 +16,16 @@ import itertools
 import logging
 
 from everstep.collectives.torch_private.loader_errors import is_from_data_loader
+from everstep.core.loop.position import Position
 from everstep.core.rendezvous.node_messages import FinalState
 from everstep.core.restarts.script_note import Rerun
 from everstep.engine import final_state
 from everstep.engine.divergence.comparison import Comparison
+from everstep.engine.divergence.fingerprint import Fingerprint
 from everstep.engine.joining.held_state import KeptStart
-from everstep.engine.loop.place import Place
+from everstep.engine.loop.listeners import DecidedStep, Listener
 from everstep.engine.participant import Participant
 from everstep.engine.ranks.rank_layout import RankLayout
-from everstep.engine.rescue.committed_state import Fingerprint
 from everstep.engine.state.live_state import LiveState
 from everstep.errors import GroupDrained, first_line
 from everstep.monitor import agent_notes, saves
@@ -47,7 +48,7 @@ log = logging.getLogger("everstep")
 _managers_started = itertools.count(1)
 
 
-class LastLines:
+class LastLines(Listener):
     """Lives as long as the Engine. Only the training thread calls it."""
 
     def __init__(
@@ -68,9 +69,9 @@ class LastLines:
         self._is_first_manager = False
         # The script has called `es.init_process_group()`, so its main rank is rank 0.
         self._has_world = False
-        # These say whether a new start would resume by itself, and then train no step too many.
+        # A trainer resumes by itself, and then trains no step too many.
         self.is_of_trainer = False
-        self.follows_job = False
+        self._follows_job = False
         # A signal handler sets this.
         self.was_signalled = False
         self._loops_ended = 0
@@ -78,7 +79,7 @@ class LastLines:
         self.is_after_loop = False
         self.has_run_out = False
         self._weights_after_loop: Fingerprint | None = None
-        self._place_after_loop: Place | None = None
+        self._place_after_loop: Position | None = None
         self._final_state = FinalState.NONE
         self._has_copied = False
         # The lighthouse has ended the job, and the agent will write this group's copy to the disk.
@@ -103,6 +104,12 @@ class LastLines:
             held.kept = KeptStart(0, read=None)
         elif self.rerun is Rerun.WITH_KEPT and self._paths is not None:
             held.kept = KeptStart(final_state.step_in(self._paths[0]), self._read)
+
+    def belongs_to_trainer(self) -> None:
+        self.is_of_trainer = True
+
+    def note_signal(self) -> None:
+        self.was_signalled = True
 
     def world_begins(self) -> None:
         self._has_world = True
@@ -136,7 +143,7 @@ class LastLines:
             self._copy_if_keeper()
         self._note_end(has_run_out=True)
 
-    def loop_is_left(self, place: Place | None) -> None:
+    def loop_is_left(self, place: Position | None) -> None:
         """Note the weights with which a range loop ends, by `break` or by an exception."""
         if self.is_after_loop:
             return
@@ -145,6 +152,10 @@ class LastLines:
         if self._paths is not None and self._is_keeper():
             step = self._participant.known_step()
             self._weights_after_loop = Fingerprint(self._comparison.parameters_in(step))
+
+    def step_decided(self, step: DecidedStep) -> None:
+        if step.result.committed and self.is_after_loop:
+            self.training_goes_on()
 
     def training_goes_on(self) -> None:
         """Forget the end of the last loop, and free the copy that was made there."""
@@ -162,9 +173,15 @@ class LastLines:
     # ---- the end
 
     def manager_ends(
-        self, error: BaseException | None, *, had_batch: bool, was_within_step: bool
+        self,
+        error: BaseException | None,
+        *,
+        had_batch: bool,
+        was_within_step: bool,
+        follows_job: bool,
     ) -> None:
         """Tell the agent how the training has ended. `error` is the script's exception, if any."""
+        self._follows_job = follows_job
         participant = self._participant
         view = participant.session.runtime.view()
         self._note(
@@ -213,7 +230,7 @@ class LastLines:
     def _resumes_by_itself(self) -> bool:
         lineage = self._participant.session.runtime.view().lineage
         has_not_trained = lineage is not None and lineage.is_before_first_step
-        has_checkpoints = self._live_state.has_checkpointer and self.follows_job
+        has_checkpoints = self._live_state.has_checkpointer and self._follows_job
         return has_not_trained or has_checkpoints or self.is_of_trainer
 
     def _is_main(self) -> bool:

@@ -7,6 +7,7 @@ before its script can tell them.
 """
 
 from everstep.core.member.replica_events import AskToLeave
+from everstep.engine.loop.listeners import DecidedStep, Listener, Order
 from everstep.engine.member.drain_on_sigterm import is_handled_by_script
 from everstep.engine.member.view import MemberView
 from everstep.engine.participant import Participant
@@ -28,17 +29,21 @@ _ENDS_EARLY = (
 )
 
 
-class OwnSigtermHandler:
+class OwnSigtermHandler(Listener):
     """Belongs to the training thread of one engine."""
+
+    order = Order.REPORTS
 
     def __init__(self, participant: Participant, *, may_warn: bool) -> None:
         self._participant = participant
-        self.may_warn = may_warn
+        self._may_warn = may_warn
         self._has_passed_on = False
 
-    def first_step_committed(self) -> None:
+    def step_decided(self, step: DecidedStep) -> None:
         """Warn of the handler. A trainer's is gone by now, since its integration replaces it."""
-        self.may_warn = False
+        if not self._may_warn or not step.result.committed:
+            return
+        self._may_warn = False
         participant = self._participant
         has_other_groups = max(participant.announced_groups, participant.num_participants()) > 1
         if is_handled_by_script() and has_other_groups and participant.is_main():

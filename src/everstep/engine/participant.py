@@ -5,10 +5,12 @@ place that knows whether there is a Session.
 """
 
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from typing import Any
 
 from everstep.core.ledger import Spent
-from everstep.core.messages import LoopProgress
+from everstep.core.member.learners import Setback
+from everstep.core.messages import Donor
 from everstep.core.types import MemberId, Quorum
 from everstep.engine.member.job_ranks import OwnNumbers
 from everstep.engine.member.job_time import JobTimes
@@ -44,6 +46,7 @@ class Participant:
         # The steps that this process has seen commit.
         self.commits = 0
         self.did_last_step_commit = False
+        self.last_commit: StepResult | None = None
         # The job's step as of the last vote, or of the checkpoint. `known_step` falls back on it.
         self._last_step = 0
 
@@ -69,6 +72,13 @@ class Participant:
         """Note the step of the checkpoint with which this process would begin a history."""
         self._last_step = step
 
+    def script_has_loaded(self, step: int) -> None:
+        """Note that the script has loaded the state of this step itself. Call this before joining."""
+        held = self.session.recovery.held
+        if step > held.scripts_step:
+            held.script_has_loaded(step)
+            self.resume_at(step)
+
     def saved_time(self) -> list[float]:
         """Return the job's time, for a checkpoint or for another group."""
         is_stopping = False
@@ -91,7 +101,11 @@ class Participant:
             groups = decision.participants
             self.batches_committed += groups
             self.commits += 1
+            self.last_commit = decision
             self.times.step_committed(groups / max(groups, self.announced_groups), groups)
+            self.main_rank.step_committed(self.session.runtime, tuple(decision.contributions))
+        elif decision.is_left_out:
+            self.main_rank.left_out()
 
     # ---- this process's progress
 
@@ -145,6 +159,19 @@ class Participant:
         """What the job's status shows of this script."""
         return self.session.runtime.status
 
+    def section(self, name: str) -> AbstractContextManager[None]:
+        """Mark a block in which this group may keep the others waiting, and is not called stuck."""
+        return self.session.runtime.timekeeper.script_section(name)
+
+    def drop_out_if_learner(self, why: str) -> None:
+        """Leave the quorum if this group is catching up, and enter again at a later step."""
+        if self.runs_along_now:
+            self.session.stepper.along.step_aside(why, Setback.LATE)
+
+    def pause(self, seconds: float) -> None:
+        """Wait, but no longer than this group is in the job."""
+        self.session.runtime.wait_until(lambda view: view.has_left, seconds)
+
     def whereabouts(self, history: str) -> Whereabouts:
         return Whereabouts(history, self.session.runtime.lighthouse_target)
 
@@ -178,17 +205,14 @@ class Participant:
         All ranks of the group call this together, once, before the group joins.
         """
         session = self.session
-        return (
-            session.runtime.has_lighthouse
-            and session.recovery.catch_up.first_weights.is_job_running()
-        )
+        return session.runtime.has_lighthouse and session.recovery.first_weights.is_job_running()
 
-    def ask_for_progress(self, *, of_all_ranks: bool = False) -> LoopProgress | None:
-        """Ask the lighthouse where a running job is in its epochs, before this group joins."""
+    def ask_for_job(self, *, of_all_ranks: bool = False) -> Donor:
+        """Ask the lighthouse how a running job stands, before this group joins."""
         session = self.session
         if not session.runtime.has_lighthouse:
-            return None
-        return session.recovery.catch_up.first_weights.ask_for_progress(of_all_ranks=of_all_ranks)
+            return Donor()
+        return session.recovery.first_weights.ask_for_job(of_all_ranks=of_all_ranks)
 
     def is_first_in(self, quorum: Quorum) -> bool:
         """Return whether this group ranks lowest of the members that made the most recent step."""
@@ -223,18 +247,17 @@ class Participant:
 
     def gather_in_group(self, own: bytes) -> list[bytes]:
         """Return the value of each rank of this group. All call this at the same place."""
-        siblings = self.session.runtime.siblings
-        return [own] if siblings is None else siblings.gather(own)
+        group_peers = self.session.runtime.group_peers
+        return [own] if group_peers is None else group_peers.gather(own)
 
     def lineage(self) -> str:
         """Return history, step and digest. They are equal on members with equal weights."""
         return str(self.session.runtime.view().lineage)
 
     def history(self) -> str:
-        """Return the name of the job's history. Call this once the group has joined."""
+        """Return the name of the job's history, or "" while this group does not hold its state."""
         lineage = self.session.runtime.view().lineage
-        assert lineage is not None
-        return lineage.history
+        return "" if lineage is None else lineage.history
 
     def has_been_drained(self) -> bool:
         """Return whether this group has left the quorum, as it was asked to."""
@@ -243,7 +266,7 @@ class Participant:
     @property
     def announced_groups(self) -> int:
         """How many replica groups the job has when all are there."""
-        return max(1, self.settings().replica_groups)
+        return self.settings().announced_groups
 
     @property
     def ranks_per_group(self) -> int:

@@ -1,27 +1,27 @@
 """Runs a range loop: `manager.epochs()`, or `manager.steps()` after `es.init_process_group()`.
 
-The script keeps its own sampler, whose position nobody else knows. So the tops are those of this
-loop, and those of `manager.enumerate()` within it (batch_loop.py). The loop counts as `range` does,
-and its count is a part of the job's state.
+The script keeps its own sampler, whose position nobody else knows. So the boundaries are those of
+this loop, and those of `manager.enumerate()` within it (batch_loop.py). The loop counts as `range`
+does, and its count is a part of the job's state.
 """
 
 import enum
-from collections.abc import Iterator
-from typing import Protocol
+from collections.abc import Callable, Iterator
+from typing import Any, Protocol
 
-import msgspec
-
+from everstep.core.loop.kinds import RANGE_EPOCHS, RANGE_STEPS, Start
+from everstep.core.loop.phases import Phase
+from everstep.core.loop.position import Position, Range
+from everstep.core.loop.same_loop import Refusal, index_among
 from everstep.core.messages import LoopProgress
 from everstep.core.restarts.script_note import Rerun
 from everstep.engine.last_lines import LastLines
-from everstep.engine.loop.place import Place, Range, Tops
+from everstep.engine.loop.listeners import DecidedStep, Listener, Order
 from everstep.engine.loop.progress import Progress
-from everstep.engine.loop.same_loop import index_among
 from everstep.engine.participant import Participant
-from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.script_loop import ScriptLoop
 from everstep.engine.state.live_state import LiveState
-from everstep.errors import ConfigError
+from everstep.errors import ConfigError, GroupFailed
 from everstep.logs import announce
 
 _NESTED = (
@@ -33,7 +33,7 @@ _REPEATS_EPOCH = (
     "the checkpoint was written within epoch %d. The script's own loader begins that epoch again, "
     f"so its first %d steps are computed, and change nothing. To resume at the batch, {_THE_LINE}"
 )
-_JOINS_AT_TOP = (
+_JOINS_AT_EPOCH = (
     "this group joins at the top of the next epoch, or at a batch of manager.enumerate()"
 )
 _RETURNS_AT_EPOCH = f"a group returns only at the top of the next epoch. For any step, {_THE_LINE}"
@@ -57,6 +57,10 @@ _ENDS_BEHIND = (
 _IS_AHEAD = (
     "this script resumes at {unit} {start}, but the other groups are only at {unit} {number}, so "
     "they have not found its checkpoint. Let all nodes read the same one, and start the job again"
+)
+_HAS_LOST_PLACE = (
+    "the other groups have continued without this one in the middle of its loop. It exits, so that "
+    "its script neither uses nor saves outdated weights, and joins them again after its restart"
 )
 
 
@@ -89,8 +93,10 @@ class WorldEvents(Protocol):
         """The script has finished, or its group was asked to leave."""
 
 
-class RangeLoop:
+class RangeLoop(Listener):
     """The range loops of one script, on its training thread."""
+
+    order = Order.LOOP
 
     def __init__(
         self,
@@ -98,238 +104,283 @@ class RangeLoop:
         participant: Participant,
         live_state: LiveState,
         last_lines: LastLines,
+        on_first_loop: Callable[[Unit], None],
     ) -> None:
-        self._last_lines = last_lines
         self._loop = loop
-        self._cursor = loop.cursor
+        self._machine = loop.machine
         self._participant = participant
         self._live_state = live_state
+        self._last_lines = last_lines
+        self._on_first_loop = on_first_loop
         self.world: WorldEvents | None = None
         self.progress = Progress()
-        # The unit of the loop that the script is within, or None.
+        # The loop that the script is within, and the number of its iteration at hand.
+        self._own = Range()
         self.unit: Unit | None = None
-        # The script has passed this many of the job's loops, including the one that it is within.
-        self._passed = 0
+        self.number = 0
         self._loops_begun = 0
-        # The number of the iteration at hand. `place.number` is that of the latest top.
-        self._number = 0
-        self._was_over_steps = False
-        self._shows_replay = False
+        # The index of that loop among the job's, or -1 before the first.
+        self._index = -1
+        # `LiveState.loads` when this group entered the job, or None before that.
+        self._loads_at_entry: int | None = None
+        # The job's state has replaced the one with which the script began, in this iteration.
+        self.has_overruled_script = False
         # How often the script has called `manager.enumerate()` in this epoch, and if it ever has.
-        self.calls = 0
+        self._calls = 0
         self._enumerates = False
-        # Where the others are, while this group reads its loader forward before it joins them.
-        self.job_ahead: LoopProgress | None = None
+        # The call in which the others were when this group began to prepare (batch_loop.py).
+        self.slow_call = 0
         # The latest loop has ended in its last iteration or after it, and so in all groups.
         self.has_run_out = False
+        self._shows_replay = False
         self._groups = 0
         self._warned: set[str] = set()
 
     def require(self, world: WorldEvents) -> None:
         """Let no step begin before the script's first range loop does."""
         self.world = world
-        self._loop.open_loop(Tops.RANGE)
-        self._loop.gate.awaits_range_loop = True
+        self._machine.loop_opens(RANGE_EPOCHS)
+        self._machine.setup_begins()
 
     @property
-    def is_behind(self) -> bool:
+    def has_begun(self) -> bool:
+        return self._loops_begun > 0
+
+    @property
+    def _is_in_past_loop(self) -> bool:
         """Whether the job is in a later loop of the script, which this group has yet to reach."""
-        return len(self._cursor.place.ranges) > self._passed > 0
+        return 0 <= self._index < len(self._machine.position.ranges) - 1
+
+    @property
+    def is_in_past_epoch(self) -> bool:
+        """Whether this group has joined within an epoch that the job has left behind."""
+        is_earlier = self.number < self._machine.position.number
+        return self._machine.is_before_position and (is_earlier or self._is_in_past_loop)
 
     def iterate(self, numbers: range, unit: Unit, name: str = "") -> Iterator[int]:
         """Yield the numbers from the job's current one on."""
-        loop = self._loop
         self._loops_begun += 1
         this_loop = self._loops_begun
         self._begin(Range(unit.value, name, numbers.start, numbers.stop))
         try:
-            self._number = self._cursor.place.number
-            while not self.is_behind and self._number < self._cursor.place.ranges[-1].stop:
-                self._begin_iteration(unit)
-                yield self._number
+            is_first = True
+            while not self._is_in_past_loop and self.number < self._stop:
+                self._start_iteration(is_first=is_first)
+                is_first = False
+                yield self.number
                 if self._loops_begun != this_loop:
                     raise ConfigError(_NESTED)
-                self._pass_top(unit)
-            if not self.is_behind:
-                self._cursor.place.number = self._number
-                loop.note_end_of_loop()
+                self._count_on()
+            if not self._is_in_past_loop:
+                if not is_first:
+                    self._loop.iteration_starts(self._start(), is_after_last=True)
+                self._machine.range_ends(self.number)
+                self._loop.loop_runs_out(RANGE_EPOCHS)
         finally:
             if self._loops_begun == this_loop:
-                self._end(unit)
+                self._end()
+
+    @property
+    def _stop(self) -> int:
+        return self._machine.position.ranges[-1].stop
+
+    def _start(self, *, is_first: bool = False) -> Start:
+        kind = RANGE_EPOCHS if self.unit is Unit.EPOCH else RANGE_STEPS
+        return Start(kind, self.number, is_first=is_first)
 
     # ---- a loop begins
 
     def _begin(self, own: Range) -> None:
-        loop = self._loop
-        unit = self.unit = Unit(own.unit)
-        if loop.loads_at_entry is None:
-            self._prepare_to_join(own)
-            self.job_ahead = self._slow_job(own)
-            if self.job_ahead is None:
-                self.join()
-            else:
-                self._cursor.place.number = self.job_ahead.epoch
-        self._take_place(own)
-        loop.has_frequent_tops = unit is Unit.STEP
+        self._own = own
+        self.unit = Unit(own.unit)
         self.has_run_out = False
+        job = None
+        if self._loads_at_entry is None:
+            self._prepare_to_join(own, self.unit)
+            job = self._slow_job(own)
+            if job is None:
+                self._join(self.unit)
+        if job is None:
+            self._find_loop()
+            self.number = self._machine.position.number
+        else:
+            self._machine.prepares()
+            self.has_overruled_script = True
+            self.number = job.epoch
+            self.slow_call = job.slow_call
         if self.world is not None:
             self.world.loop_begins()
 
-    def _prepare_to_join(self, own: Range) -> None:
-        loop = self._loop
+    def _prepare_to_join(self, own: Range, unit: Unit) -> None:
         if self.world is None:
-            loop.open_loop(Tops.RANGE)
-        if not self._cursor.place.ranges:
-            self._cursor.move_to(Place(Tops.RANGE, [own], own.start))
-        loop.follows_job()
-        loop.may_warn_of_position &= own.unit == Unit.STEP
-        # A learner's weights are inexact, and the script's rank 0 might save them.
-        loop.forbid_running_along()
+            self._machine.loop_opens(RANGE_EPOCHS)
+        self._machine.first_range_begins(own)
+        self._on_first_loop(unit)
         if self.world is not None:
             self.world.setup_ends()
-        loop.gate.awaits_range_loop = False
         if not self._participant.has_ever_begun:
             # The group that has resumed furthest begins the history. How many steps the earlier
             # epochs had is not known, so each counts as one.
-            loop.resume_script_at(own.start)
+            self._participant.script_has_loaded(own.start)
             # Many scripts count their epochs from 1, so that start is no sign of a resume.
-            has_resumed = own.unit == Unit.EPOCH and own.start > 1
-            self.progress.resumed_epochs = own.start if has_resumed else 0
+            has_resumed = unit is Unit.EPOCH and own.start > 1
+            self.progress = Progress(resumed_epochs=own.start if has_resumed else 0)
             self.progress.epoch_begins(own.start, has_one_ended=False)
 
     def _slow_job(self, own: Range) -> LoopProgress | None:
-        """Return where the job is, if this group should read its loader forward before it joins."""
+        """Return where the job is, if this group should prepare its loader before it joins."""
         if own.unit != Unit.EPOCH or self._participant.has_ever_begun:
             return None
-        job = self._participant.ask_for_progress(of_all_ranks=True)
+        job = self._participant.ask_for_job(of_all_ranks=True).loop
         if job is not None and not job.batch:
-            announce(self._participant.session.runtime.log, _JOINS_AT_TOP)
+            announce(self._participant.session.runtime.log, _JOINS_AT_EPOCH)
         return job if job is not None and job.slow_call and job.epochs == own.stop else None
 
-    def join(self) -> None:
-        """Join the job. If it is running, wait for a top of its loop, and take its state over."""
-        loop = self._loop
-        assert self.unit is not None
-        is_late = self.job_ahead is not None
-        self.job_ahead = None
-        loop.gate.set_behind(False)
-        loop.be_in_step()
-        loop.loads_at_entry = self._live_state.loads
+    def _join(self, unit: Unit) -> None:
+        """Join the job. If it is running, wait for a boundary of its loop, and take its state."""
+        self._machine.joins()
+        self._loop.begin_step()
+        self._loads_at_entry = self._live_state.loads
+        lineage = self._participant.session.runtime.view().lineage
+        is_scripts_start = lineage is not None and lineage.is_before_first_step
+        self.has_overruled_script = not is_scripts_start or not self._machine.position.is_live
         if self.world is not None:
-            self.world.group_has_entered(self.unit)
-        if is_late:
-            self._passed = len(self._cursor.place.ranges)
-            self._take_up_place()
+            self.world.group_has_entered(unit)
 
-    def _take_place(self, own: Range) -> None:
+    def join_late(self) -> None:
+        """Join from within an epoch, once the loader is prepared."""
+        self._join(Unit.EPOCH)
+        self._find_loop()
+        self._machine.locate(self._start())
+        self._loop.perform()
+
+    def _find_loop(self) -> None:
         """Find the script's loop among the job's, and begin it if it is a new one."""
-        loop = self._loop
-        place = self._cursor.place
-        is_rerun = self._last_lines.rerun is not Rerun.NO
-        may_be_edited = not place.is_manned and not is_rerun
-        index = index_among(own, place, self._passed, may_be_edited=may_be_edited)
-        self._passed = index + 1
-        if index == len(place.ranges):
-            self._cursor.move_to(Place(Tops.RANGE, [*place.ranges, own], own.start))
+        own = self._own
+        position = self._machine.position
+        may_be_edited = not position.is_live and self._last_lines.rerun is Rerun.NO
+        index = index_among(own, position, self._index + 1, may_be_edited=may_be_edited)
+        if isinstance(index, Refusal):
+            raise GroupFailed(index.why) if index.may_pass else ConfigError(index.why)
+        self._index = index
+        if index == len(position.ranges):
             self.progress = Progress()
             self.progress.epoch_begins(self._participant.known_step(), has_one_ended=False)
-        elif may_be_edited or not place.ranges[index].unit:
-            place.ranges[index] = msgspec.structs.replace(own, start=place.ranges[index].start)
-        if self.is_behind or self.job_ahead is not None:
-            loop.gate.set_behind(True)
-            if place.ranges[index + 1 :].count(own) and place.is_manned:
+        self._machine.range_begins(own, index, may_be_edited=may_be_edited)
+        self._loop.perform()
+        number = self._machine.position.number
+        if self._is_in_past_loop:
+            if own in position.ranges[index + 1 :] and position.is_live:
                 self._warn_once(_EQUAL_LOOPS)
-            return
         # Scripts differ by one in which number they save. This group might overwrite a checkpoint
         # that is further ahead than that.
-        if own.start > self._cursor.place.number + 1 and not self._live_state.has_checkpointer:
-            raise ConfigError(
-                _IS_AHEAD.format(unit=own.unit, start=own.start, number=self._cursor.place.number)
-            )
-        self._take_up_place()
-
-    def _take_up_place(self) -> None:
-        loop = self._loop
-        place = self._cursor.place
-        self._cursor.take_up(Tops.RANGE, has_iterations_left=place.number < place.ranges[-1].stop)
-        # The others wait in their next step, unless they all come from a checkpoint too.
-        loop.gate.set_behind(self._cursor.replay is not None and place.is_manned)
-        if not self._participant.is_main() or self.unit is Unit.STEP or self._cursor.replay is None:
-            return
-        log = self._participant.session.runtime.log
-        if place.call:
-            announce(log, "the job resumes at batch %d of epoch %d", place.batch, place.number)
-        elif place.offset.steps > 1:
-            log.warning(_REPEATS_EPOCH, place.number, place.offset.steps)
+        elif own.start > number + 1 and not self._live_state.has_checkpointer:
+            raise ConfigError(_IS_AHEAD.format(unit=own.unit, start=own.start, number=number))
 
     # ---- an iteration
 
-    def _begin_iteration(self, unit: Unit) -> None:
-        loop = self._loop
-        if unit is Unit.EPOCH:
-            self.calls = 0
-            self._last_lines.epoch_begins(self._passed, self._cursor.place.number)
-            if (
-                self._live_state.has_checkpointer
-                and self._cursor.replay is None
-                and not self._enumerates
-            ):
-                self._cursor.keep_values_at_top()
-            self.show_progress()
-        if self.job_ahead is None:
-            loop.start_step()
-
-    def _pass_top(self, unit: Unit) -> None:
-        """Go on to the next number, and let waiting groups in."""
-        loop = self._loop
-        place = self._cursor.place
-        if loop.gate.is_behind:
-            raise ConfigError(_NO_CALL.format(batch=place.batch, epoch=place.number))
-        if self._cursor.replay is not None and self._cursor.replay.is_before_top:
-            self._warn_once(_NO_CALL.format(batch=place.batch, epoch=place.number))
-            self._cursor.end_replay()
-        self._number += 1
-        if unit is Unit.STEP and not loop.take_top():
-            self._cursor.pass_batch()
+    def _start_iteration(self, *, is_first: bool) -> None:
+        machine = self._machine
+        is_epoch = self.unit is Unit.EPOCH
+        if is_epoch:
+            self._calls = 0
+            self._last_lines.epoch_begins(self._index + 1, self.number)
+        self._loop.iteration_starts(self._start(is_first=is_first))
+        if not is_epoch or machine.phase is Phase.PREPARING:
             return
-        self._enumerates |= self.calls > 0
-        place.number = self._number
-        place.call = 0
-        place.batch = 0
-        place.loader_states = {}
-        if unit is Unit.EPOCH:
+        may_replay_epoch = self._live_state.has_checkpointer and not self._enumerates
+        if may_replay_epoch and machine.phase is Phase.RUNNING:
+            self._loop.keep_counters()
+        self._show_progress()
+        if is_first and machine.phase is not Phase.RUNNING and self._participant.is_main():
+            self._announce_resume(machine.position)
+
+    def _announce_resume(self, position: Position) -> None:
+        log = self._participant.session.runtime.log
+        if position.call:
+            announce(
+                log, "the job resumes at batch %d of epoch %d", position.batch, position.number
+            )
+        elif position.offset.steps > 1:
+            log.warning(_REPEATS_EPOCH, position.number, position.offset.steps)
+
+    def call_begins(self) -> int:
+        """Count a call of `manager.enumerate()`, and return its number within the epoch."""
+        self._calls += 1
+        self._enumerates = True
+        return self._calls
+
+    def _count_on(self) -> None:
+        machine = self._machine
+        position = machine.position
+        if self.is_in_past_epoch:
+            self.number = position.number
+            return
+        if machine.is_before_position or machine.phase is Phase.PREPARING:
+            text = _NO_CALL.format(batch=position.batch, epoch=self.number)
+            if not machine.takes_part:
+                raise ConfigError(text)
+            self._warn_once(text)
+        self.number += 1
+        self.has_overruled_script = False
+        if self.unit is Unit.EPOCH:
             self.progress.epoch_begins(self._participant.known_step(), has_one_ended=True)
-        # An epoch can afford a vote, which spares a joiner the wait for another one.
-        loop.reach_top(must_vote=unit is Unit.EPOCH)
 
-    def step_decided(self, decision: StepResult) -> None:
-        if self._shows_replay:
-            self.show_progress()
-        if not decision.committed:
+    def check_keeps_place(self, *, is_left_out: bool = False) -> None:
+        """Raise GroupFailed if this group has lost the job's state since it has entered."""
+        if self._loads_at_entry is None:
             return
-        has_lost_group = decision.participants < self._groups
-        self._groups = decision.participants
-        if self.unit is Unit.EPOCH and has_lost_group and not self.calls and not self._enumerates:
+        has_lost_state = is_left_out or self._participant.session.stepper.has_no_lineage
+        if has_lost_state or self._live_state.loads != self._loads_at_entry:
+            raise GroupFailed(_HAS_LOST_PLACE)
+
+    # ---- what it hears as a listener
+
+    def at_boundary(self) -> None:
+        self._show_progress()
+
+    def before_step_begins(self) -> None:
+        self.check_keeps_place()
+
+    def step_begun(self) -> None:
+        self.check_keeps_place()
+
+    def step_decided(self, step: DecidedStep) -> None:
+        result = step.result
+        if result.is_left_out:
+            self.check_keeps_place(is_left_out=True)
+        if self._shows_replay:
+            self._show_progress()
+        if not result.committed:
+            return
+        has_lost_group = result.participants < self._groups
+        self._groups = result.participants
+        if self.unit is Unit.EPOCH and has_lost_group and not self._enumerates:
             self._explain_return()
         if self.world is not None:
             self.world.step_committed()
+
+    def state_dict(self) -> dict[str, object]:
+        return {"progress": self.progress.state()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.progress.load_state(state, self._participant.known_step())
 
     def _explain_return(self) -> None:
         participant = self._participant
         is_stopping = participant.session.runtime.view().is_departing
         if participant.is_first_rank_present() and not is_stopping:
-            place = self._cursor.place
-            is_last = place.number + 1 == place.ranges[-1].stop
+            is_last = self.number + 1 == self._stop
             self._warn_once(_NEVER_RETURNS if is_last else _RETURNS_AT_EPOCH)
 
-    def show_progress(self) -> None:
-        if self.unit is not Unit.EPOCH or self.job_ahead is not None:
+    def _show_progress(self) -> None:
+        machine = self._machine
+        if self.unit is not Unit.EPOCH or machine.position.number >= self._stop:
             return
-        replay = self._cursor.replay
-        left = 0 if replay is None else max(0, replay.goal.offset.steps - replay.offset.steps)
+        left = max(0, machine.position.offset.steps - machine.offset.steps)
         self._shows_replay = left > 0
         participant = self._participant
-        self.progress.show(participant.status, self._cursor.place, participant.known_step(), left)
+        self.progress.show(participant.status, machine.position, participant.known_step(), left)
 
     def _warn_once(self, text: str) -> None:
         if text not in self._warned and self._participant.group_place()[0] == 0:
@@ -338,29 +389,29 @@ class RangeLoop:
 
     # ---- a loop ends
 
-    def _end(self, unit: Unit) -> None:
-        place = self._cursor.place
-        stop = place.ranges[-1].stop
-        self.unit = None
-        self._loop.has_frequent_tops = False
-        self._loop.gate.stops_at_top = False
+    def _end(self) -> None:
+        stop = self._stop
         # Many loops over steps keep the `break` with which they ended as a `while True`.
-        has_broken_off_last_step = unit is Unit.STEP and self._number == stop - 1
-        self.has_run_out = not self.is_behind and (self._number >= stop or has_broken_off_last_step)
-        self._was_over_steps = unit is Unit.STEP
+        has_broken_off_last_step = self.unit is Unit.STEP and self.number == stop - 1
+        is_at_end = self.number >= stop or has_broken_off_last_step
+        self.has_run_out = is_at_end and not self._is_in_past_loop
+        self.unit = None
+        self._machine.range_is_left()
         if not self._participant.is_running:
             return
-        if not self.is_behind:
-            self._last_lines.loop_is_left(Place(Tops.RANGE, place.ranges, max(self._number, stop)))
+        if not self._is_in_past_loop:
+            ranges = self._machine.position.ranges
+            end = Position(RANGE_EPOCHS.family, max(self.number, stop), ranges=ranges)
+            self._last_lines.loop_is_left(end)
         if self.world is not None:
             self.world.loop_ends()
 
     def script_finishes(self) -> None:
         """Note that the script has ended by itself. Raises ConfigError if it has missed a loop."""
-        if self.is_behind:
+        if self._is_in_past_loop:
             raise ConfigError(_ENDS_BEHIND)
-        place = self._cursor.place
-        has_left_early = self._was_over_steps and self._number < place.ranges[-1].stop
-        if has_left_early and place.offset.steps and self._cursor.replay is None:
+        machine = self._machine
+        has_left_early = self._own.unit == Unit.STEP and self.number < self._stop
+        if has_left_early and machine.position.offset.steps:
             # The script has left its loop by `break`, so nothing of that iteration remains to do.
-            self._cursor.move_to(Place(Tops.RANGE, place.ranges, self._number + 1))
+            machine.range_ends(self.number + 1)

@@ -10,7 +10,6 @@ from everstep.engine.joining.recovering import Recovery
 from everstep.engine.member.group_runtime import make_runtime
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.step.stepper import Stepper
-from everstep.engine.suspects.divergence_watch import DivergenceWatch
 from everstep.recovery import HttpTransport
 from everstep.settings.config import ManagerSettings
 
@@ -23,7 +22,6 @@ class Session:
     runtime: MemberRuntime
     recovery: Recovery
     stepper: Stepper
-    divergence: DivergenceWatch
     # This undoes what the running Manager has changed in torch.
     at_end: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
 

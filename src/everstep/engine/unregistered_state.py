@@ -22,10 +22,10 @@ from torch import Tensor
 
 from everstep.collectives.torch_private.modules import is_persistent
 from everstep.collectives.torch_private.tracing import untraced
+from everstep.engine.divergence.fingerprint import samples_of
 from everstep.engine.divergence.parameter_bytes import local_values
 from everstep.engine.divergence.weight_digest import digest_of_all
 from everstep.engine.participant import Participant
-from everstep.engine.rescue.committed_state import samples_of
 from everstep.engine.state.live_state import LiveState
 from everstep.engine.state.saved_values import SavedValues
 from everstep.engine.state.script_variables import STATEFUL, find_stateful

@@ -10,10 +10,12 @@ from typing import Any
 import torch
 
 from everstep.collectives.process_group import ReduceOp
+from everstep.core.loop.phases import Phase
 from everstep.core.restarts.script_note import Rerun
 from everstep.engine.absence import Absence
 from everstep.engine.engine import Engine
 from everstep.engine.range_loop import Unit
+from everstep.engine.ranks.copies import Copies
 from everstep.engine.reductions.reduction_log import TensorReduction
 from everstep.engine.setup.record import END
 from everstep.engine.setup.setup_collectives import SetupCollectives
@@ -45,27 +47,34 @@ class World:
     def __init__(self, engine: Engine, timeout_s: float) -> None:
         """`timeout_s` is how long this group may keep the others waiting."""
         self._timeout_s = timeout_s
-        self.engine = engine
+        self._engine = engine
         self._session = engine.participant.session
         self._setup = SetupCollectives(
-            self._session.runtime, engine.rank_layout.among_ranks, engine.job_ranks
+            self._session.runtime,
+            engine.rank_layout.among_ranks,
+            engine.participant.numbers.job_ranks(),
         )
         self._absence = Absence(engine)
-        self._streams = RandomStreams(engine.job_ranks.rank)
+        self._streams = RandomStreams(engine.participant.numbers.job_ranks().rank)
         # The digest of the setup of the group whose state this one has fetched, if it has.
         self._donors_digest = ""
-        self._explained: set[str] = set()
         self._has_loop_lacked_rank_zero = False
+        # The number and the size of the script's collectives since the vote that began
+        # `_counted_in`.
+        self._counted_in = engine.loop.machine.since_vote
+        self._collectives = 0
+        self._collective_bytes = 0
 
     def start(self) -> None:
-        engine = self.engine
+        engine = self._engine
         self._session.runtime.note_patience(self._timeout_s)
-        self._session.recovery.tell_number(engine.job_ranks.group_number)
+        self._session.recovery.tell_number(engine.participant.numbers.job_ranks().group_number)
         engine.ranges.require(self)
         engine.last_lines.world_begins()
         # A sum is scaled to the world's size, so a count of tokens stays right through a failure.
         engine.advice.expect_scaled_counts()
-        engine.register(Part("world", self._state_dict, self._load_state_dict))
+        part = Part("world", self._state_dict, self._load_state_dict)
+        engine.live_state.register(part, may_replace=False)
         self._setup.start(self._session.at_end)
 
     # ---- the script's collectives
@@ -75,12 +84,12 @@ class World:
 
         `name` is the script's word for the collective, such as "broadcast".
         """
-        engine = self.engine
+        engine = self._engine
         reduce_op = checked_reduce_op(tensor, op)
-        is_in_setup = engine.loop.gate.awaits_range_loop
+        is_in_setup = engine.loop.machine.phase is Phase.SETUP
         if not is_in_setup:
             # This must precede the collective within the group (see `Engine.allreduce`).
-            engine.loop.get_ready()
+            engine.loop.get_ready(is_for_reduction=True)
         copies = engine.rank_layout.among_ranks
         if copies is None:
             reduced = tensor.detach().clone(memory_format=torch.contiguous_format)
@@ -88,7 +97,7 @@ class World:
             reduced = copies.reduce(tensor, reduce_op)
         if is_in_setup:
             groups = self._setup.reduce(reduced, "sum" if op == "avg" else op, name)
-        elif engine.loop.gate.is_behind:
+        elif not engine.loop.machine.takes_part:
             groups = 1
         else:
             groups = self._reduce_across_groups(reduced, reduce_op)
@@ -99,10 +108,10 @@ class World:
 
     def _reduce_across_groups(self, tensor: torch.Tensor, op: ReduceOp) -> int:
         """Reduce in place what all ranks of this group hold. Return how many groups took part."""
-        copies = self.engine.rank_layout.among_ranks
+        copies = self._engine.rank_layout.among_ranks
         if copies is None or tensor.nbytes < SLICED_FROM_BYTES:
             return self._reduce_in_step(tensor, op)
-        own_slice = tensor.view(-1).tensor_split(copies.siblings.size)[copies.siblings.rank]
+        own_slice = tensor.view(-1).tensor_split(copies.group_peers.size)[copies.group_peers.rank]
         reduced = own_slice.clone()
         groups = self._reduce_in_step(reduced, op)
         tensor.zero_()
@@ -112,33 +121,35 @@ class World:
 
     def _reduce_in_step(self, tensor: torch.Tensor, op: ReduceOp) -> int:
         reduction = TensorReduction(tensor, op, is_average=False, contribution=tensor)
-        self.engine.issue(reduction).wait()
-        self.engine.loop.check_keeps_place()
+        self._engine.issue(reduction).wait()
+        self._engine.ranges.check_keeps_place()
         return reduction.contributors
 
     def _bound_step(self, reduced_bytes: int) -> None:
         """Deal with a step that no `optimizer.step()` may end, as in a validation."""
-        engine = self.engine
-        so_far = engine.loop.step_so_far
-        so_far.collectives += 1
-        so_far.collective_bytes += reduced_bytes
+        engine = self._engine
+        done = engine.loop.machine.since_vote
+        if done is not self._counted_in:
+            self._counted_in = done
+            self._collectives = 0
+            self._collective_bytes = 0
+        self._collectives += 1
+        self._collective_bytes += reduced_bytes
         is_large = (
-            so_far.collectives >= UNVOTED_COLLECTIVES_MAX
-            or so_far.collective_bytes >= UNVOTED_BYTES_MAX
+            self._collectives >= UNVOTED_COLLECTIVES_MAX
+            or self._collective_bytes >= UNVOTED_BYTES_MAX
         )
-        if is_large and not so_far.has_gradients and not engine.modules.are_used:
-            engine.loop.skip_open_step()
+        if is_large and not done.has_gradients and not engine.modules.are_used:
+            engine.loop.end_open_step()
         elif engine.ranges.unit is None:
             # No group may exit before all have the result, which one more reduction proves. A vote
             # would also compare the weights, and rank 0 may have loaded its best ones by now.
             self._reduce_in_step(torch.zeros(1, device="cpu"), ReduceOp.SUM)
 
-    def explain_once(self, text: str, *values: object) -> None:
-        """Log a rule for absent ranks when it first applies."""
-        participant = self.engine.participant
-        if text not in self._explained and participant.is_first_rank_present():
-            self._explained.add(text)
-            participant.session.runtime.log.warning(text, *values)
+    @property
+    def among_ranks(self) -> Copies | None:
+        """The collectives among this group's ranks, or None for one rank."""
+        return self._engine.rank_layout.among_ranks
 
     # ---- what the range loop calls (WorldEvents)
 
@@ -146,22 +157,25 @@ class World:
     def relies_on_rank_zero(self) -> bool:
         # A group that has come to a running job trains in no other history, but starts again
         # (`SetupCollectives.note_entered`). It must not wait for rank 0 to find that out.
-        return self.engine.job_ranks.group_number > 0 and not self._setup.is_job_running
+        return (
+            self._engine.participant.numbers.job_ranks().group_number > 0
+            and not self._setup.is_job_running
+        )
 
     def setup_ends(self) -> None:
-        if not self.engine.registry.modules:
+        if not self._engine.registry.modules:
             raise ConfigError(_NO_STATE)
         # An equal start does not mean equal weights, since rank 0 may have read them alone.
-        has_checkpoint = self.engine.live_state.checkpoints.newest() is not None
-        is_rerun = self.engine.last_lines.rerun is not Rerun.NO
+        has_checkpoint = self._engine.live_state.checkpoints.newest() is not None
+        is_rerun = self._engine.last_lines.rerun is not Rerun.NO
         self._setup.needs_rank_zero = is_rerun or not has_checkpoint
         # This reduction also makes the groups wait for each other, so that they begin together.
         extremes, _ = self.reduce(self._streams.digests(), END.op, END.name)
         self._streams.note_extremes(extremes)
 
     def group_has_entered(self, unit: Unit) -> None:
-        engine = self.engine
-        start = engine.loop.cursor.place.number
+        engine = self._engine
+        start = engine.loop.machine.position.number
         is_scripts_start = not (
             self._setup.is_job_running
             or engine.live_state.has_checkpointer
@@ -185,7 +199,7 @@ class World:
 
     def script_ends(self) -> None:
         """Keep the state if the job ends here, and rank 0 cannot have saved it."""
-        engine = self.engine
+        engine = self._engine
         view = self._session.runtime.view()
         if engine.live_state.has_checkpointer or not view.holds_state or view.others_stay:
             return
@@ -193,7 +207,7 @@ class World:
         is_unsaved = self._absence.has_rank_zero_missed_last_step
         if engine.ranges.has_run_out and not view.is_departing:
             # All groups come here. They hold the state until rank 0 has come too, or has died.
-            own = engine.job_ranks.rank
+            own = engine.participant.numbers.job_ranks().rank
             with contextlib.suppress(GroupDrained):
                 lowest, _ = self.reduce(torch.tensor([own], device="cpu"), "min", "the end")
                 is_first = int(lowest) == own
@@ -209,8 +223,8 @@ class World:
         return {"setup": self._setup.digest, "random": self._streams.state_dict()}
 
     def _load_state_dict(self, state: dict[str, Any]) -> None:
-        if not self.engine.live_state.is_from_checkpoint:
+        if not self._engine.live_state.is_from_checkpoint:
             self._donors_digest = state["setup"]
         # Before the job's first step, each rank keeps the seed that its script has set.
-        if self.engine.participant.batches_committed:
+        if self._engine.participant.batches_committed:
             self._streams.load_state_dict(state["random"])

@@ -40,6 +40,7 @@ from everstep.inprocess.progress import Progress, allowed_stall_s, check_interva
 from everstep.monitor.beats import attach, here
 from everstep.monitor.error_file import handled_error
 from everstep.monitor.page import W_ABORT_REQUESTED, W_ABORT_TIMEOUT_MS, W_BEAT
+from everstep.running_function import RUNNING
 
 SIGNAL = signal.SIGRTMIN + 7
 # The interval at which the signal and the cuts are repeated. The function may have caught the
@@ -119,12 +120,12 @@ class Interrupter:
             raise ConfigError(
                 "call a restartable function on the main thread: a signal can end it only there"
             )
-        if _active:
+        if RUNNING:
             raise ConfigError(
                 "a restartable function was called within another one: "
                 "make only the outer one restartable"
             )
-        _active.append(self)
+        RUNNING.append(self)
         signal.signal(SIGNAL, self._on_signal)
         # Tell the agent that this process can end its function, and how long that may take.
         attach()
@@ -144,7 +145,7 @@ class Interrupter:
         here.words[W_ABORT_REQUESTED] = 0
         _let_agent_watch_again()
         signal.signal(SIGNAL, signal.SIG_DFL)
-        _active.clear()
+        RUNNING.clear()
 
     # ---- asking for the function's end
 
@@ -386,27 +387,6 @@ class Interrupter:
                 signal.pthread_kill(threading.main_thread().ident or 0, SIGNAL)
             with self._changed:
                 self._changed.wait_for(lambda: not self._must_end(), REPEAT_S)
-
-
-# This holds the interrupter that is in use, if there is one.
-_active: list[Interrupter] = []
-
-
-def fail_function(why: str) -> bool:
-    """End this process's restartable function, so that it is called again.
-
-    Return False if none is running. Any thread may call this.
-    """
-    return any(interrupter.fail(why) for interrupter in _active)
-
-
-def at_early_end(end: Callable[[BaseException], object]) -> None:
-    """Have `end` called if the running restartable function ends without a result.
-
-    Only the main thread may call this.
-    """
-    for interrupter in _active:
-        interrupter.early_end_callbacks.append(end)
 
 
 def _end_process_after(timeout_s: float) -> None:

@@ -380,7 +380,7 @@ class _Run:
         # `begin_clean_up` makes all collectives fail, and sets a deadline: the process ends unless
         # `finish_clean_up` follows within `end_timeout_s`.
         self._interrupter.begin_clean_up()
-        # Run the clean-ups that were registered with `at_early_end` (interrupt.py), newest first.
+        # Run the clean-ups that were registered with `at_early_end`, newest first.
         callbacks = self._interrupter.early_end_callbacks
         while callbacks:
             callback = callbacks.pop()

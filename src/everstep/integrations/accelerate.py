@@ -22,6 +22,7 @@ from typing import Any
 
 import torch
 
+from everstep.engine.api import Trait
 from everstep.engine.state.live_state import check_sendable
 from everstep.errors import ConfigError
 from everstep.integrations.trainer import (
@@ -187,7 +188,7 @@ class _ReplicaGroup(Accelerated):
         )
         # accelerate's scripts end by `if completed_steps >= max_train_steps: break`. A returned
         # group then waits in one more step, while an older one saves the final model.
-        engine_of(manager).loop.may_break_by_own_count()
+        engine_of(manager).declare(Trait.MAY_BREAK)
         accelerator.register_load_state_pre_hook(self._load_position)
         manager.register_state_dict_fn(
             "saves", self._load_save_count, lambda: {"saves": self._project.iteration}
@@ -339,7 +340,7 @@ class _TrainingLoader(ReplicaGroupLoader):
 
     def epochs(self, count: int) -> Iterator[int]:
         """Join the job, and yield each epoch in `range(count)` that the job has not finished."""
-        if not engine_of(self._group.manager).participant.is_running:
+        if not engine_of(self._group.manager).is_running:
             self._group.manager.start().leave_with_script()
         for epoch in self._sampler.epochs(count):
             self._group.update_main()

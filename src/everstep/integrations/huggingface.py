@@ -31,6 +31,7 @@ import torch
 from torch.utils.data import IterableDataset
 
 from everstep.core.commands import everstep_command
+from everstep.engine.api import Trait
 from everstep.engine.state.live_state import Checkpoints
 from everstep.errors import ConfigError, RecoveryFailed
 from everstep.integrations.accelerate import Accelerated
@@ -320,7 +321,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         # the loss may be scaled wrongly. That is a problem for a sum over the groups, but this
         # count is an average. The warning also asks for a change to the code around the allreduce,
         # which is not the user's code. So turn the warning off.
-        engine_of(self.manager).advice.expect_scaled_counts()
+        engine_of(self.manager).declare(Trait.SCALES_COUNTS)
         self.manager.allreduce(weighted).wait()
         tokens, weight = weighted
         return torch.where(weight > 0, tokens / weight, count)
@@ -459,13 +460,13 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         numbers = [*self._requests.news, *added]
         # A tensor on the CPU is read without a wait for the GPU.
         self._sums = torch.tensor(numbers, dtype=torch.float64, device="cpu")
-        engine_of(self.manager).advice.expect_scaled_counts()
+        engine_of(self.manager).declare(Trait.SCALES_COUNTS)
         self.manager.allreduce(self._sums, "sum")
         return original(*args)
 
     def on_optimizer_step(self, original: Callable[..., Any], *args: Any) -> Any:
         # If a GradScaler has skipped `optimizer.step()`, nobody has voted. Abort that step now.
-        engine_of(self.manager).loop.skip_open_step()
+        engine_of(self.manager).end_open_step()
         return original(*args)
 
     def on_step_end(self, original: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
@@ -549,8 +550,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         if args.max_steps > 0:
             return int(args.max_steps)
         samples_per_rank = self._loader.batch_size * args.gradient_accumulation_steps
-        group_count = max(1, engine_of(self.manager).participant.num_participants())
-        ranks_per_group = engine_of(self.manager).participant.ranks_per_group
+        group_count = max(1, engine_of(self.manager).num_participants())
+        ranks_per_group = engine_of(self.manager).settings().group.size
         samples_per_step: int = samples_per_rank * group_count * ranks_per_group
         if self._exact is not None:
             samples_per_step = self._exact.global_batch_size

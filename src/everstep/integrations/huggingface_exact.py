@@ -109,11 +109,11 @@ class ExactSteps:
 
     def training_step(self, original: Callable[..., Any], model: Any, step: Step, _: None) -> Any:
         """Compute each batch with its own seed, and return the mean loss."""
-        loop = engine_of(self._manager).loop
+        step_so_far = engine_of(self._manager).step_so_far
         losses = []
         for index, batch in enumerate(step.batches):
             # Only the last backward pass reduces, and it averages over all batches of all groups.
-            loop.hand_out_batch(index + 1, are_more_to_come=index + 1 < len(step.batches))
+            step_so_far.hand_out_batch(index + 1, are_more_to_come=index + 1 < len(step.batches))
             with step.sampler.seeded(index):
                 losses.append(original(model, batch, step.tokens_per_batch))
         return torch.stack(losses).mean()

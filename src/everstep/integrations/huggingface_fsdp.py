@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 
 from everstep.core.commands import everstep_command
+from everstep.engine.api import Trait
 from everstep.errors import ConfigError
 from everstep.integrations.accelerate import Accelerated
 from everstep.integrations.trainer import override_methods
@@ -77,7 +78,7 @@ class ShardedRanks:
         self._trainer_state = object.__new__(type(self._real_state))
         vars(self._trainer_state).update(vars(self._real_state))
         trainer.args.distributed_state = self._trainer_state
-        engine_of(group.manager).advice.allow_within_group("accelerate", "transformers")
+        engine_of(group.manager).declare(Trait.SHARDS_WITH_ACCELERATE)
         override_methods(trainer.accelerator, self._prepare_fsdp2, self.no_sync)
         override_methods(
             trainer,

@@ -120,15 +120,15 @@ class Beginning:
 
     def confirm(self) -> str | None:
         """Return the folder to load. A group that finds the job running gets its state there."""
-        participant = engine_of(self._manager).participant
-        if participant.finds_job_running():
+        engine = engine_of(self._manager)
+        if engine.finds_job_running():
             self.has_skipped_checkpoint = bool(self._wanted or self._noted)
             self.checkpoint = None
             return None
         if self._unreadable is not None:
             raise self._unreadable
         self._check_ranks_agree()
-        if participant.group_place()[0] == 0:
+        if engine.group_place()[0] == 0:
             self._explain()
         return None if self.checkpoint is None else self.checkpoint.folder
 
@@ -136,8 +136,8 @@ class Beginning:
         """A group may span several nodes, and the agent of a new node has no notes."""
         step = 0 if self.checkpoint is None else self.checkpoint.step
         own = json.dumps([step, sorted(self._noted)]).encode()
-        participant = engine_of(self._manager).participant
-        steps, notes = zip(*map(json.loads, participant.gather_in_group(own)), strict=True)
+        engine = engine_of(self._manager)
+        steps, notes = zip(*map(json.loads, engine.gather_in_group(own)), strict=True)
         unknown = {(mark, folder) for noted in notes for mark, folder in noted} - self._noted
         for mark, folder in unknown:
             agent_notes.note_checkpoint_folder(self._training, mark, folder)
@@ -166,7 +166,7 @@ class Beginning:
     def leave_mark(self, state: Any) -> None:
         """Put the job's mark into the TrainerState, and leave it with the agent."""
         if MARK_KEY not in state.stateful_callbacks:
-            history = engine_of(self._manager).participant.history()
+            history = engine_of(self._manager).history()
             state.stateful_callbacks[MARK_KEY] = xxhash.xxh3_64_hexdigest(history.encode())
         mark = state.stateful_callbacks[MARK_KEY]
         if mark != self._mark_left:

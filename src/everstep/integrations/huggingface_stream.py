@@ -29,7 +29,7 @@ from everstep.engine.reductions.step_result import StepResult
 from everstep.errors import ConfigError
 from everstep.integrations.datasets_stream import Guard, guarded, is_shuffled
 from everstep.integrations.trainer import is_position
-from everstep.train.data.open_shard import digest_of
+from everstep.train.data.seeker import checksum_of
 from everstep.train.data.shard_readers import Shelf
 from everstep.train.manager import Manager, engine_of
 from everstep.train.sharded_loader import ShardedLoader
@@ -67,7 +67,7 @@ class StreamLoader(ShardedLoader[int]):
         self._seed = seed
         self._epochs = _ENDLESS_EPOCHS if args.max_steps > 0 else math.ceil(args.num_train_epochs)
         self._groups = engine_of(manager).job_ranks.num_groups
-        self._ranks = engine_of(manager).participant.ranks_per_group
+        self._ranks = engine_of(manager).settings().group.size
         # A job that resumes keeps these two from its checkpoint.
         self._parts = self._groups
         self._is_cut_by_shards = (
@@ -101,8 +101,8 @@ class StreamLoader(ShardedLoader[int]):
         else:
             if not first:
                 raise ConfigError(_EMPTY)
-            self._first_sample = digest_of(first)
-        is_main = self._engine.participant.is_main()
+            self._first_sample = checksum_of(first)
+        is_main = self._engine.is_main()
         if is_main and self._has_enough_shards and not self._is_cut_by_shards:
             log.info(
                 "each replica group reads the whole stream, and keeps its share. With "
@@ -349,8 +349,8 @@ class _ResumablePart(_Part):
             "has_own_shuffle": self._has_own_shuffle,
         }
         # A batch of pictures has no digest by which a seek could be checked.
-        is_trusted = _is_of_datasets(self._loader.dataset) or digest_of([self._latest])
-        return state if is_trusted and digest_of([state]) else None
+        is_trusted = _is_of_datasets(self._loader.dataset) or checksum_of([self._latest])
+        return state if is_trusted and checksum_of([state]) else None
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         # Release 0.4.0 has stored the library's state of a shuffle. If nothing is loaded, the

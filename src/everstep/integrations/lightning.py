@@ -185,7 +185,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         # have made each process a group of its own.
         if (
             count > 1
-            and engine_of(manager).participant.ranks_per_group == 1
+            and engine_of(manager).settings().group.size == 1
             and grouping() is not Grouping.AUTOMATIC
         ):
             command = everstep_command("run", "SCRIPT", nproc_per_node=count)
@@ -306,7 +306,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         assert self._manager is not None
         result = super().optimizer_step(*args, **kwargs)
         # If a GradScaler has skipped `optimizer.step()`, nobody has voted. Abort that step now.
-        engine_of(self._manager).loop.skip_open_step()
+        engine_of(self._manager).end_open_step()
         correct_step_count(self._trainer, self._manager.current_step())
         if is_mid_accumulation(self._trainer):
             # Lightning has stepped in the middle of an accumulation, because the epoch was to end.

@@ -8,6 +8,7 @@ import functools
 import importlib
 from typing import Any
 
+from everstep.engine.api import Trait
 from everstep.errors import ConfigError
 from everstep.train.manager import Manager, engine_of
 from everstep.train.sharded_loader import ShardedLoader
@@ -24,7 +25,7 @@ class ShardedData(ShardedLoader[int]):
     def __init__(
         self, manager: Manager, config: Any, *, dp_world_size: int, dp_rank: int, **more: Any
     ) -> None:
-        groups = engine_of(manager).participant.announced_groups
+        groups = engine_of(manager).settings().announced_groups
 
         def open_part(shard: int) -> Any:
             # The ShardedLoader asks for the loader's state every STATE_EVERY batches.
@@ -39,7 +40,7 @@ class ShardedData(ShardedLoader[int]):
         # A ShardedLoader usually divides a shard's batches among the group's ranks. `share_batches`
         # turns that off, normally for tensor parallel ranks, which need the same batches. Here we
         # set it because torchtitan has divided the data among the ranks already.
-        engine_of(manager).modules.require_same_batches()
+        engine_of(manager).declare(Trait.SHARES_BATCHES)
         self._key = f"rank {dp_rank}"
         self._groups = groups
         super().__init__(manager, range(groups), open_part)

@@ -20,6 +20,7 @@ from typing import Any
 
 import torch
 
+from everstep.engine.api import Trait
 from everstep.engine.state.live_state import Checkpoints
 from everstep.errors import ConfigError
 from everstep.integrations.torchtitan_data import ShardedData
@@ -71,10 +72,10 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
             )
         backend = "nccl" if torch.cuda.is_available() else "gloo"
         self._manager = manager = Manager(min_replicas=config.min_replicas, backend=backend)
-        engine_of(manager).loop.belongs_to_trainer()
-        engine_of(manager).loop.follows_job()
+        engine_of(manager).declare(Trait.IS_TRAINER, Trait.MAY_CATCH_UP)
+        engine_of(manager).declare(Trait.FOLLOWS_JOB)
         # This is the number of replica groups that the job has when all are there.
-        groups = engine_of(manager).participant.announced_groups
+        groups = engine_of(manager).settings().announced_groups
         global_batch_size = config.training.global_batch_size
         if global_batch_size > 0 and global_batch_size % groups:
             raise ConfigError(
@@ -199,7 +200,7 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
     def _build_profiler(self, config: Any, **arguments: Any) -> Any:
         """Build the trainer's profiler, with a folder of its own for each group."""
         # `rank_name` has the form GROUP/RANK.
-        group = engine_of(self._manager).participant.rank_name.partition("/")[0]
+        group = engine_of(self._manager).rank_name.partition("/")[0]
         return config.build(leaf_folder=f"group_{group}", **arguments)
 
     # ---- training
@@ -281,7 +282,7 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
             )
         if is_pipeline and is_last:
             # All passes of a pipeline ran under `no_sync`, so average their gradients now.
-            engine_of(self._manager).loop.end_batches()
+            engine_of(self._manager).end_batches()
         return loss
 
     # ---- checkpoints: the trainer decides when one is written, and the first group writes it
@@ -307,7 +308,7 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
 
     def _write_if_first(self, curr_step: int, last_step: bool = False) -> bool:
         """Let the first group write a checkpoint if one is due. Return whether this group wrote."""
-        if not engine_of(self._manager).participant.is_running:
+        if not engine_of(self._manager).is_running:
             # This run only saves the initial weights, which torchtitan calls a seed checkpoint. It
             # joins no job, so there is no first group.
             return self._write_if_due(curr_step, last_step)

@@ -13,11 +13,12 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset, RandomSampler
 
-from everstep.engine.engine import PLACE_ARGUMENTS
-from everstep.engine.evaluation.loader_batches import loader_like
+from everstep.engine.api import Trait
+from everstep.engine.loop.loader_batches import loader_like
 from everstep.engine.ranks.regrouping import start_again_as_groups
 from everstep.errors import ConfigError
 from everstep.integrations.planned_batches import PlannedBatches, PlannedSampler, has_plain_order
+from everstep.settings.config import PLACE_ARGUMENTS
 from everstep.train import formats
 from everstep.train.checkpoints.finite import describe_nonfinite, is_finite
 from everstep.train.manager import Manager, engine_of
@@ -68,16 +69,13 @@ def make_manager(
         start_again_as_groups()
     default_backend = "nccl" if device.type == "cuda" else "gloo"
     manager = Manager(**{"backend": default_backend, **arguments})
-    engine_of(manager).loop.belongs_to_trainer()
+    engine_of(manager).declare(Trait.IS_TRAINER, Trait.MAY_CATCH_UP)
     return manager
 
 
 def announced_workers(manager: Manager) -> int:
     """Return how many processes train when all groups are there."""
-    return (
-        engine_of(manager).participant.announced_groups
-        * engine_of(manager).participant.ranks_per_group
-    )
+    return engine_of(manager).settings().announced_groups * engine_of(manager).settings().group.size
 
 
 def write_on_main(

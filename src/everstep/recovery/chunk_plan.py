@@ -11,8 +11,8 @@ it is fetched again. A chunk has these states:
 A chunk *lands* when it arrives intact. A damaged one is free again. A chunk that the joiner already
 held begins as unchecked, and becomes free if it differs.
 
-A chunk of a sibling's slice (slices.py) waits for that sibling instead of being free. It lands as
-unchecked too, and becomes free only if the sibling cannot send it.
+A chunk of a group peer's slice (slices.py) waits for that group peer instead of being free. It
+lands as unchecked too, and becomes free only if the group peer cannot send it.
 """
 
 from collections import defaultdict, deque
@@ -69,12 +69,12 @@ class ChunkPlan:
         wanted: int | Sequence[int],
         donor_count: int,
         held: Iterable[int] = (),
-        sibling_of: Mapping[int, int] | None = None,
+        group_peer_of: Mapping[int, int] | None = None,
     ) -> None:
         """`wanted` lists the chunks in the order of fetching, or is a number n for `range(n)`.
 
-        `held` lists the wanted chunks that the joiner seems to have already. `sibling_of` has the
-        chunks that are to come from a sibling.
+        `held` lists the wanted chunks that the joiner seems to have already. `group_peer_of` has
+        the chunks that are to come from a group peer.
         """
         chunks = range(wanted) if isinstance(wanted, int) else wanted
         self._position = {chunk: position for position, chunk in enumerate(chunks)}
@@ -85,10 +85,10 @@ class ChunkPlan:
         # The number of chunks that are not done yet.
         self._remaining = self._count
         self._free: deque[int] = deque()
-        self._sibling_of = dict(sibling_of or {})
-        # The chunks that each sibling has yet to send, and those that siblings have sent.
+        self._group_peer_of = dict(group_peer_of or {})
+        # The chunks that each group peer has yet to send, and those that group peers have sent.
         self._due_from: defaultdict[int, deque[int]] = defaultdict(deque)
-        self._unchecked_from_siblings: deque[int] = deque()
+        self._unchecked_from_group_peers: deque[int] = deque()
         for chunk in chunks:
             if chunk not in self.digests:
                 self._queue_for(chunk).append(chunk)
@@ -111,7 +111,7 @@ class ChunkPlan:
             if donor.work.is_check:
                 donor.work = NOTHING
         self._unchecked = deque(sorted(self.digests))
-        self._unchecked_from_siblings.clear()
+        self._unchecked_from_group_peers.clear()
         unfetched = (*self._free, *self._only_from_primary)
         self._free = deque(sorted(unfetched, key=self._position.__getitem__))
         self._only_from_primary.clear()
@@ -130,11 +130,11 @@ class ChunkPlan:
         is_check_due = len(self._unchecked) >= RUN_CHUNKS_MAX or not self._free
         if is_primary and self._only_from_primary:
             work = Work(_take_run(self._only_from_primary, RUN_CHUNKS_MAX), is_check=False)
-        elif is_primary and self._unchecked_from_siblings:
+        elif is_primary and self._unchecked_from_group_peers:
             # These are checked at once, since a step's end may abort the fetch at any time.
-            in_order = sorted(self._unchecked_from_siblings, key=self._position.__getitem__)
-            self._unchecked_from_siblings = deque(in_order)
-            work = Work(_take_run(self._unchecked_from_siblings, RUN_CHUNKS_MAX), is_check=True)
+            in_order = sorted(self._unchecked_from_group_peers, key=self._position.__getitem__)
+            self._unchecked_from_group_peers = deque(in_order)
+            work = Work(_take_run(self._unchecked_from_group_peers, RUN_CHUNKS_MAX), is_check=True)
         elif is_primary and self._unchecked and is_check_due:
             work = Work(_take_run(self._unchecked, RUN_CHUNKS_MAX), is_check=True)
         elif self._free:
@@ -201,34 +201,34 @@ class ChunkPlan:
     def has_free_chunks(self) -> bool:
         return bool(self._free)
 
-    def next_from(self, sibling: int) -> int | None:
-        """Return the chunk to ask this sibling for, or None if there is none at the moment."""
-        return next(iter(self._due_from[sibling]), None)
+    def next_from(self, group_peer: int) -> int | None:
+        """Return the chunk to ask this group peer for, or None if there is none at the moment."""
+        return next(iter(self._due_from[group_peer]), None)
 
-    def arrived_from(self, sibling: int, digest: bytes, *, needs_check: bool) -> None:
+    def arrived_from(self, group_peer: int, digest: bytes, *, needs_check: bool) -> None:
         """Note that the chunk of `next_from` has arrived intact."""
-        chunk = self._due_from[sibling].popleft()
+        chunk = self._due_from[group_peer].popleft()
         self.digests[chunk] = digest
         if needs_check:
-            self._unchecked_from_siblings.append(chunk)
+            self._unchecked_from_group_peers.append(chunk)
         else:
             self._remaining -= 1
 
-    def limit_sibling(self, sibling: int, available: Container[int]) -> None:
-        """Leave this sibling's chunks to the donors, except those that are `available` from it."""
-        self._sibling_of = {
+    def limit_group_peer(self, group_peer: int, available: Container[int]) -> None:
+        """Leave this group peer's chunks to the donors, except those that are `available` from it."""
+        self._group_peer_of = {
             chunk: sender
-            for chunk, sender in self._sibling_of.items()
-            if sender != sibling or chunk in available
+            for chunk, sender in self._group_peer_of.items()
+            if sender != group_peer or chunk in available
         }
-        for chunk in self._due_from.pop(sibling, ()):
+        for chunk in self._due_from.pop(group_peer, ()):
             self._queue_for(chunk).append(chunk)
         self._free = deque(sorted(self._free, key=self._position.__getitem__))
 
     def _queue_for(self, chunk: int) -> deque[int]:
         """Return where a chunk waits that has to be fetched."""
-        sibling = self._sibling_of.get(chunk)
-        return self._free if sibling is None else self._due_from[sibling]
+        group_peer = self._group_peer_of.get(chunk)
+        return self._free if group_peer is None else self._due_from[group_peer]
 
     def _finish_chunk(self, donor: int, chunk: int, now: float) -> bool:
         """Remove the chunk from the donor's work. Return False if it was no longer part of it."""

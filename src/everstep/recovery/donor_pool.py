@@ -9,7 +9,7 @@ into the arrival, and checked against the primary's digest. It is fetched only i
 
 In a fetch in slices, the first donor is the primary from start to end, and its loss fails the
 fetch. Groups may differ, as DiLoCo's inner optimizers do, and all ranks must get the state of the
-same one. A rank cannot choose another by itself, since its siblings may have finished already.
+same one. A rank cannot choose another by itself, since its group peers may have finished already.
 A relay keeps its primary too, since it has passed that one's manifest and bytes on.
 
 The fetch's only lock is here. The threads receive the bytes without it, since each writes only the
@@ -46,7 +46,7 @@ log = logging.getLogger("everstep.recovery")
 
 
 class Donor:
-    """One donor or sibling, and the current connection to it."""
+    """One donor or group peer, and the current connection to it."""
 
     def __init__(self, number: int, url: str) -> None:
         self.number = number
@@ -76,8 +76,8 @@ class DonorPool:
         self._changed = threading.Condition(threading.RLock())
         self.donors = [Donor(number, url) for number, url in enumerate(dict.fromkeys(urls))]
         self._slices = slices
-        addresses = {} if slices is None else slices.siblings
-        self.siblings = [Donor(position, url) for position, url in addresses.items()]
+        addresses = {} if slices is None else slices.group_peers
+        self.group_peers = [Donor(position, url) for position, url in addresses.items()]
         # These two are set when the first manifest (a donor's description of its state) arrives.
         # Each later manifest must lay out the tensors as the first one does.
         self._plan: ChunkPlan | None = None
@@ -106,7 +106,7 @@ class DonorPool:
         """End the fetch. Shut down all connections, and wake the donors' threads."""
         with self._changed:
             self.is_over = True
-            for donor in (*self.donors, *self.siblings):
+            for donor in (*self.donors, *self.group_peers):
                 _shut_down_socket(donor)
             self._changed.notify_all()
 
@@ -156,7 +156,7 @@ class DonorPool:
         with self._changed:
             if donor.sock is not None:
                 donor.sock.close()
-            if self._plan is not None and donor not in self.siblings:
+            if self._plan is not None and donor not in self.group_peers:
                 self._plan.give_back(donor.number)
             self._changed.notify_all()
 
@@ -224,10 +224,10 @@ class DonorPool:
                 wanted = self._arrival.wanted()
                 # `may_have` judges by a chunk's first bytes whether the joiner holds the chunk.
                 held = [chunk for chunk in wanted if self._arrival.may_have(chunk)]
-                sibling_of = None
+                group_peer_of = None
                 if self._slices is not None:
-                    sibling_of = self._slices.begin(manifest, self._arrival, wanted)
-                self._plan = ChunkPlan(wanted, len(self.donors), held, sibling_of)
+                    group_peer_of = self._slices.begin(manifest, self._arrival, wanted)
+                self._plan = ChunkPlan(wanted, len(self.donors), held, group_peer_of)
                 self._make_primary(donor)
             elif not manifest.is_laid_out_as(self._first_manifest):
                 raise RecoveryFailed(f"{donor.url} offers a state with a different layout")
@@ -322,37 +322,37 @@ class DonorPool:
         if self.is_complete:
             self._changed.notify_all()
 
-    # ---- siblings
+    # ---- group peers
 
     @property
     def has_work_for_donors(self) -> bool:
         return self._plan is not None and self._plan.has_free_chunks
 
-    def next_from(self, sibling: Donor) -> int | None:
-        """Wait for the next chunk to ask this sibling for. Return None when the fetch is over."""
+    def next_from(self, group_peer: Donor) -> int | None:
+        """Wait for the next chunk to ask this group peer for. Return None when the fetch is over."""
         with self._changed:
             while not (self.is_over or self.is_complete):
-                chunk = None if self._plan is None else self._plan.next_from(sibling.number)
+                chunk = None if self._plan is None else self._plan.next_from(group_peer.number)
                 if chunk is not None:
                     return chunk
                 self._changed.wait(POLL_S)
             return None
 
-    def note_from_sibling(self, sibling: Donor, chunk: int, digest: bytes) -> None:
+    def note_from_group_peer(self, group_peer: Donor, chunk: int, digest: bytes) -> None:
         """Note that the chunk of `next_from` has arrived, and matches the digest it came with."""
         assert self._plan is not None
         assert self._slices is not None
         needs_check = self._slices.needs_check
         with self._changed:
-            sibling.failures = 0
-            self._plan.arrived_from(sibling.number, digest, needs_check=needs_check)
+            group_peer.failures = 0
+            self._plan.arrived_from(group_peer.number, digest, needs_check=needs_check)
             self._note_progress(chunk, is_done=not needs_check)
 
-    def limit_sibling(self, sibling: Donor, available: Container[int]) -> None:
-        """Ask the sibling only for these chunks. Only that sibling's thread may call this."""
+    def limit_group_peer(self, group_peer: Donor, available: Container[int]) -> None:
+        """Ask the group peer only for these chunks. Only that group peer's thread may call this."""
         assert self._plan is not None
         with self._changed:
-            self._plan.limit_sibling(sibling.number, available)
+            self._plan.limit_group_peer(group_peer.number, available)
             self._changed.notify_all()
 
 

@@ -2,7 +2,7 @@
 
 http_transport.py is the donor's side. This file runs one thread for each donor. The thread
 connects, gets the donor's manifest, and then fetches chunks into an `Arrival` (arrival.py).
-A fetch in slices (slices.py) also has a thread for each sibling.
+A fetch in slices (slices.py) also has a thread for each group peer.
 
 The requests are in http_requests.py. What the threads share is in donor_pool.py, with its lock.
 """
@@ -31,7 +31,7 @@ from everstep.recovery.http_requests import (
     DonorBusy,
     read_chunk,
     read_digest,
-    request_from_sibling,
+    request_from_group_peer,
     request_manifest,
     request_work,
 )
@@ -52,9 +52,9 @@ STALL_S = 15.0
 OFFER_S = math.inf
 # The pause before a busy donor is asked again.
 BUSY_PAUSE_S = 0.5
-# A sibling that has not begun its fetch is waited for until the donors have nothing else to send,
-# and at least this long. Its script may be elsewhere, and may even wait for this rank's.
-SIBLING_OFFER_S = 5.0
+# A group peer that has not begun its fetch is waited for until the donors have nothing else to
+# send, and at least this long. Its script may be elsewhere, and may even wait for this rank's.
+GROUP_PEER_OFFER_S = 5.0
 
 log = logging.getLogger("everstep.recovery")
 
@@ -107,8 +107,8 @@ class Fetch:
         unguard = guard(self.list_fds)
         threads: list[threading.Thread] = []
         try:
-            for donor in (*self._pool.donors, *self._pool.siblings):
-                run = self._run_sibling if donor in self._pool.siblings else self._run_donor
+            for donor in (*self._pool.donors, *self._pool.group_peers):
+                run = self._run_group_peer if donor in self._pool.group_peers else self._run_donor
                 thread = threading.Thread(
                     target=run, args=(donor,), name="everstep-fetch", daemon=True
                 )
@@ -128,7 +128,7 @@ class Fetch:
                 )
             if not self._pool.is_complete:
                 if self._slices is not None:
-                    # The siblings must not wait for the rest of this rank's slice.
+                    # The group peers must not wait for the rest of this rank's slice.
                     self._slices.withdraw()
                 raise self._pool.failure()
             return self._arrival.state()
@@ -151,7 +151,7 @@ class Fetch:
         """
         sockets = [
             sock
-            for donor in (*self._pool.donors, *self._pool.siblings)
+            for donor in (*self._pool.donors, *self._pool.group_peers)
             for sock in (donor.call, donor.sock)
             if sock is not None
         ]
@@ -280,59 +280,61 @@ class Fetch:
             digest = self._pool.digest_here(chunk)
             self._pool.note_checked(primary, chunk, digest, read_digest(response))
 
-    # ---- a sibling's thread
+    # ---- a group peer's thread
 
-    def _run_sibling(self, sibling: Donor) -> None:
-        """Fetch the sibling's slice from it. If that fails, leave the rest to the donors."""
+    def _run_group_peer(self, group_peer: Donor) -> None:
+        """Fetch the group peer's slice from it. If that fails, leave the rest to the donors."""
         try:
-            while self._pool.next_from(sibling) is not None:
-                self._use_siblings_connection(sibling)
+            while self._pool.next_from(group_peer) is not None:
+                self._use_group_peers_connection(group_peer)
         except (OSError, EverstepError, RemoteProtocolError, http.client.HTTPException) as error:
             if not self._pool.is_over:
-                log.info("recovery: the donors send the slice of %s: %s", sibling.url, str(error))
-                self._pool.limit_sibling(sibling, available=())
+                log.info(
+                    "recovery: the donors send the slice of %s: %s", group_peer.url, str(error)
+                )
+                self._pool.limit_group_peer(group_peer, available=())
         except Exception as error:
             # Nothing may escape this thread. `run` raises the error on the training thread.
             self._pool.fail(error)
 
-    def _use_siblings_connection(self, sibling: Donor) -> None:
+    def _use_group_peers_connection(self, group_peer: Donor) -> None:
         try:
-            self._fetch_slice(sibling)
+            self._fetch_slice(group_peer)
         except ConnectionError:
-            # The sibling also closes a connection that has merely been idle for long.
-            sibling.failures += 1
-            if sibling.failures > self._retries:
+            # The group peer also closes a connection that has merely been idle for long.
+            group_peer.failures += 1
+            if group_peer.failures > self._retries:
                 raise
         finally:
-            self._pool.disconnect(sibling)
+            self._pool.disconnect(group_peer)
 
-    def _fetch_slice(self, sibling: Donor) -> None:
+    def _fetch_slice(self, group_peer: Donor) -> None:
         assert self._slices is not None
-        connection = self._connect(sibling, self._slices.key)
-        if sibling.manifest is None:
-            sibling.manifest, sibling.snapshot_id = self._await_slice(sibling, connection)
-        numbers = self._slices.numbers_in(sibling.manifest)
-        self._pool.limit_sibling(sibling, available=numbers)
-        while (chunk := self._pool.next_from(sibling)) is not None:
+        connection = self._connect(group_peer, self._slices.key)
+        if group_peer.manifest is None:
+            group_peer.manifest, group_peer.snapshot_id = self._await_slice(group_peer, connection)
+        numbers = self._slices.numbers_in(group_peer.manifest)
+        self._pool.limit_group_peer(group_peer, available=numbers)
+        while (chunk := self._pool.next_from(group_peer)) is not None:
             size = self._arrival.chunks.size(chunk)
-            response = request_from_sibling(
-                connection, sibling.url, sibling.snapshot_id, numbers[chunk], size
+            response = request_from_group_peer(
+                connection, group_peer.url, group_peer.snapshot_id, numbers[chunk], size
             )
             if response is None:
-                # The sibling's own fetch has timeouts, and withdraws the slice if it fails.
+                # The group peer's own fetch has timeouts, and withdraws the slice if it fails.
                 self._pool.pause(POLL_S)
                 continue
             digest = read_chunk(response, self._arrival, chunk)
             if digest is None:
                 raise ConnectionError(f"chunk {chunk} arrived damaged")
             self._arrival.filled(chunk)
-            self._pool.note_from_sibling(sibling, chunk, digest)
+            self._pool.note_from_group_peer(group_peer, chunk, digest)
 
     def _await_slice(
-        self, sibling: Donor, connection: http.client.HTTPConnection
+        self, group_peer: Donor, connection: http.client.HTTPConnection
     ) -> tuple[Manifest, str]:
-        deadline = time.monotonic() + min(SIBLING_OFFER_S, self._offer_s)
-        while (offer := request_manifest(connection, sibling.url)) is None:
+        deadline = time.monotonic() + min(GROUP_PEER_OFFER_S, self._offer_s)
+        while (offer := request_manifest(connection, group_peer.url)) is None:
             if time.monotonic() >= deadline and not self._pool.has_work_for_donors:
                 raise RecoveryFailed("that rank is not fetching the state")
             self._pool.pause(POLL_S)

@@ -65,10 +65,10 @@ def request_work(
     return _checked(response, url, size)
 
 
-def request_from_sibling(
+def request_from_group_peer(
     connection: http.client.HTTPConnection, url: str, snapshot_id: str, chunk: int, chunk_bytes: int
 ) -> http.client.HTTPResponse | None:
-    """Do as `request_work` for one chunk. Return None if the sibling has yet to fetch it."""
+    """Do as `request_work` for one chunk. Return None if the group peer has yet to fetch it."""
     size = chunk_bytes + DIGEST_BYTES
     response = _get(connection, f"/{snapshot_id}/chunks/{chunk}-{chunk + 1}", size)
     return _checked(response, url, size)

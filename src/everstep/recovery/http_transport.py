@@ -9,8 +9,8 @@ A joiner fetches from all donors at once (http_fetch.py):
                                       410 (for both) the snapshot has been withdrawn
     any request                       503 too many are connected; the joiner waits and tries again
 
-A joiner serves its siblings and other joiners in the same way (relay.py). It answers 404 for chunks
-that it has yet to fetch, and 410 for those of another slice.
+A joiner serves its group peers and other joiners in the same way (relay.py). It answers 404 for
+chunks that it has yet to fetch, and 410 for those of another slice.
 
 Each snapshot is served under a *key*, a name that donor and joiner both compute, so that the joiner
 can ask for it. A later snapshot may have the same key (engine/joining/serving.py). So each also has
@@ -54,7 +54,7 @@ from everstep.recovery.snapshot import Snapshot, blocks_of
 from everstep.recovery.transport import Place, Transfer
 
 # This many connections are served at once, and further ones wait. A plan gives a donor 16 joiners,
-# whatever the size of the job, and a rank has up to 15 siblings.
+# whatever the size of the job, and a rank has up to 15 group peers.
 JOINERS_MAX = 64
 # A joiner is disconnected if it sends no request, or reads nothing, for this long. It connects
 # again if it wants more, so this limits neither a transfer nor a step.

@@ -188,7 +188,7 @@ class Pieces(Arrival):
         # The names in the donor's state that this member's script has not registered.
         self.unknown_parts: list[str] = []
         # The chunks that already matched the donor's digest, and the chunks that were fetched.
-        # A sibling's chunk is in `fetched` as soon as it is written, which is before its check.
+        # A group peer's chunk is in `fetched` as soon as it is written, which is before its check.
         self.equal: set[int] = set()
         self.fetched: set[int] = set()
         # These chunks have arrived while their storage was freed, so their bytes were dropped.
@@ -293,7 +293,7 @@ class Pieces(Arrival):
     def lot_of(self, index: int, name: ChunkName) -> object:
         """Keep a bundle together (`bulk_in_order`), so that its chunks arrive in a row."""
         if self._tracks_changes and len(name) > 1:
-            # A sibling's bytes that fail their check would make equal tensors count as changed.
+            # A group peer's bytes that fail their check would make equal tensors count as changed.
             return None
         # With a sharded optimizer the ranks number their parameters differently, and a weight may
         # have a number on only one of them. Its path is the same on all.

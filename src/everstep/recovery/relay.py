@@ -1,8 +1,8 @@
 """Lets a joiner serve the chunks of a state while it still fetches the rest.
 
 A relay serves them to other joining groups (core/recovery.py has the tree), and a rank serves its
-slice to its siblings (slices.py). Both serve from the memory in which the chunks have landed, under
-their donor's manifest. So that takes no memory, and calls none of the script's functions.
+slice to its group peers (slices.py). Both serve from the memory in which the chunks have landed,
+under their donor's manifest. So that takes no memory, and calls none of the script's functions.
 """
 
 import threading

@@ -2,14 +2,14 @@
 
 Each rank makes its own fetch, from the same rank of its donors. The chunks of large tensors are
 dealt out among the ranks, by a hash of their names. A rank fetches its own *slice* from the donors,
-and serves it to its *siblings*, the other ranks, from the memory in which it has landed.
+and serves it to its *group peers*, the other ranks, from the memory in which it has landed.
 
-Nobody has to know which tensors are copies. A rank asks a sibling for a chunk only if both their
+Nobody has to know which tensors are copies. A rank asks a group peer for a chunk only if both their
 manifests have it, with the same name and sample. And like a chunk from any donor but the primary,
 it then needs a check. What differs between the ranks therefore comes from the rank's own donor.
 
-So do the chunks of a sibling that fails, or makes no such fetch. A rank's own slice depends on no
-sibling, so the ranks cannot wait for each other in a circle.
+So do the chunks of a group peer that fails, or makes no such fetch. A rank's own slice depends on
+no group peer, so the ranks cannot wait for each other in a circle.
 """
 
 from collections.abc import Sequence
@@ -34,7 +34,7 @@ class Server(Protocol):
 
 
 class Slices:
-    """One rank's part in a fetch that all its siblings make too.
+    """One rank's part in a fetch that all its group peers make too.
 
     The rank serves its slice beyond the end of its own fetch, until `withdraw` is called.
     """
@@ -56,17 +56,17 @@ class Slices:
         self._server = server
         self._rank_count = len(addresses)
         self._position = position
-        self.siblings = {at: address for at, address in enumerate(addresses) if at != position}
+        self.group_peers = {at: address for at, address in enumerate(addresses) if at != position}
         self.key = f"slices/{xxhash.xxh3_128_hexdigest(name.encode())}"
         self.needs_check = needs_check
         self._chunks: dict[tuple[ChunkName, bytes], int] = {}
         self._snapshot: ArrivingSnapshot | None = None
 
     def begin(self, manifest: Manifest, arrival: Arrival, wanted: Sequence[int]) -> dict[int, int]:
-        """Begin to serve this rank's slice. Return the sibling for each chunk of the other slices."""
+        """Begin to serve this rank's slice. Return who has each chunk of the other slices."""
         self._chunks = _large_chunks(manifest)
         own_slice = set()
-        sibling_of = {}
+        group_peer_of = {}
         for (name, _), chunk in self._chunks.items():
             lot = arrival.lot_of(chunk, name)
             if lot is None:
@@ -75,19 +75,19 @@ class Slices:
             if position == self._position:
                 own_slice.add(chunk)
             else:
-                sibling_of[chunk] = position
-        # What this fetch skips has come in an earlier step, and a sibling may still lack it. But it
-        # may have gone stale since. The samples show most such chunks, and the sibling's check the
-        # rest.
+                group_peer_of[chunk] = position
+        # What this fetch skips has come in an earlier step, and a group peer may still lack it. But
+        # it may have gone stale since. The samples show most such chunks, and the group peer's
+        # check the rest.
         stale = {chunk for chunk in own_slice.difference(wanted) if not arrival.may_have(chunk)}
         offered = _without_samples(manifest, stale)
         self._snapshot = ArrivingSnapshot(offered, arrival, own_slice - stale, pending=wanted)
         self._server.lend(self.key, self._snapshot)
-        return sibling_of
+        return group_peer_of
 
-    def numbers_in(self, siblings_manifest: Manifest) -> dict[int, int]:
-        """Map each chunk that seems to be the same for a sibling to the number that it has there."""
-        theirs = _large_chunks(siblings_manifest)
+    def numbers_in(self, group_peers_manifest: Manifest) -> dict[int, int]:
+        """Map each chunk that seems the same for a group peer to the number that it has there."""
+        theirs = _large_chunks(group_peers_manifest)
         return {chunk: theirs[key] for key, chunk in self._chunks.items() if key in theirs}
 
     def note_done(self, chunk: int) -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from everstep.compat.releases import NO_CRASH_LOOPS, say_outdated
-from everstep.core.batches.casebook import SKIPS_MAX
+from everstep.core.batches.suspect_batches import SKIPS_MAX
 from everstep.core.types import REPLICA_GROUPS_MAX, REPLICA_ID_CHARS_MAX
 from everstep.errors import ConfigError
 from everstep.settings import addresses, spelling
@@ -40,6 +40,9 @@ WORKER_CHARS_MAX = 128
 # The default of `LighthouseSettings.crash_loop_limit`, a setting that has no effect.
 CRASH_LOOP_LIMIT = 8
 
+# If a script passes none of these, its process's lighthouse and group come from the launcher.
+PLACE_ARGUMENTS = ("lighthouse", "replica_group_id", "group_size")
+
 
 class JoinMode(enum.Enum):
     """How a group joins a running job."""
@@ -50,7 +53,7 @@ class JoinMode(enum.Enum):
     WAIT = "wait"
     # Nobody has chosen. The members pause, since the script may be written for release 0.2.0, in
     # which every committed step counts on every group. This becomes RUN_ALONG as soon as the
-    # script is known to be newer (`ScriptLoop.prefer_running_along`).
+    # script is known to be newer (`JoinChoice.prefer_running_along`).
     UNCHOSEN = ""
 
 
@@ -106,6 +109,11 @@ class ManagerSettings:
     worker: str = ""
     # The file in which this process tells its agent how many steps it has committed.
     steps_file: str = ""
+
+    @property
+    def announced_groups(self) -> int:
+        """How many replica groups the job has when all are there."""
+        return max(1, self.replica_groups)
 
     def __post_init__(self) -> None:
         if self.backend not in ("gloo", "nccl"):

@@ -9,7 +9,7 @@ import itertools
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
-from everstep.engine.engine import Engine
+from everstep.engine.api import EngineApi
 from everstep.engine.reductions.header import Contributions
 from everstep.engine.reductions.sample_sources import Samples
 from everstep.engine.state.registry import Part
@@ -36,17 +36,17 @@ def add_source(
     if not isinstance(given, str | None):
         raise ConfigError(f"name={name!r} must be a string, such as 'unlabelled'")
     engine = engine_of(manager)
-    name = name or engine.samples.name_for(kind)
+    name = name or engine.name_source(kind)
     engine.register(Part(name, source.state_dict, source.load_state_dict))
-    engine.samples.add(name, source)
+    engine.add_source(name, source)
     position = Position(source.state_dict, resume or source.load_state_dict)
     add_position(engine.positions, name, position)
     return name
 
 
-def check_not_replaced(engine: Engine, source: Samples, name: str) -> None:
+def check_not_replaced(engine: EngineApi, source: Samples, name: str) -> None:
     """Raise ConfigError if a later source has been added under this source's name."""
-    if source not in engine.samples:
+    if engine.is_replaced(source):
         raise ConfigError(
             f"a later sampler or loader has taken the name {name!r} from this one: give each a "
             "name of its own, or none"
@@ -54,7 +54,7 @@ def check_not_replaced(engine: Engine, source: Samples, name: str) -> None:
 
 
 def in_steps(
-    engine: Engine, batches: Generator[Any, None, None], wants_more: Callable[[int], bool]
+    engine: EngineApi, batches: Generator[Any, None, None], wants_more: Callable[[int], bool]
 ) -> Generator[Iterator[Any], None, None]:
     """Yield an iterator over the batches of each step.
 
@@ -65,17 +65,17 @@ def in_steps(
         for first in batches:
             yield _one_step(engine, itertools.chain([first], batches), wants_more)
             # The step is still open if a GradScaler has skipped the update.
-            engine.loop.skip_open_step()
+            engine.end_open_step()
 
 
 def _one_step(
-    engine: Engine, batches: Iterator[Any], wants_more: Callable[[int], bool]
+    engine: EngineApi, batches: Iterator[Any], wants_more: Callable[[int], bool]
 ) -> Iterator[Any]:
     for number, batch in enumerate(batches, start=1):
-        engine.loop.hand_out_batch(number, are_more_to_come=wants_more(number))
+        engine.step_so_far.hand_out_batch(number, are_more_to_come=wants_more(number))
         yield batch
         if not engine.step_so_far.has_more_batches:
-            engine.loop.end_batches()
+            engine.end_batches()
             return
 
 

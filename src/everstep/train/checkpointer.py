@@ -61,6 +61,7 @@ FAILURE_CHARS_MAX = 400
 # The name of the history in any script that trains without a lighthouse.
 _ALONE = "alone"
 # The user and password in a URL. They must not reach the status, or a notification.
+_TO_READ = "to make their Checkpointer, or to read their part of a checkpoint"
 _LOGIN = re.compile(r"(?<=://)[^/\s]*@")
 
 # torch warns needlessly when a script reads a checkpoint with torch's own `load`, in one process.
@@ -258,10 +259,9 @@ class Checkpointer(Checkpoints):
         step = self._last_save_begun_step
         assert step is not None
         if self._skip_steps:
-            sources = self._engine.samples
             leave_out_data(
                 self._storage,
-                sources,
+                self._engine.checkpoint_tools().leave_out,
                 self._resumed_subfolder,
                 step,
                 self._skip_steps,
@@ -308,7 +308,7 @@ class Checkpointer(Checkpoints):
         history_digest = files.digest_of(unique_history.encode())
         if self._writer is None or self._writer.ownership.history != history_digest:
             agent_notes.note_history(history_digest)
-            whereabouts = self._engine.participant.whereabouts(history)
+            whereabouts = self._engine.checkpoint_tools().whereabouts(history)
             ownership = Ownership(
                 self._storage,
                 history_digest,
@@ -331,9 +331,9 @@ class Checkpointer(Checkpoints):
 
     def _all_gather(self, name: str, value: bytes) -> list[bytes]:
         """Wait until all ranks of this group have called this. Return their values, by rank."""
-        rank_exchange = self._engine.live_state.rank_exchange
+        rank_exchange = self._engine.checkpoint_tools().exchange
         assert rank_exchange is not None
-        return rank_exchange.exchange(f"checkpoints {name}", value)
+        return rank_exchange.exchange(f"checkpoints {name}", value, awaited=_TO_READ)
 
     def _announce_on_rank_0(self, text: str, *values: object) -> None:
         if self._rank == 0:
@@ -464,13 +464,13 @@ class Checkpointer(Checkpoints):
 
         Other ranks share little, and a pipeline's stages may come here only one after the other.
         """
-        if not self._engine.rank_layout.has_copies:
+        if not self._engine.checkpoint_tools().has_copies:
             return None
         if is_last:
             # The ranks are no longer connected, and copy only one tensor at a time. They still
             # need checksums, since another rank may have begun this save as a periodic one.
             return lambda _: Posted()
-        rank_exchange = self._engine.live_state.rank_exchange
+        rank_exchange = self._engine.checkpoint_tools().exchange
         assert rank_exchange is not None
         name = f"slices {writer.name} {step}"
         return functools.partial(rank_exchange.post, name, is_rescue=is_rescue)
@@ -488,7 +488,7 @@ class Checkpointer(Checkpoints):
         unproven: frozenset[int] = frozenset()
         if not is_last:
             doubt = functools.partial(doubts.doubt, self._storage, writer.ownership)
-            unproven = self._engine.prove_checkpoint(step, doubt)
+            unproven = self._engine.checkpoint_tools().prove(step, doubt)
         if writer.pruner is not None:
             writer.pruner.unproven = unproven
         self._last_save_begun_step = step

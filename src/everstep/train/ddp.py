@@ -14,7 +14,7 @@ import torch
 
 from everstep.collectives.torch_private.modules import flat_parameters
 from everstep.collectives.torch_private.tensors import moved_to
-from everstep.engine.engine import Engine
+from everstep.engine.api import EngineApi, Trait
 from everstep.engine.ranks.inner_parallelism import (
     FlatState,
     is_tensor_parallel,
@@ -83,11 +83,9 @@ class DistributedDataParallel(torch.nn.Module):
         _check_module(module, manager.backend)
         refuse_shards_across_groups(module.parameters())
         _warn_of_ignored_parameters(engine, module)
-        if engine.ranges.world is not None:
+        if engine.has_world:
             ranks = ranks or "copies"
-        engine.rank_layout.add(
-            name, module, ranks, shares_buffers=self._options.shares_initial_buffers
-        )
+        engine.add_module(name, module, ranks, shares_buffers=self._options.shares_initial_buffers)
         self.module = module
         self._reducer = Reducer(
             engine, module, name, init_sync=self._options.shares_initial_parameters
@@ -114,7 +112,7 @@ class DistributedDataParallel(torch.nn.Module):
         engine.modules.add(name, self._reducer)
         # With tensor parallelism, all ranks of the group must get the same samples.
         if is_tensor_parallel(module):
-            engine.modules.require_same_batches()
+            engine.declare(Trait.SHARES_BATCHES)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         self._reducer.was_wrapper_called = torch.is_grad_enabled()
@@ -217,7 +215,7 @@ class DistributedDataParallel(torch.nn.Module):
         torch refuses to load a tensor of another shape. While the group runs along, it keeps its
         own buffer instead. At any other time the result is empty.
         """
-        if not self._engine.participant.runs_along_now:
+        if not self._engine.runs_along:
             return {}
         buffers = dict(self.module.named_buffers()).keys() & local_state.keys()
         return {
@@ -233,7 +231,7 @@ class DistributedDataParallel(torch.nn.Module):
         There are none after the job's first step, or if the state is from a checkpoint.
         """
         engine = self._engine
-        if engine.participant.batches_committed > 0 or engine.live_state.is_from_checkpoint:
+        if engine.counts.batches_committed > 0 or engine.is_from_checkpoint:
             return {}
         local_state = self._save_state()
         if not self._options.shares_initial_parameters:
@@ -269,7 +267,7 @@ class Unmanaged(torch.nn.Module):
         return self.module(*args, **kwargs)
 
 
-def _warn_of_ignored_parameters(engine: Engine, module: torch.nn.Module) -> None:
+def _warn_of_ignored_parameters(engine: EngineApi, module: torch.nn.Module) -> None:
     """Warn that the parameters in `_ddp_params_and_buffers_to_ignore` are averaged anyway.
 
     A group of several ranks gets no warning, since such parameters are then each rank's own shards.
@@ -277,7 +275,7 @@ def _warn_of_ignored_parameters(engine: Engine, module: torch.nn.Module) -> None
     ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
     for name, parameter in module.named_parameters():
         if name in ignored and parameter.requires_grad:
-            if engine.participant.announced_groups > 1 and engine.participant.ranks_per_group == 1:
+            if engine.settings().announced_groups > 1 and engine.settings().group.size == 1:
                 log.warning(_IGNORE_LIST_HAS_NO_EFFECT, name)
             return
 

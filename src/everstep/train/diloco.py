@@ -14,7 +14,8 @@ from typing import Any
 
 import torch
 
-from everstep.engine.member.siblings import Siblings
+from everstep.engine.api import Trait
+from everstep.engine.member.group_peers import GroupPeers
 from everstep.engine.ranks.copied_gradients import CopiedGradients
 from everstep.engine.reductions.buckets import make_buckets
 from everstep.engine.reductions.step_result import StepResult
@@ -100,9 +101,9 @@ class DiLoCo:
             raise ConfigError(
                 "Everstep's own wrappers average in every step: pass torch's module and optimizer"
             )
-        engine.rank_layout.add(name, module, ranks)
+        engine.add_module(name, module, ranks)
         # Each group has its own weights between two averages, so `join="run_along"` cannot work.
-        engine.loop.forbid_running_along()
+        engine.declare(Trait.CANNOT_CATCH_UP)
         self._engine = engine
         self._name = name
         self._optimizer = optimizer
@@ -137,12 +138,10 @@ class DiLoCo:
         local = Part(
             f"{name}.model", module.state_dict, module.load_state_dict, module, is_compared=False
         )
-        engine.register(local)
-        engine.load_unless_forward_follows(local.name)
+        engine.register(local, loads_at_once=True)
         register_optimizer(
             engine, f"{name}.inner", optimizer, updates=lambda: self._updates, is_compared=False
         )
-        engine.load_unless_forward_follows(f"{name}.inner")
         manager.register_state_dict_fn(f"{name}.agreed", self._load_agreed, self._save_agreed)
         manager.register(f"{name}.outer", self.outer_optimizer)
 
@@ -162,35 +161,35 @@ class DiLoCo:
         self._before_forward()
         self._init_agreed()
         self._is_before_first_step = False
-        siblings = self._siblings_with_copies()
-        if siblings is None:
+        group_peers = self._group_peers_with_copies()
+        if group_peers is None:
             return
         # Average the gradients among this group's ranks only, so `reduce` does nothing. Each
         # bucket's buffer is freed before the next one is filled.
         for bucket in self._local_buckets:
-            gradients = CopiedGradients(siblings, reduce=lambda _: None)
+            gradients = CopiedGradients(group_peers, reduce=lambda _: None)
             gradients.add(bucket)
             gradients.flush_last_bucket()
             gradients.gather()
 
-    def _siblings_with_copies(self) -> Siblings | None:
+    def _group_peers_with_copies(self) -> GroupPeers | None:
         """Return the group's ranks if there are several, and each holds a copy of the module."""
-        copies = self._engine.rank_layout.copies_of(self._name)
-        return None if copies is None else copies.siblings
+        copies = self._engine.copies_of(self._name)
+        return None if copies is None else copies.group_peers
 
     def _before_forward(self) -> None:
         """Begin the job's step, unless it is under way. That step lasts until the next average.
 
         On the first call, also make the copies within this group equal.
         """
-        if self._engine.participant.has_ended:
+        if self._engine.has_ended:
             return
-        self._engine.loop.start_step()
+        self._engine.begin_work()
         if self._has_looked_for_copies:
             return
         self._has_looked_for_copies = True
         self._finite.keep_buffers()
-        copies = self._engine.rank_layout.begin_training(self._name)
+        copies = self._engine.begin_training(self._name)
         if copies is not None:
             # Each rank of this group holds a copy of the module. All take rank 0's agreed weights.
             copies.share([*self._agreed])
@@ -201,13 +200,13 @@ class DiLoCo:
         self._updates += 1
         # The job's step is the number of committed averages. So the fragments take turns, and a
         # fragment whose average has aborted is averaged again next time.
-        fragment = self._fragments[self._engine.loop.current_step() % len(self._fragments)]
+        fragment = self._fragments[self._engine.current_step() % len(self._fragments)]
         # With an interval of 100 and a delay of 5, the average begins after inner step 95. It runs
         # in the background, and is applied after inner step 100.
         is_send_due = self.inner_steps == self.interval - self._delay
         if is_send_due:
             self._finite.before_sending()
-            fragment.send(self._engine, self._siblings_with_copies(), trains_on=self._delay > 0)
+            fragment.send(self._engine, self._group_peers_with_copies(), trains_on=self._delay > 0)
         # An average in 8 bits has two halves, and each gets half of the delay.
         if self.inner_steps == self.interval - self._delay // 2:
             self._engine.issue_deferred()

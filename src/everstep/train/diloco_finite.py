@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from everstep.engine.engine import Engine
+from everstep.engine.api import EngineApi
 from everstep.engine.reductions.buckets import local_part
 from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.suspects.probes import are_finite
@@ -42,7 +42,7 @@ class FiniteWeights:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: EngineApi,
         module: torch.nn.Module,
         optimizer: torch.optim.Optimizer,
         weights: Sequence[Weight],
@@ -70,18 +70,18 @@ class FiniteWeights:
         """Give this group no weight in the average if it has to fall back."""
         if self.fall_back_if_spoilt():
             self._has_lost_work = True
-            self._engine.count_for_nothing()
+            self._engine.step_so_far.count_for_nothing()
 
     def fall_back_if_spoilt(self) -> bool:
         """Take the agreed weights if any rank's own are not finite. Return whether that was so."""
-        participant = self._engine.participant
+        engine = self._engine
         is_finite = are_finite([local_part(weight.local.detach()) for weight in self._weights])
-        if not any(participant.gather_in_group(b"" if is_finite else b"not finite")):
+        if not any(engine.gather_in_group(b"" if is_finite else b"not finite")):
             self.keep_buffers()
             return False
-        rank, _ = participant.group_place()
+        rank, _ = engine.group_place()
         if rank == 0:
-            log.warning(_FALLS_BACK, participant.member().replica_id, participant.known_step() + 1)
+            log.warning(_FALLS_BACK, engine.member().replica_id, engine.counts.step + 1)
         with torch.no_grad():
             for local, agreed in self._weights:
                 local.copy_(agreed)

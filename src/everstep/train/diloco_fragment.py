@@ -19,8 +19,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from everstep.engine.engine import Engine
-from everstep.engine.member.siblings import Siblings
+from everstep.engine.api import EngineApi
+from everstep.engine.member.group_peers import GroupPeers
 from everstep.engine.reductions.buckets import local_part
 from everstep.engine.reductions.eight_bits import BLOCK_NUMBERS
 from everstep.engine.reductions.weight_changes import (
@@ -136,18 +136,18 @@ class Fragment:
         kind = "weight changes in 8 bits" if should_quantize else "weight changes"
         self._label = f"{kind} {zlib.crc32(repr(sizes).encode()):08x}"
         # These two belong to the average that is under way.
-        self._siblings: Siblings | None = None
+        self._group_peers: GroupPeers | None = None
         self._sent: collections.deque[tuple[_Segment, ChangeReduction]] = collections.deque()
 
-    def send(self, engine: Engine, siblings: Siblings | None, *, trains_on: bool) -> None:
-        """Begin to average the changes. `siblings` are the ranks that hold copies, if any.
+    def send(self, engine: EngineApi, group_peers: GroupPeers | None, *, trains_on: bool) -> None:
+        """Begin to average the changes. `group_peers` are the ranks that hold copies, if any.
 
         `trains_on` says that the group's own weights move before the average is decided.
         """
         self.discard()
-        self._siblings = siblings
-        rank, ranks = (0, 1) if siblings is None else (siblings.rank, siblings.size)
-        probes = engine.inquest.probes
+        self._group_peers = group_peers
+        rank, ranks = (0, 1) if group_peers is None else (group_peers.rank, group_peers.size)
+        probes = engine.probes
         for segment in self._segments(ranks):
             changes = segment.changes_of(rank, None if self._sent else f"{self._label}/{ranks}")
             reduction: ChangeReduction
@@ -209,19 +209,19 @@ class Fragment:
                 agreed.grad = torch.zeros_like(agreed)
 
     def _gather(self, segment: _Segment, reduction: ChangeReduction) -> None:
-        siblings = self._siblings
+        group_peers = self._group_peers
         row = segment.row
         for start in range(0, segment.slice_length, PIECE_NUMBERS):
             own_piece = reduction.average(start, min(start + PIECE_NUMBERS, segment.slice_length))
-            if siblings is None:
+            if group_peers is None:
                 row.write_gradients(segment.start + start, own_piece)
                 continue
-            pieces = own_piece.new_empty(siblings.size, len(own_piece))
-            pieces[siblings.rank].copy_(own_piece)
-            with siblings.collectives(is_on_gpu=pieces.is_cuda) as group:
+            pieces = own_piece.new_empty(group_peers.size, len(own_piece))
+            pieces[group_peers.rank].copy_(own_piece)
+            with group_peers.collectives(is_on_gpu=pieces.is_cuda) as group:
                 work = group.all_gather(pieces)
-            siblings.wait(work)
-            for rank in range(siblings.size):
+            group_peers.wait(work)
+            for rank in range(group_peers.size):
                 row.write_gradients(segment.start_of(rank) + start, pieces[rank])
 
 

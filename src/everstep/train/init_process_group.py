@@ -7,9 +7,7 @@ import torch
 import torch.distributed as dist
 
 from everstep.collectives.torch_private.group_registry import make_default_group
-from everstep.engine.files_of_ranks import explain_missing_file
 from everstep.engine.ranks.regrouping import start_again_with_job_ranks
-from everstep.engine.world import World
 from everstep.errors import ConfigError
 from everstep.settings.worker_environment import local_rank, show_job_ranks
 from everstep.train.manager import Manager, engine_of
@@ -81,15 +79,12 @@ def _start(
     manager.start()
     manager.leave_with_script()
     engine = engine_of(manager)
-    show_job_ranks(manager.rank, manager.world_size, *engine.participant.group_place())
-    world = World(engine, timeout_s)
-    world.start()
-    group = WorldGroup(world)
+    show_job_ranks(manager.rank, manager.world_size, *engine.group_place())
+    group = WorldGroup(engine, engine.begin_world(timeout_s))
     engine.at_end(make_default_group(group, backend))
     engine.at_end(install(group))
     engine.at_end(keep_object_collectives_whole())
     engine.at_end(keep_checkpoints_whole())
-    engine.at_end(lambda: explain_missing_file(engine))
     _managers[group] = manager
     return group
 

@@ -9,17 +9,16 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
-import msgspec
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from everstep.compat.former_methods import FormerMethods
+from everstep.compat.guesses import Guesses
 from everstep.core.batches.evidence import Objection
+from everstep.engine.api import EngineApi, Trait, Unit, Voice
 from everstep.engine.divergence.comparison import WITHIN_STEPS
 from everstep.engine.engine import Engine
-from everstep.engine.range_loop import Unit
 from everstep.engine.reductions.step_result import StepResult as StepResult
-from everstep.engine.script_exit import leave_at_exit
 from everstep.engine.state.live_state import Stateful
 from everstep.engine.state.registry import Part
 from everstep.engine.step.script_reductions import AllReduce as AllReduce
@@ -36,6 +35,11 @@ from everstep.train.script_loop import Batches, IsMain, Iterations, Steps
 
 STEPS_MAX = 1 << 48
 
+_NO_PARTICIPANTS_YET = (
+    "manager.num_participants() is 0, because this group has not begun its first step. To scale a "
+    "learning rate or an accumulation, or to divide the data, use manager.world_size"
+)
+
 T = TypeVar("T")
 
 
@@ -44,7 +48,7 @@ def _replace_entries(own: dict[str, Any], loaded: Mapping[str, Any]) -> None:
     own.update(loaded)
 
 
-def engine_of(manager: "Manager", call: str = "") -> Engine:
+def engine_of(manager: "Manager", call: str = "") -> EngineApi:
     """Return the engine behind a Manager. Raises ConfigError if `manager` is not a Manager.
 
     That mistake is easy to make: `es.DistributedSampler`, for example, takes the Manager first, and
@@ -57,7 +61,7 @@ def engine_of(manager: "Manager", call: str = "") -> Engine:
             f"{call} takes the Manager first, and got a {type(given).__name__}: write "
             f"es.{call}(manager, …)"
         )
-    return given._engine
+    return given._api
 
 
 def _checked_range(name: str, first: int, stop: int | None) -> range:
@@ -183,6 +187,8 @@ class Manager(FormerMethods):
             join_mode=join_mode(join),
             max_skips=skips_max(max_skips),
         )
+        self._api = EngineApi(self._engine)
+        Guesses(self._engine).listen()
         self._process_group: MembersGroup | None = None
 
     # ---- start and end
@@ -191,19 +197,19 @@ class Manager(FormerMethods):
         return self.start()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._engine.end_block(error)
+        engine_of(self).end_block(error)
 
     def start(self) -> "Manager":
         """Connect to the lighthouse, as `with` does, and wait until it accepts this process.
 
         The group joins the job only at its first step, so the lighthouse may still refuse it then.
         """
-        self._engine.start()
+        engine_of(self).start()
         return self
 
     def shutdown(self) -> None:
         """Leave the job on purpose. The other groups train on, and see no failure."""
-        self._engine.end(None)
+        engine_of(self).end(None)
 
     def leave_with_script(self) -> None:
         """Leave the job when the script exits. Use this after `start()`, in place of `with`.
@@ -213,7 +219,7 @@ class Manager(FormerMethods):
         code, a drain or a signal, the other groups train on. They also do under other launchers,
         where the exit code is not known.
         """
-        leave_at_exit(self._engine)
+        engine_of(self).leave_with_script()
 
     def drain(self) -> None:
         """Ask to leave the job at a step boundary. Any thread may call this.
@@ -221,7 +227,7 @@ class Manager(FormerMethods):
         No step fails. Once this group has left, its next step raises GroupDrained, a SystemExit(0).
         If only this group holds the state and another waits to join, it first hands the state over.
         """
-        self._engine.drain()
+        engine_of(self).drain()
 
     # ---- the loop
 
@@ -240,31 +246,18 @@ class Manager(FormerMethods):
         its iterations, as `epochs` does, whether their steps commit or not. `name` is as there.
         """
         numbers = _checked_range("steps", count, stop)
-        if self._engine.ranges.world is not None:
-            self._engine.status.note_final_step(numbers.stop)
-            return Iterations(self._engine.ranges, numbers, Unit.STEP, name)
-        count = numbers.stop
-        if numbers.start > 0:
-            self._resume_at(numbers.start)
-        # Turn off the warning about a script that counts its steps by itself, as with `range`.
-        self._engine.loop.follows_job()
-        self._engine.loop.prefer_running_along()
-        if self._engine.participant.is_running:
-            # The lighthouse is told where the loop ends, only to show it in the job's status.
-            self._engine.status.note_final_step(count)
-            self._engine.prove_last_checkpoint(count)
-        return Steps(count, self._engine.loop)
-
-    def _resume_at(self, start: int) -> None:
-        participant = self._engine.participant
-        if not participant.has_ever_begun:
-            self._engine.loop.resume_script_at(start)
-        elif participant.known_step() < start:
+        engine = engine_of(self)
+        if engine.has_world:
+            engine.status.note_final_step(numbers.stop)
+            return Iterations(engine, numbers, Unit.STEP, name)
+        if engine.has_joined and engine.counts.step < numbers.start:
             raise ConfigError(
-                f"manager.steps() is to start at step {start}, but this group has joined the job "
-                f"at step {participant.known_step()} already: call it before the first zero_grad(), "
+                f"manager.steps() is to start at step {numbers.start}, but this group has joined the "
+                f"job at step {engine.counts.step} already: call it before the first zero_grad(), "
                 "forward pass or current_step()"
             )
+        engine.prepare_steps(numbers)
+        return Steps(numbers.stop, engine)
 
     def epochs(self, start: int, stop: int | None = None, *, name: str = "") -> Iterations:
         """Iterate over epochs as `range` does: `for epoch in manager.epochs(start_epoch, 90):`.
@@ -276,7 +269,7 @@ class Manager(FormerMethods):
         If the script has several such loops that end at the same number, give each a `name`.
         """
         numbers = _checked_range("epochs", start, stop)
-        return Iterations(self._engine.ranges, numbers, Unit.EPOCH, name)
+        return Iterations(engine_of(self), numbers, Unit.EPOCH, name)
 
     def enumerate(self, loader: Iterable[T], start: int = 0) -> Batches[T]:
         """Iterate as `enumerate` does: `for i, batch in manager.enumerate(loader):`.
@@ -293,7 +286,7 @@ class Manager(FormerMethods):
             raise ConfigError(
                 f"manager.enumerate() takes a loader, and got a {type(loader).__name__}"
             )
-        return Batches(self._engine, loader, start)
+        return Batches(engine_of(self), loader, start)
 
     def start_step(self) -> None:
         """Begin a step: join the job, fetch its state and wait for other groups, as needed.
@@ -301,7 +294,7 @@ class Manager(FormerMethods):
         The sampler, `zero_grad()` and the forward pass do this, too. If a step has begun already,
         it returns at once. Called at the top of the loop, it marks where joining groups enter.
         """
-        self._engine.loop.mark_start()
+        engine_of(self).start_step()
 
     def allreduce(self, tensor: torch.Tensor, op: str = "avg") -> AllReduce:
         """Reduce a tensor of the script's own over the replica groups, in place, within the step.
@@ -314,15 +307,15 @@ class Manager(FormerMethods):
         hold parts, rank r reduces only with rank r of the other groups.
         """
         # `copies` is set if every rank of this group holds a copy of every module, and else None.
-        copies = self._engine.rank_layout.copies_of_all()
-        return self._engine.allreduce(tensor, op, copies)
+        copies = engine_of(self).copies_of()
+        return engine_of(self).allreduce(tensor, op, copies)
 
     @property
     def process_group(self) -> MembersGroup:
         """A torch ProcessGroup that spans this rank and the same rank of every other group."""
         if self._process_group is None:
-            self._process_group = MembersGroup(self._engine)
-            self._engine.while_running(keep_object_collectives_whole)
+            self._process_group = MembersGroup(engine_of(self))
+            engine_of(self).while_running(keep_object_collectives_whole)
         return self._process_group
 
     def report_error(self, error: Exception) -> None:
@@ -330,15 +323,15 @@ class Manager(FormerMethods):
 
         Another group then tries this rank's batch, which is skipped if it is reported there too.
         """
-        self._engine.report_error(error, Objection.REPORTED)
+        engine_of(self).report_error(error, Objection.REPORTED)
 
     def errored(self) -> Exception | None:
         """Return the first error that `report_error` was given in the current step, or None."""
-        return self._engine.step_so_far.error
+        return engine_of(self).step_so_far.error
 
     def should_commit(self) -> bool:
         """Vote on the step, in a loop without `es.Optimizer`. Update the weights only on True."""
-        return self._engine.decide().committed
+        return engine_of(self).decide().committed
 
     def evaluate(self, batches: Iterable[Any], measure: Callable[[Any], Any]) -> torch.Tensor:
         """Divide the batches among the groups, and return the float64 sum of `measure(batch)`.
@@ -354,7 +347,7 @@ class Manager(FormerMethods):
         hold copies of the model split the group's share among themselves. Ranks that hold parts of
         the model all evaluate the same batches.
         """
-        return self._engine.evaluate(batches, measure)
+        return engine_of(self).evaluate(batches, measure)
 
     def section(self, name: str) -> AbstractContextManager[None]:
         """Return a `with` block for slow work, in which this group may keep the others waiting.
@@ -363,7 +356,7 @@ class Manager(FormerMethods):
         waiting is evicted after a timeout, which is learned from the job's steps. Under
         `everstep run` the block has a learned timeout of its own, of at least 300 s.
         """
-        return self._engine.loop.section(name)
+        return engine_of(self).section(name)
 
     # ---- state
 
@@ -394,16 +387,14 @@ class Manager(FormerMethods):
                 "manager.register_state_dict_fn(name, load, save) (`everstep help ema`)"
             )
         stateful = cast(Stateful, stateful)
-        engine = self._engine
+        engine = engine_of(self)
         if isinstance(stateful, torch.optim.Optimizer):
             register_optimizer(
-                engine, name, stateful, updates=lambda: engine.participant.commits, is_compared=True
+                engine, name, stateful, updates=lambda: engine.counts.commits, is_compared=True
             )
         else:
-            engine.register(Part(name, stateful.state_dict, stateful.load_state_dict, stateful))
-        # If this group has just fetched the job's state, the new object has missed that load.
-        # It is loaded now, or by this step's forward pass if that is still to come.
-        self._engine.load_unless_forward_follows(name)
+            part = Part(name, stateful.state_dict, stateful.load_state_dict, stateful)
+            engine.register(part, loads_at_once=True)
 
     def register_state_dict_fn(
         self,
@@ -417,8 +408,7 @@ class Manager(FormerMethods):
         """
         # Given `model.state_dict`, the model's weights are compared, as they are by `register`.
         owner = getattr(state_dict, "__self__", None)
-        self._engine.register(Part(key, state_dict, load_state_dict, owner))
-        self._engine.load_unless_forward_follows(key)
+        engine_of(self).register(Part(key, state_dict, load_state_dict, owner), loads_at_once=True)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the job's step and counts, for a checkpoint that the script writes by itself.
@@ -428,20 +418,14 @@ class Manager(FormerMethods):
         Each call counts as a checkpoint: the job's dashboard shows the time since the last call as
         the newest checkpoint's age.
         """
-        engine = self._engine
-        engine.note_own_checkpoint()
-        state = {
-            "step": engine.participant.known_step(),
-            "batches_committed": engine.participant.batches_committed,
-            "time": engine.participant.saved_time(),
-            "positions": save_positions(engine.positions),
-        }
+        engine = engine_of(self)
+        state = {**engine.own_checkpoint(), "positions": save_positions(engine.positions)}
         return formats.MANAGER.write(state)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Resume from a checkpoint that the script has written. Call it before the `with` block."""
-        engine = self._engine
-        if engine.participant.is_running:
+        engine = engine_of(self)
+        if engine.is_running:
             raise ConfigError(
                 "load the manager's state before it starts, because it reports its step to the "
                 "lighthouse at the start"
@@ -463,7 +447,7 @@ class Manager(FormerMethods):
         If the groups are not named 0, 1, 2 and so on, the first read waits until the lighthouse has
         numbered them. Raises ConfigError if other living groups hold all ranks of the job.
         """
-        return self._engine.numbers.rank()
+        return engine_of(self).rank()
 
     @property
     def world_size(self) -> int:
@@ -473,7 +457,7 @@ class Manager(FormerMethods):
         In a job that may grow, it is the largest size: that of `--nnodes MIN:MAX`, or of
         EVERSTEP_MAX_REPLICA_GROUPS. Raises ConfigError if no group was told the job's size.
         """
-        return self._engine.numbers.world_size()
+        return engine_of(self).world_size()
 
     @property
     def is_main(self) -> IsMain:
@@ -488,7 +472,7 @@ class Manager(FormerMethods):
         and keeps its last value after the job's end. Reading it never joins the job. Before the
         first step it may wait, as `rank` does.
         """
-        return IsMain(lambda: self._engine.participant.is_main(may_wait=True))
+        return IsMain(lambda: engine_of(self).is_main(may_wait=True))
 
     def current_step(self) -> int:
         """Return how many steps the job has committed, as far as this group knows.
@@ -497,12 +481,12 @@ class Manager(FormerMethods):
         gets the step of the others. In the condition of the training loop, as in
         `while manager.current_step() < n:`, it also marks where joining groups enter.
         """
-        return self._engine.loop.ask_current_step()
+        return engine_of(self).current_step(is_asked_by_script=True)
 
     def batches_committed(self) -> int:
         """Return the number of participating groups, summed over all committed steps."""
-        self._engine.loop.note_count_is_read()
-        return self._engine.participant.batches_committed
+        engine_of(self).declare(Trait.READS_COUNT)
+        return engine_of(self).counts.batches_committed
 
     def num_participants(self) -> int:
         """Return how many replica groups train now.
@@ -510,10 +494,10 @@ class Manager(FormerMethods):
         A group that is still catching up does not count. Before this group's
         first step the result is 0, with a warning: the job's size is `world_size`.
         """
-        participant = self._engine.participant
-        groups = participant.num_participants()
-        if groups == 0 and not participant.has_ever_begun and participant.group_place()[0] == 0:
-            self._engine.advice.no_participants_yet()
+        engine = engine_of(self)
+        groups = engine.num_participants()
+        if groups == 0 and not engine.has_joined:
+            engine.warn_once(_NO_PARTICIPANTS_YET, by=Voice.EACH_GROUP)
         return groups
 
     def participating_rank(self) -> int | None:
@@ -525,7 +509,7 @@ class Manager(FormerMethods):
         Groups that have returned after a failure come last. To log or to save on one rank, use
         `is_main`.
         """
-        return self._engine.participant.participating_rank()
+        return engine_of(self).participating_rank()
 
     def is_participating(self) -> bool:
         """Return whether this group has a `participating_rank`."""
@@ -539,15 +523,10 @@ class Manager(FormerMethods):
         restarts, that went into steps which the job kept. `loss` is returned with them, and the
         job's dashboard and `everstep top` show it.
         """
-        engine = self._engine
-        metrics = {"everstep/participants": float(engine.participant.num_participants())}
+        engine = engine_of(self)
+        metrics = {"everstep/participants": float(engine.num_participants())}
         if loss is not None:
             metrics["loss"] = float(loss.item() if isinstance(loss, torch.Tensor) else loss)
-            step = engine.loop.current_step()
+            step = engine.current_step()
             engine.status.note_loss(step, metrics["loss"])
-        metrics["everstep/goodput"] = engine.times.goodput()
-        metrics["everstep/steps_per_s"] = engine.times.steps_per_s()
-        spent = engine.participant.spent()
-        for name, milliseconds in msgspec.structs.asdict(spent).items():
-            metrics[f"everstep/seconds_{name.removesuffix('_ms')}"] = milliseconds / 1e3
-        return metrics
+        return metrics | {f"everstep/{name}": value for name, value in engine.metrics().items()}

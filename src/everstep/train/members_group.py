@@ -35,7 +35,7 @@ from everstep.errors import ConfigError
 from everstep.recovery.sharded import is_sharded
 
 if TYPE_CHECKING:
-    from everstep.engine.engine import Engine
+    from everstep.engine.api import EngineApi
     from everstep.engine.step.script_reductions import AllReduce
 
 # Gathers and broadcasts are all-reduces, too. Each member makes a table of zero bytes, with one
@@ -89,11 +89,13 @@ class MembersGroup(torch.distributed.ProcessGroup):
     broadcast, a scatter or an all-to-all that lacks the failed member's values aborts the step.
     """
 
-    def __init__(self, engine: "Engine", rank: int = 0, size: int = 1) -> None:
+    def __init__(self, engine: "EngineApi", rank: int = 0, size: int = 1) -> None:
         # This form of the constructor needs no store. The rank and the size may be placeholders,
         # since the methods of those names are overridden below.
         super().__init__(rank, size)  # type: ignore[call-arg]
-        self._engine: Engine = weakref.proxy(engine)
+        self._engine: EngineApi = (
+            engine if isinstance(engine, weakref.ProxyTypes) else weakref.proxy(engine)
+        )
         self._name = f"everstep_{next(_group_numbers)}"
         self._has_warned = False
         self._whole_call: _WholeCall | None = None
@@ -104,11 +106,11 @@ class MembersGroup(torch.distributed.ProcessGroup):
         engine.while_running(allow_get_rank)
 
     def size(self) -> int:
-        members, _ = self._engine.participant.members()
+        members, _ = self._engine.members()
         return max(1, len(members))
 
     def rank(self) -> int:
-        members, me = self._engine.participant.members()
+        members, me = self._engine.members()
         return members.index(me) if me in members else 0
 
     def make_default(self) -> None:
@@ -120,7 +122,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         and a collective within `optimizer.step()` raise ConfigError too. An `all_reduce` there is
         only warned of.
         """
-        _, ranks = self._engine.participant.group_place()
+        _, ranks = self._engine.group_place()
         if ranks > 1:
             raise ConfigError(
                 f"manager.process_group spans one of this replica group's {ranks} ranks, so it "
@@ -419,7 +421,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         """Return why this operation is unsafe if an optimizer makes it on the default group."""
         engine = self._engine
         is_default = type(torch.distributed.group.WORLD) is type(self)
-        if is_default and engine.is_updating and engine.participant.settings().lighthouse:
+        if is_default and engine.is_updating and engine.settings().lighthouse:
             return _WITHIN_UPDATE.format(name=name) + SHARD_WITHIN_A_GROUP
         return ""
 
@@ -429,8 +431,8 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
     def _begin_step(self) -> tuple[Sequence[object], int]:
         """Begin a step unless one is open. Return the step's members, and this member's rank."""
-        self._engine.loop.start_step()
-        members, _ = self._engine.participant.members()
+        self._engine.begin_work(is_for_reduction=True)
+        members, _ = self._engine.members()
         return members, self.rank()
 
 

@@ -14,6 +14,7 @@ import torch
 from everstep.collectives.torch_private.tracing import untraced
 from everstep.compat.releases import run_before_step
 from everstep.core.batches.evidence import Objection
+from everstep.engine.api import Trait
 from everstep.engine.divergence.optimizer_settings import has_zero_rate
 from everstep.engine.reductions.buckets import local_part
 from everstep.engine.reductions.step_result import StepResult
@@ -62,9 +63,7 @@ class Optimizer(torch.optim.Optimizer):
       Another group then tries the batch, which is skipped if it fails there too.
     - `before_step` is called in `step()`, before the vote. It is kept for compatibility.
 
-    A `zero_grad()` at the top of the loop begins a step. If the script calls it right after
-    `step()` instead, the next forward pass begins the step. If a GradScaler skips `step()`, the
-    next `zero_grad()` aborts the skipped step.
+    If a GradScaler skips `step()`, the next `zero_grad()` aborts the skipped step.
     """
 
     # torch's own __init__ is not called: all state belongs to the wrapped optimizer.
@@ -97,7 +96,7 @@ class Optimizer(torch.optim.Optimizer):
         self._script_schedulers = ScriptSchedulers(optimizer, self._scheduler_states)
         self._skip_nonfinite = skip_nonfinite
         if skip_nonfinite:
-            engine.skip_nonfinite_steps()
+            engine.declare(Trait.SKIPS_NONFINITE)
         self._name = name
         # How many modules es.DistributedDataParallel had wrapped when `_check_averaged` last ran.
         self._modules_at_last_check = 0
@@ -145,14 +144,14 @@ class Optimizer(torch.optim.Optimizer):
             self._optimizer.step()
             return StepResult(
                 committed=False,
-                step=self._engine.loop.current_step(),
-                participants=self._engine.participant.num_participants(),
+                step=self._engine.current_step(),
+                participants=self._engine.num_participants(),
                 why=_ONLY_MADE_STATE,
                 loss=loss,
             )
         # The script may have made or changed this optimizer after the job's state arrived from
         # another group or a checkpoint. In that case, load the optimizer's part of that state now.
-        self._engine.live_state.load_late()
+        self._engine.load_late()
         self._scheduler_states.search(are_required=True)
         self._engine.registry.check_not_replaced(self._name, self)
         self._check_kind()
@@ -166,9 +165,8 @@ class Optimizer(torch.optim.Optimizer):
         # A script that calls `scheduler.step()` after every step also does so after an aborted one.
         # Undo such a call now, so that the schedule does not run ahead of the job.
         self._script_schedulers.before_step()
-        decision = self._engine.decide(turn=self._turn)
+        decision = self._engine.decide(self._turn, self._optimizer.step)
         if decision.committed:
-            self._engine.update(self._optimizer.step)
             self._updates += 1
             for scheduler in self._schedulers:
                 scheduler.step()  # type: ignore[attr-defined]
@@ -251,7 +249,7 @@ class Optimizer(torch.optim.Optimizer):
     def zero_grad(self, set_to_none: bool = True) -> None:
         # Outside of Everstep's loops, the line that makes the call tells whether it begins a step.
         caller = sys._getframe(1)
-        self._engine.loop.zero_grad((caller.f_code, caller.f_lineno))
+        self._engine.zero_grad((caller.f_code, caller.f_lineno))
         self._optimizer.zero_grad(set_to_none=set_to_none)
 
     def _prepare(self) -> None:
@@ -308,7 +306,7 @@ class Optimizer(torch.optim.Optimizer):
             # This is no error yet: the script may be about to change this optimizer, or to make a
             # new one. If the state still does not fit in `step()`, `_check_kind` reports it.
             return
-        is_from_checkpoint = self._engine.live_state.is_from_checkpoint
+        is_from_checkpoint = self._engine.is_from_checkpoint
         # A warning below lists the settings in which the script differs from the loaded state. Find
         # them now, since loading overwrites the script's values.
         differing = _differences(self.param_groups, job_state["optimizer"].get("param_groups", []))
@@ -323,14 +321,14 @@ class Optimizer(torch.optim.Optimizer):
             parameters[int(number)].detach().copy_(values)
         self._edited_settings.load_state_dict(job_state.get("began_with", ()))
         # Warn if the loaded state overrides the script's settings.
-        if is_from_checkpoint or self._engine.participant.batches_committed > 0:
+        if is_from_checkpoint or self._engine.counts.batches_committed > 0:
             # Training may have changed settings such as `lr`, so a difference is normal. Report
             # only the settings that were edited in the script since the job began.
             current = settings_of(self._optimizer, self._scheduler_states.required())
             self._edited_settings.warn_of_unused(current, is_from_checkpoint=is_from_checkpoint)
         elif differing:
             # The job has made no step yet, so report every difference.
-            self._engine.advice.overruled(", ".join(differing))
+            self._engine.warn_of_overruled(", ".join(differing))
 
     def _load_optimizer(self, job_state: dict[str, Any]) -> None:
         # Loading replaces the dicts in `param_groups`, but the script may still hold the old dicts
@@ -351,7 +349,7 @@ class Optimizer(torch.optim.Optimizer):
         torch.distributed.checkpoint makes such a step to create an optimizer's state, often on one
         member alone. Such a step does not count as a step of the job.
         """
-        if self._engine.participant.has_open_step:
+        if self._engine.has_open_step:
             return False
         if not all(map(has_zero_rate, self.param_groups)):
             return False
@@ -410,7 +408,7 @@ class Optimizer(torch.optim.Optimizer):
         self._watch_unaveraged()
         # A joiner may have received the state of an optimizer that had this parameter group
         # already. That state fits only now, so it is loaded again before the next vote.
-        self._engine.live_state.load_again(self._name)
+        self._engine.load_again(self._name)
 
     def state_dict(self) -> dict[str, Any]:
         return self._optimizer.state_dict()

@@ -54,4 +54,4 @@ class RngState:
 
     @property
     def _owner(self) -> str | None:
-        return None if self._engine is None else self._engine.participant.rank_name
+        return None if self._engine is None else self._engine.rank_name

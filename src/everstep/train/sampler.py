@@ -23,7 +23,8 @@ from typing import Any
 
 import torch
 
-from everstep.engine.loop.place import Tops
+from everstep.core.loop.kinds import DRAWS, SAMPLER_EPOCHS, Start
+from everstep.engine.api import Trait
 from everstep.engine.reductions.header import Contribution, Contributions
 from everstep.engine.reductions.sample_sources import LeftOut
 from everstep.engine.reductions.step_result import StepResult
@@ -37,8 +38,8 @@ from everstep.train.data.exactness import Exactness, load_without_option, record
 from everstep.train.data.leaving_out import RECENT_STEPS, leave_out_samples
 from everstep.train.data.rank_blocks import RankBlocks
 from everstep.train.data.reading_again import fails_alone
-from everstep.train.data.sample_dealer import SampleDealer
 from everstep.train.data.sample_order import SampleOrder
+from everstep.train.data.sample_tracker import SampleTracker
 from everstep.train.data.sampler_progress import SamplerProgress
 from everstep.train.data.skipped import SkippedSamples
 from everstep.train.manager import Manager, engine_of
@@ -66,14 +67,28 @@ _NOT_THE_BATCH_WARNING = (
     "a batch could not be read, and its samples are not suspect: other samples cannot be read "
     "either, or a second read has worked. Check the storage and the dataset's code"
 )
+_IN_ORDER_WARNING = (
+    "the DataLoader has in_order=False, but es.DistributedSampler must know which samples each batch "
+    "has, so it reads them in order. Leave the argument out"
+)
 _OTHER_SEED_WARNING = (
     "this sampler has seed=%d, but the position in the Manager's state is for seed=%d, so it "
     "begins with epoch 0. To resume at that position, use the same seed"
+)
+_OTHER_EPOCH_WARNING = (
+    "this group's loop is in epoch %d, but the other groups are in epoch %d: its current iteration "
+    "continues to the end of their epoch"
 )
 _OTHER_LENGTH_WARNING = (
     "the dataset has %d samples here, and had %d in the state that this group has loaded. Counting "
     "the samples trained on so far, the job is in epoch %d of the new dataset, whose samples come "
     "in a different order"
+)
+_VALIDATES_WITH_SAMPLER = (
+    "an es.DistributedSampler is read without gradients. Its batches count as trained on, and the "
+    "next loop over it gets no batches. For a validation, make a plain DataLoader and call "
+    "manager.evaluate(loader, measure) (`everstep help validation`). If the batches are for "
+    "training, draw them outside of torch.no_grad()"
 )
 _TABLE_NOTE = (
     "the sampler keeps the order with which an earlier release has begun this job. Each rank needs "
@@ -179,6 +194,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         # EPOCHS_MAX while it iterates with `endless=True`. At other times it is 0, for "unknown".
         self._epoch_count = 0
         self._is_endless = False
+        self._has_stepped_in_epoch = False
         # True while the loader is read through `batches()` or `steps()`.
         self._is_iterating = False
         self._has_loader_workers = False
@@ -186,11 +202,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._told_length = 0
         self._has_warned_of_length = False
         self._has_warned_of_steps = False
-        self._has_warned_of_validation = False
 
         self._name = add_source(manager, self, name, "sampler", self._resume)
-        engine.inquest.add_source(
-            self._name, SampleDealer(self._progress, self._blocks, self._order, self._exactness)
+        engine.track_batches(
+            self._name, SampleTracker(self._progress, self._blocks, self._order, self._exactness)
         )
 
     def _make_order(self, length: int, *, shuffle: bool) -> SampleOrder:
@@ -206,47 +221,38 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         rest of that epoch's samples. Every group must then break after the same step.
         """
         check_count("epochs", count, 0, EPOCHS_MAX)
-        with self._engine.loop.within(Tops.DRAWS):
+        with self._engine.within(SAMPLER_EPOCHS):
             yield from self._epochs(count)
 
     def _epochs(self, count: int) -> Iterator[int]:
-        self._engine.loop.follows_job()
-        self._engine.loop.start_step()
+        engine = self._engine
+        engine.declare(Trait.FOLLOWS_JOB)
+        engine.begin_work()
         self._blocks.update_slot()
-        epoch = self._progress.epoch
+        # A checkpoint may be from the script's own lines at the end of an epoch.
+        replayed = engine.number_to_replay(SAMPLER_EPOCHS, self._name)
+        epoch = self._progress.epoch if replayed is None else replayed
         self._epoch_count = count
         # A script may train in phases, each with its own loop. A restarted group then passes
         # through the loops of the finished phases with nothing to do, which needs no warning.
-        if epoch >= count > 0 and not self._may_have_later_phase:
+        if epoch >= count > 0 and not engine.may_have_later_phase:
             log.warning("nothing is left to train: the job has done its %d epochs", count)
         try:
+            # After the last epoch no step is begun, since the others may have left the job.
             while epoch < count:
-                self._loop_epoch = epoch
-                yield epoch
-                # Count on from `_loop_epoch`, which may be ahead of `epoch` by now: if this group
-                # rejoins the job during the `yield`, `load_state_dict` moves it to the job's epoch.
-                epoch = self._loop_epoch + 1
-                # After the last epoch no step is begun, since the others may have left the job.
-                if epoch < count:
-                    # If the script has left the epoch by `break`, its other samples are given up.
-                    self._skip_to(epoch)
-                    self._reach_start(epoch)
-                    self._engine.loop.start_step()
-                    epoch = max(epoch, self._progress.epoch)
-            # A checkpoint may have waited for the script's end-of-epoch code. Write it now.
-            self._engine.loop.save_after_epoch()
-            self._engine.loop.note_end_of_loop()
+                # If the script has left an epoch by `break`, its other samples are given up.
+                self._skip_to(epoch)
+                engine.iteration_starts(Start(SAMPLER_EPOCHS, epoch, sampler=self._name))
+                # This group may have joined again in that call, in a later epoch.
+                if epoch == replayed or epoch >= self._progress.epoch:
+                    self._loop_epoch = epoch
+                    self._has_stepped_in_epoch = False
+                    yield epoch
+                    epoch = self._loop_epoch + 1
+                epoch = max(epoch, self._progress.epoch)
+            engine.loop_runs_out(SAMPLER_EPOCHS)
         finally:
             self._epoch_count = 0
-
-    @property
-    def _may_have_later_phase(self) -> bool:
-        """Whether the script may have another training loop after this one.
-
-        There are two signs: it has several samplers or loaders, or the job's state has objects that
-        this script has not made yet.
-        """
-        return self._engine.samples.are_several or self._engine.live_state.expects_more_parts
 
     def batches(self, loader: Any, *, endless: bool = False) -> Iterator[Any]:
         """Iterate over this rank's batches from `loader`, until the epoch ends.
@@ -305,7 +311,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     @property
     def epoch(self) -> int:
         """The number of epochs that the job has completed."""
-        self._engine.loop.note_count_is_read()
+        self._engine.declare(Trait.READS_COUNT)
         return self._progress.epoch
 
     @property
@@ -342,7 +348,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._epoch_count = 0
 
     def _batches_of_epoch(self, loader: Any) -> Generator[Any, None, None]:
-        with self._engine.loop.within(Tops.DRAWS):
+        with self._engine.within(DRAWS):
             yield from self._batches(loader)
 
     def _batches(self, loader: Any) -> Generator[Any, None, None]:
@@ -353,7 +359,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         check_position(positions, self._name, is_used_up=self._progress.epoch > self._loop_epoch)
         if not self._is_endless:
             # Even a `range` of epochs follows the job, since a completed epoch has no batches.
-            self._engine.loop.follows_job()
+            self._engine.declare(Trait.FOLLOWS_JOB)
         self._is_iterating = True
         self._has_loader_workers = getattr(loader, "num_workers", 0) > 0
         self._blocks.begin_loop()
@@ -361,11 +367,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         read: Callable[[Iterator[Any], object], Any]
         read = next if self._exactness is None else self._seeds.read
         try:
-            with self._engine.loop.loading():
-                batches = iter(loader)
+            with self._engine.loading():
+                batches = self._iterate_in_order(loader)
             while True:
                 try:
-                    with self._engine.loop.loading():
+                    with self._engine.loading():
                         batch = read(batches, _END)
                 except Exception as error:
                     # The dataset may raise anything.
@@ -373,7 +379,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                         raise
                     # It is not known how far the loader has got, so it begins again.
                     self._blocks.forget_loader()
-                    batches = iter(loader)
+                    batches = self._iterate_in_order(loader)
                     continue
                 if batch is _END:
                     return
@@ -385,11 +391,22 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         finally:
             self._is_iterating = False
 
+    def _iterate_in_order(self, loader: Any) -> Iterator[Any]:
+        """Only its place in the order tells which samples a batch has."""
+        if getattr(loader, "in_order", True):
+            return iter(loader)
+        self._engine.warn_once(_IN_ORDER_WARNING)
+        loader.in_order = True
+        try:
+            return iter(loader)
+        finally:
+            loader.in_order = False
+
     def _warn_of_length(self) -> None:
         """Warn once in each group, so that the reason stands above a traceback that follows."""
         # With a constant batch the script counts steps, whose number does not change.
         counts_steps = self._is_endless or self._progress.global_batch_size is not None
-        rank, _ = self._engine.participant.group_place()
+        rank, _ = self._engine.group_place()
         if rank == 0 and not counts_steps and not self._has_warned_of_length:
             self._has_warned_of_length = True
             line = script_line() or "the training loop"
@@ -410,7 +427,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def _is_at_fault(self, block: list[int], loader: Any) -> bool:
         """Return whether the block is why its read has failed, and not an outage."""
-        with self._engine.loop.loading():
+        with self._engine.loading():
             is_at_fault = fails_alone(loader, [self._order.index(position) for position in block])
         if not is_at_fault:
             log.warning(_NOT_THE_BATCH_WARNING)
@@ -418,46 +435,64 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def _accept_batch(self) -> bool:
         """Return whether the script gets the batch that the loader has just delivered."""
-        self._reach_start(self._loop_epoch)
-        if not self._engine.samples.have_drawn:
+        self._report_start()
+        if not self._engine.have_sources_drawn:
             # No sampler or loader has drawn a batch since the previous step, so this batch should
             # begin a new step. But a step is open already if the script has meanwhile reduced a
             # tensor of its own, such as a loss for its log. Abort the open step, if there is one.
             # No samples are lost, and the script keeps the reduction's result.
-            self._engine.loop.skip_open_step()
+            self._engine.end_open_step()
         is_epoch_over = self._try_end_epoch()
         if not is_epoch_over:
-            self._engine.loop.start_step()
-        if not self._blocks.accept(self._loop_epoch, is_epoch_over=is_epoch_over):
+            self._engine.begin_work()
+        if not self._blocks.accept(self._drawn_epoch, is_epoch_over=is_epoch_over):
             return False
         # A second batch without a step, with gradients turned off, suggests a validation loop.
         if len(self._blocks.used) == 2 and not torch.is_grad_enabled():
             self._warn_of_validation_loop()
         return True
 
-    def _reach_start(self, epoch: int) -> None:
-        """Tell the engine that an iteration starts, unless the end of `epoch` comes first."""
-        if not self._engine.samples.have_drawn and self._progress.epoch <= epoch:
-            self._engine.loop.reach_draw()
+    @property
+    def _drawn_epoch(self) -> int:
+        """The epoch from which the next batch is drawn. That is the loop's, with one exception.
+
+        The job may have left the loop's epoch while the script has yet to run the lines at its end.
+        Those may need a loss. So the script first makes one step, which has no effect.
+        """
+        is_epoch_past = self._progress.epoch > self._loop_epoch and self._epoch_count > 0
+        if (
+            is_epoch_past
+            and not self._has_stepped_in_epoch
+            and self._engine.iteration.discards_step
+        ):
+            return self._progress.epoch
+        return self._loop_epoch
+
+    def _report_start(self) -> None:
+        """Tell the engine that an iteration starts, unless the end of the epoch comes first."""
+        if self._engine.have_sources_drawn or self._progress.epoch > self._drawn_epoch:
+            return
+        start = Start(DRAWS)
+        if self._epoch_count and not self._is_endless:
+            start = Start(DRAWS, self._loop_epoch, call=1, sampler=self._name)
+        self._engine.iteration_starts(start)
 
     def _warn_of_validation_loop(self) -> None:
-        """Warn once that this sampler seems to be used for validation."""
         # Warn only if the script has several samplers or loaders. A single one is for training.
-        if self._engine.samples.are_several and not self._has_warned_of_validation:
-            self._has_warned_of_validation = True
-            self._engine.advice.validates_with_sampler()
+        if self._engine.has_several_sources:
+            self._engine.warn_once(_VALIDATES_WITH_SAMPLER)
 
     def _try_end_epoch(self) -> bool:
-        """Return whether the loop's epoch is over, because the job has reached a later epoch.
-
-        If so, a checkpoint that is due is postponed until after the script's end-of-epoch code.
-        """
+        """Return whether the loop's epoch is over, because the job has reached a later epoch."""
         has_uncommitted_batches = bool(self._blocks.used)
-        if has_uncommitted_batches:
+        if has_uncommitted_batches or self._progress.epoch <= self._drawn_epoch:
             return False
-        is_job_in_later_epoch = self._progress.epoch > self._loop_epoch
-        # The engine adds one condition: the most recent step must have committed.
-        return self._engine.loop.try_end_epoch(is_job_in_later_epoch)
+        # Only a commit or a state that was just loaded proves that the job's epoch is up to date.
+        engine = self._engine
+        if not engine.counts.did_last_step_commit and not engine.iteration.is_replay:
+            return False
+        engine.batches_end()
+        return True
 
     def _skip_to(self, epoch: int) -> None:
         """Skip the remaining samples of the epochs before `epoch`. An endless loop skips none."""
@@ -476,11 +511,11 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 "members"
             )
         while not self._try_end_epoch():
-            self._reach_start(self._loop_epoch)
-            self._engine.loop.start_step()
+            self._report_start()
+            self._engine.begin_work()
             # `set_epoch` may have put the loop's epoch ahead of the job's.
             self._skip_to(self._loop_epoch)
-            block = self._blocks.prefetch(self._loop_epoch)
+            block = self._blocks.prefetch(self._drawn_epoch)
             if block is None:
                 return
             indices = [self._order.index(position) for position in block]
@@ -558,7 +593,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             self._seeds.limits.job_hardware = state["hardware"]
         elif record is not None:
             load_without_option(self._engine, record)
-        is_from_checkpoint = self._engine.live_state.is_from_checkpoint
+        is_from_checkpoint = self._engine.is_from_checkpoint
         self._progress.load_state_dict(state, is_from_checkpoint=is_from_checkpoint)
         self._recent_sizes = collections.deque(state["recent_sizes"], RECENT_STEPS)
         length = self._progress.length
@@ -570,19 +605,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             if not self._order.is_computed:
                 log.info(_TABLE_NOTE, length * torch.int64.itemsize / 1e9)
         self._blocks.progress_replaced()
-        is_in_loop_over_epochs = self._epoch_count > 0
-        if not is_in_loop_over_epochs:
-            return
-        last_epoch = self._epoch_count - 1
-        epoch = min(self._progress.epoch, last_epoch)
-        if epoch > self._loop_epoch:
-            # This group has rejoined within its loop over `epochs`, and the job is further on.
-            log.warning(
-                "this group's loop is in epoch %d, but the other groups are in epoch %d: its "
-                "current iteration continues to the end of their epoch",
-                self._loop_epoch,
-                epoch,
-            )
+        # Usually the state has the others' position, and the script runs on to their epoch.
+        epoch = min(self._progress.epoch, self._epoch_count - 1)
+        if epoch > self._loop_epoch and self._engine.iteration.sampler_ahead != self._name:
+            log.warning(_OTHER_EPOCH_WARNING, self._loop_epoch, epoch)
             self._loop_epoch = epoch
 
     # ---- what the engine calls: the protocol `Samples` in engine/reductions/sample_sources.py
@@ -632,7 +658,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     check = objection_to
 
     def step_decided(self, decision: StepResult) -> None:
-        if self._exactness is not None and not decision.is_left_out:
+        self._has_stepped_in_epoch = True
+        was_apart = decision.is_left_out or self._engine.iteration.is_apart
+        if self._exactness is not None and not was_apart:
             has_blocks = bool(self._blocks.reduced)
             self._exactness.step_decided(is_committed=decision.committed, has_blocks=has_blocks)
             if decision.committed and has_blocks and not self._seeds.limits.is_done:
@@ -644,7 +672,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 self._warn_if_groups_are_absent(decision.contributions)
             self._progress.commit(block_numbers, decision.contributions, share)
             self._recent_sizes.append(len(block_numbers) * self._progress.batch_size)
-        elif self._progress.may_be_last_step(self._epoch_count):
+        elif self._progress.may_be_last_step(self._epoch_count) and not was_apart:
             # The step has aborted, and it may be the job's final step. Its retry must deal all
             # blocks to living members, because `check` refuses a final step that lacks blocks.
             #
@@ -652,7 +680,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             # for one that has died since. Drop these reservations. Every member sees the abort and
             # does the same, so all still agree on the slots.
             self._progress.contributors = []
-        self._blocks.step_decided(self._loop_epoch, is_left_out=decision.is_left_out)
+        self._blocks.step_decided(self._loop_epoch, was_apart=was_apart)
 
     def leave_out(self, steps: int, *, at_step: int) -> LeftOut:
         # Release 0.3.0 has saved no sizes, so the job's average stands in.
@@ -666,13 +694,13 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def _warn_if_groups_are_absent(self, contributions: Contributions) -> None:
         """Warn once that the epochs take more steps, if not all groups have made this step."""
         if (
-            len(contributions) < self._engine.participant.announced_groups
+            len(contributions) < self._engine.settings().announced_groups
             and not self._has_warned_of_steps
         ):
             self._has_warned_of_steps = True
             # Only one rank of the job logs the warning: rank 0 of the first member.
             first_member = next(iter(contributions))
-            is_logging_rank = self._engine.participant.rank_name == f"{first_member.replica_id}/0"
+            is_logging_rank = self._engine.rank_name == f"{first_member.replica_id}/0"
             # A loop with endless epochs, such as a trainer's, ends after a number of steps. The
             # length of an epoch does not matter to such a loop.
             has_endless_epochs = self._epoch_count >= EPOCHS_MAX
@@ -680,5 +708,5 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 log.warning(
                     _MORE_STEPS_WARNING,
                     len(contributions),
-                    self._engine.participant.announced_groups,
+                    self._engine.settings().announced_groups,
                 )

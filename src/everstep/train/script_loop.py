@@ -5,10 +5,8 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from typing import Generic, TypeVar
 
-from everstep.engine.engine import Engine
-from everstep.engine.loop.place import Tops
-from everstep.engine.range_loop import RangeLoop, Unit
-from everstep.engine.script_loop import ScriptLoop
+from everstep.core.loop.kinds import STEPS, Start
+from everstep.engine.api import EngineApi, Unit
 from everstep.errors import ConfigError
 from everstep.train.data.own_loader import OwnLoader
 
@@ -24,21 +22,21 @@ log = logging.getLogger("everstep")
 class Steps:
     """The steps that the job has still to make, as `manager.steps(count)` returns them."""
 
-    def __init__(self, count: int, loop: ScriptLoop) -> None:
+    def __init__(self, count: int, engine: EngineApi) -> None:
         self._count = count
-        self._loop = loop
+        self._engine = engine
 
     def __len__(self) -> int:
-        return max(0, self._count - self._loop.current_step())
+        return max(0, self._count - self._engine.current_step())
 
     def __iter__(self) -> Iterator[int]:
-        with self._loop.within(Tops.STEPS):
+        with self._engine.within(STEPS):
             yield from self._steps()
 
     def _steps(self) -> Iterator[int]:
-        # `begin_step_below` begins a step, unless the job has made `count` steps already. In both
-        # cases it returns the job's step.
-        step = self._loop.begin_step_below(self._count)
+        if not self._engine.has_joined:
+            self._engine.begin_work()
+        step = self._start_iteration()
         if step >= self._count > 0:
             log.warning(
                 "nothing is left of manager.steps(%d): the job is at step %d", self._count, step
@@ -46,7 +44,7 @@ class Steps:
         repeats = 0
         while step < self._count:
             yield step
-            previous_step, step = step, self._loop.begin_step_below(self._count)
+            previous_step, step = step, self._start_iteration()
             repeats = repeats + 1 if step == previous_step else 0
             if repeats == ITERATIONS_WITHOUT_STEP_MAX:
                 raise ConfigError(
@@ -54,14 +52,33 @@ class Steps:
                     f"step, so it stays at step {step}: call optimizer.step() in every iteration. "
                     "To accumulate gradients, write an inner loop over the batches of one step"
                 )
+        self._engine.loop_runs_out(STEPS)
+
+    def _start_iteration(self) -> int:
+        """Return the number to yield, and begin its step unless the job has made all of them."""
+        engine = self._engine
+        replayed = engine.number_to_replay(STEPS)
+        if replayed is not None and replayed < self._count:
+            engine.iteration_starts(Start(STEPS, replayed))
+            return replayed
+        counts = engine.counts
+        if counts.step < self._count:
+            engine.iteration_starts(Start(STEPS, counts.step))
+        else:
+            engine.end_reductions()
+            # Only a commit proves that the count is up to date. After one, the other groups are
+            # not asked, since they may have left.
+            if not counts.did_last_step_commit:
+                engine.begin_work()
+        return engine.counts.step
 
 
 class Iterations:
     """A range of epochs or steps, which a group that returns enters where the job is."""
 
-    def __init__(self, loop: RangeLoop, numbers: range, unit: Unit, name: str) -> None:
+    def __init__(self, engine: EngineApi, numbers: range, unit: Unit, name: str) -> None:
         self._name = name
-        self._loop = loop
+        self._engine = engine
         self._numbers = numbers
         self._unit = unit
 
@@ -69,13 +86,13 @@ class Iterations:
         return len(self._numbers)
 
     def __iter__(self) -> Iterator[int]:
-        return self._loop.iterate(self._numbers, self._unit, self._name)
+        return self._engine.iterate_range(self._numbers, self._unit, self._name)
 
 
 class Batches(Generic[T]):
     """A loader's batches with their indices, from the job's current one on."""
 
-    def __init__(self, engine: Engine, loader: Iterable[T], start: int) -> None:
+    def __init__(self, engine: EngineApi, loader: Iterable[T], start: int) -> None:
         self._engine = engine
         self._loader = loader
         self._start = start
@@ -86,7 +103,7 @@ class Batches(Generic[T]):
 
     def __iter__(self) -> Iterator[tuple[int, T]]:
         reader = OwnLoader(self._loader)
-        for index, batch in self._engine.batches.iterate(reader, self._thread):
+        for index, batch in reader.shown(self._engine.iterate_batches(reader, self._thread)):
             yield self._start + index, batch
 
 

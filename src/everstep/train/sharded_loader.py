@@ -7,8 +7,8 @@ batches to the script, and tells the other groups what this group has read.
 A group never keeps the others waiting for a seek, or for a read that fails. It gets stand-ins
 instead, and has no weight in the step. All its ranks must do that in the same steps. A rank learns
 of a failure alone, though. So it goes on with as many stand-ins as it would have had batches, and
-the step aborts if its siblings have fared better. After any step that was not plain, the ranks tell
-each other which shards are ready.
+the step aborts if its group peers have fared better. After any step that was not plain, the ranks
+tell each other which shards are ready.
 
 data/__init__.py explains slots, paths and batch sets.
 """
@@ -22,7 +22,8 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from everstep.core.batches.read_trial import OUTAGE_MAX_S
-from everstep.engine.loop.place import Tops
+from everstep.core.loop.kinds import DRAWS, Start
+from everstep.engine.api import Trait
 from everstep.engine.reductions.header import IS_WAITING, Contribution, Contributions
 from everstep.engine.reductions.sample_sources import LeftOut
 from everstep.engine.reductions.step_result import StepResult
@@ -33,9 +34,9 @@ from everstep.train.batch_sources import add_source, check_not_replaced, find_ov
 from everstep.train.data.leaving_out import RECENT_STEPS, leave_out_batches
 from everstep.train.data.loader_states import LoaderStates
 from everstep.train.data.open_shard import LoaderState, OpenShard
-from everstep.train.data.shard_dealer import Reading, ShardDealer
 from everstep.train.data.shard_queue import ShardQueue
 from everstep.train.data.shard_readers import ShardReaders, Shelf
+from everstep.train.data.shard_tracker import Reading, ShardTracker
 from everstep.train.data.skipped import SkippedBatch
 from everstep.train.manager import Manager, engine_of
 from everstep.train.positions import check_position
@@ -166,10 +167,10 @@ class ShardedLoader(Generic[Shard]):
         self._latest_batch: list[Any] = []
 
         self._name = add_source(manager, self, name, "loader")
-        dealer = ShardDealer(
+        tracker = ShardTracker(
             self._queue, self._shard_readers, self._reading, self._plan_again, self._drop_stand_in
         )
-        engine.inquest.add_stream(self._name, dealer)
+        self._compare_notes = engine.track_stream(self._name, tracker)
         engine.while_running(lambda: self._shard_readers.stop_threads)
 
     # ---- for the script
@@ -245,34 +246,37 @@ class ShardedLoader(Generic[Shard]):
     # ---- drawing
 
     def _batches(self) -> Generator[Any, None, None]:
-        with self._engine.loop.within(Tops.DRAWS):
+        with self._engine.within(DRAWS):
             yield from self._draws()
 
     def _draws(self) -> Generator[Any, None, None]:
         check_not_replaced(self._engine, self, self._name)
         positions = self._engine.positions
         check_position(positions, self._name, is_used_up=self._queue.has_ended)
-        self._engine.loop.follows_job()
+        self._engine.declare(Trait.FOLLOWS_JOB)
         # The script may have drawn a batch in an earlier loop, and left that loop by `break`. If it
         # has not begun to train on the batch, rewind, so that this loop draws the batch again.
-        if not self._engine.loop.has_begun_batch:
+        if not self._engine.iteration.has_begun_batch:
             self._rewind()
         while True:
             if self._path is None:
-                if not self._engine.samples.have_drawn:
+                if not self._engine.have_sources_drawn:
                     if not self._queue.has_ended:
-                        self._engine.loop.reach_draw()
+                        self._engine.iteration_starts(Start(DRAWS))
                     # No sampler or loader has drawn a batch since the last step. If the script has
                     # reduced a tensor since then, such as a loss for its log, that has opened a
                     # step. Abort that step, so that the next batch begins a new one.
-                    self._engine.loop.skip_open_step()
-                if self._engine.loop.ends_loop(self._queue.has_ended):
+                    self._engine.end_open_step()
+                # Only a commit proves that the queue is up to date. After one, the other groups are
+                # not asked, since they may have left.
+                if self._queue.has_ended and self._engine.counts.did_last_step_commit:
+                    self._engine.loop_runs_out(DRAWS)
                     return
-            self._engine.loop.start_step()
-            # Check again: `start_step` may have loaded the state of a job that has read everything.
+            self._engine.begin_work()
+            # Check again: `begin_work` may have loaded the state of a job that has read everything.
             if self._queue.has_ended:
                 return
-            with self._engine.loop.loading():
+            with self._engine.loading():
                 if self._path is None:
                     self._plan_step()
                 batch = self._draw()
@@ -281,7 +285,7 @@ class ShardedLoader(Generic[Shard]):
     def _plan_step(self) -> None:
         """Work out this group's slot and path, and how many batches this rank takes in the step."""
         self._drop_readers_after_resume()
-        members, me = self._engine.participant.members()
+        members, me = self._engine.members()
         readers = self._queue.slots(members)
         # Usually this group is in that list. Exception: it has just been left out of the job. It
         # then keeps its old slot, and its batches will not count.
@@ -301,7 +305,7 @@ class ShardedLoader(Generic[Shard]):
         if self._was_plain:
             if self._shard_readers.by_shard.keys() - self._path:
                 self._shard_readers.keep(self._path)
-        elif me == str(self._engine.participant.member()):
+        elif me == str(self._engine.member()):
             self._shard_readers.keep(self._path)
             self._hold_back_unready(self._path)
         else:
@@ -313,7 +317,7 @@ class ShardedLoader(Generic[Shard]):
         Meanwhile, seek in the shard that this group will probably get as a full member.
         """
         self._is_interrupted = True
-        me = str(self._engine.participant.member())
+        me = str(self._engine.member())
         readers = self._queue.slots([*members, me])
         first = self._queue.paths(len(readers))[readers.index(me)][:1]
         self._shard_readers.keep(first)
@@ -328,7 +332,7 @@ class ShardedLoader(Generic[Shard]):
             self._await_shard(path[0])
         readers.raise_if_hopeless(self._outage_timeout_s, is_job_idle=self._is_job_idle)
         unready = [shard for shard, reader in readers.by_shard.items() if reader.opened is None]
-        gathered = self._engine.participant.gather_in_group(msgspec.json.encode(unready))
+        gathered = self._engine.gather_in_group(msgspec.json.encode(unready))
         self._held_back = {shard for each in gathered for shard in msgspec.json.decode(each)}
 
     def _await_shard(self, shard: int) -> OpenShard | None:
@@ -336,13 +340,13 @@ class ShardedLoader(Generic[Shard]):
         reader = self._shard_readers.by_shard.get(shard)
         timeout_s = IDLE_WAIT_S if self._is_job_idle or self._has_outage_ended else 0.0
         # Opening may take long, and the other groups must not take that for a hang.
-        with self._engine.loop.section("loader"):
+        with self._engine.section("loader"):
             if reader is None:
                 reader = self._shard_readers.begin(shard)
                 timeout_s = SEEK_GRACE_S
             # When a job resumes, all groups seek. It then goes on as if it had never stopped.
             is_resuming = not self._queue.readers and not self._is_job_idle
-            if is_resuming or self._slots <= self._engine.participant.min_replicas():
+            if is_resuming or self._slots <= self._engine.settings().min_replicas:
                 reader.wait_for_attempt()
             return reader.wait(timeout_s)
 
@@ -366,8 +370,7 @@ class ShardedLoader(Generic[Shard]):
 
     def _drop_readers_after_resume(self) -> None:
         """Free all shards if the job has resumed from a checkpoint, whose readers are gone."""
-        # The text of the lineage begins with the id of the history.
-        history = self._engine.participant.lineage().partition(":")[0]
+        history = self._engine.history()
         if history != self._history:
             self._history = history
             # `readers` says which member holds which shard.
@@ -390,7 +393,7 @@ class ShardedLoader(Generic[Shard]):
         if self._local_batches and self._ended_shards < len(self._path):
             self._interrupt()
         if not self._latest_batch:
-            with self._engine.loop.section("loader"):
+            with self._engine.section("loader"):
                 self._latest_batch = [self._shard_readers.filler_batch()]
         return self._latest_batch[0]
 
@@ -427,15 +430,13 @@ class ShardedLoader(Generic[Shard]):
     def _place(self) -> tuple[int, int]:
         """Return this rank's number and how many ranks take a shard's batches in turn."""
         # With `share_batches`, all ranks take the same batches, so each reads as if it were alone.
-        return (
-            (0, 1) if self._engine.modules.share_batches else self._engine.participant.group_place()
-        )
+        return (0, 1) if self._engine.modules.share_batches else self._engine.group_place()
 
     def _reading_ranks(self) -> int:
         _, ranks = self._place()
         return ranks
 
-    # ---- what the ShardDealer calls
+    # ---- what the ShardTracker calls
 
     def _reading(self) -> Reading:
         path = self._path or []
@@ -508,7 +509,7 @@ class ShardedLoader(Generic[Shard]):
     def objection_to(self, contributions: Contributions) -> str:
         """Return why the step must not commit: the members' batches may overlap, or are none."""
         # One group's objection is enough, so a group with a batch need not look.
-        is_in_use = self._path is not None or not self._engine.samples.are_several
+        is_in_use = self._path is not None or not self._engine.has_several_sources
         if self._is_waiting and is_in_use and not any(it.weight for it in contributions.values()):
             self._is_job_idle = True
             return _NO_BATCH
@@ -517,7 +518,7 @@ class ShardedLoader(Generic[Shard]):
     def before_vote(self) -> None:
         """Every STATE_EVERY steps, share the loader's state, for whoever takes this shard over."""
         self._loader_states.forget_gathered()
-        if self._engine.loop.current_step() % self.STATE_EVERY == 0:
+        if self._engine.current_step() % self.STATE_EVERY == 0:
             self._loader_states.gather(self._state_to_share())
 
     def _state_to_share(self) -> tuple[int, LoaderState] | None:
@@ -566,7 +567,7 @@ class ShardedLoader(Generic[Shard]):
                 if reduced:
                     self._shard_readers.by_shard[shard].commit(reduced)
             if self._queue.waiting:
-                self._engine.inquest.call()
+                self._compare_notes()
         # A script may draw batches after its last backward pass, to train on them in the next step.
         prefetched = self._unreduced_batches if decision.committed else 0
         self._rewind()

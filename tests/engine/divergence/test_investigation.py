@@ -10,7 +10,7 @@ from torch import nn
 
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.engine.divergence.comparison import NOTHING, Comparison
-from everstep.engine.divergence.findings import Finding, Verdict
+from everstep.engine.divergence.findings import Conclusion, Finding
 from everstep.engine.divergence.parameter_bytes import values_in_memory
 from everstep.errors import PeerLost, StepInterrupted
 from tests.engine.divergence.rounded import STEPS, trained
@@ -54,7 +54,7 @@ def compare(comparisons: Sequence[Comparison], steps: range) -> bool:
 @HOSTS
 def test_members_that_are_equal_after_all_find_nothing(host: str) -> None:
     _, comparisons = members(nn.Linear(3, 3), 2, host)
-    assert investigated(comparisons, 7) == Finding(Verdict.EQUAL)
+    assert investigated(comparisons, 7) == Finding(Conclusion.EQUAL)
 
 
 @HOSTS
@@ -66,7 +66,7 @@ def test_of_three_members_the_one_that_differs_is_named_with_the_steps_and_the_p
     flip(list(models[1].parameters())[2], 3, 6)
     assert not compare(comparisons, range(110, 112))
     finding = investigated(comparisons, 111)
-    assert (finding.verdict, finding.differing) == (Verdict.SOME_DIFFER, (1,))
+    assert (finding.verdict, finding.differing) == (Conclusion.SOME_DIFFER, (1,))
     assert (
         "replica group b has other weights than the majority: 1.weight of 'model' differs"
         in finding.text
@@ -78,7 +78,7 @@ def test_of_two_members_that_differ_nobody_is_right() -> None:
     models, comparisons = members(nn.Linear(3, 3), 2)
     flip(list(models[0].parameters())[1], 3, 6)
     finding = investigated(comparisons, 1)
-    assert (finding.verdict, finding.differing) == (Verdict.NO_MAJORITY, ())
+    assert (finding.verdict, finding.differing) == (Conclusion.NO_MAJORITY, ())
     assert (
         "the replica groups a and b train different models: bias of 'model' differs, at step 1"
         in finding.text
@@ -114,7 +114,7 @@ def test_members_with_other_parameters_say_which(
     ours: nn.Module, theirs: nn.Module, what: str
 ) -> None:
     finding = investigated([comparing(ours), comparing(theirs)], 1)
-    assert finding.verdict is Verdict.NO_MAJORITY
+    assert finding.verdict is Conclusion.NO_MAJORITY
     assert what in finding.text
 
 
@@ -123,14 +123,14 @@ def test_members_that_compare_other_parts_say_so() -> None:
     finding = investigated(
         [comparing(model, within=100), comparing(model, within=50), comparing(model, within=100)], 1
     )
-    assert (finding.verdict, finding.differing) == (Verdict.SOME_DIFFER, (1,))
+    assert (finding.verdict, finding.differing) == (Conclusion.SOME_DIFFER, (1,))
     assert "a has within=100 where b has within=50" in finding.text
 
 
 def test_members_without_parameters_are_equal() -> None:
     _, comparisons = members(nn.ReLU(), 2)
     assert compare(comparisons, range(3))
-    assert investigated(comparisons, 3).verdict is Verdict.EQUAL
+    assert investigated(comparisons, 3).verdict is Conclusion.EQUAL
 
 
 # ---- rounding
@@ -158,7 +158,7 @@ def test_cpus_that_round_differently_are_recognised_told_once_and_levelled_now_a
     for comparison in comparisons:
         comparison.digest(0)
     finding = investigated(comparisons, STEPS)
-    assert finding.verdict is Verdict.ROUNDING
+    assert finding.verdict is Conclusion.ROUNDING
     assert "differ by rounding: 0 of 'model'" in finding.text
     joiner = comparing(models[0])
     joiner.load_state_dict(comparisons[1].state_dict())
@@ -177,20 +177,22 @@ def test_a_flipped_bit_that_looks_like_rounding_is_levelled_and_comparing_goes_o
 ):
     models, comparisons = members(nn.Linear(3, 3), 2)
     flip(next(models[0].parameters()), 0)
-    assert investigated(comparisons, 10).verdict is Verdict.ROUNDING
+    assert investigated(comparisons, 10).verdict is Conclusion.ROUNDING
     together(2, lambda group: comparisons[group.rank].level(group))
     assert compare(comparisons, range(11, 110))
     assert not compare(comparisons, range(110, 111))
-    assert investigated(comparisons, 110).verdict is Verdict.EQUAL
+    assert investigated(comparisons, 110).verdict is Conclusion.EQUAL
     assert compare(comparisons, range(111, 120))
     flip(next(models[0].parameters()), 3, 6)
     assert not compare(comparisons, range(120, 121))
     assert "between 119 and 120" in investigated(comparisons, 120).text
 
 
-@pytest.mark.parametrize(("step", "verdict"), [(2, Verdict.NO_MAJORITY), (50, Verdict.ROUNDING)])
+@pytest.mark.parametrize(
+    ("step", "verdict"), [(2, Conclusion.NO_MAJORITY), (50, Conclusion.ROUNDING)]
+)
 def test_rounding_adds_up_over_the_steps_until_a_part_is_compared_for_the_first_time(
-    step: int, verdict: Verdict
+    step: int, verdict: Conclusion
 ) -> None:
     models, comparisons = members(nn.Linear(1000, 2000), 2)  # in 100 parts
     assert compare(comparisons, range(1))
@@ -215,23 +217,26 @@ def test_a_parameter_that_is_not_averaged_is_not_taken_for_rounding_however_smal
             parameter.grad = torch.randn_like(parameter)  # each group's own
             optimizer.step()
     flip(parameters[0], 0)  # bfloat16 may not have moved at all
-    assert investigated(comparisons, 100).verdict is Verdict.NO_MAJORITY
+    assert investigated(comparisons, 100).verdict is Conclusion.NO_MAJORITY
 
 
 @pytest.mark.parametrize(
     ("gradients", "verdict"),
     [
-        ((1.0, 1.0), Verdict.ROUNDING),
-        ((1.0, 1.000001), Verdict.ROUNDING),  # clipped
-        ((float("inf"), float("inf")), Verdict.ROUNDING),  # a GradScaler is going to skip this step
-        ((1.0, float("inf")), Verdict.NO_MAJORITY),
-        ((1.0, 1.01), Verdict.NO_MAJORITY),
-        ((1.0, None), Verdict.NO_MAJORITY),
-        ((None, None), Verdict.ROUNDING),
+        ((1.0, 1.0), Conclusion.ROUNDING),
+        ((1.0, 1.000001), Conclusion.ROUNDING),  # clipped
+        (
+            (float("inf"), float("inf")),
+            Conclusion.ROUNDING,
+        ),  # a GradScaler is going to skip this step
+        ((1.0, float("inf")), Conclusion.NO_MAJORITY),
+        ((1.0, 1.01), Conclusion.NO_MAJORITY),
+        ((1.0, None), Conclusion.NO_MAJORITY),
+        ((None, None), Conclusion.ROUNDING),
     ],
 )
 def test_a_tiny_difference_is_rounding_where_the_gradients_agree(
-    gradients: tuple[float | None, ...], verdict: Verdict
+    gradients: tuple[float | None, ...], verdict: Conclusion
 ) -> None:
     models, comparisons = members(nn.ParameterList([torch.ones(5)]), 2)
     for model, gradient in zip(models, gradients, strict=True):
@@ -244,7 +249,7 @@ def test_a_tiny_difference_is_rounding_where_the_gradients_agree(
 def test_what_is_not_finite_is_no_rounding(value: float) -> None:
     models, comparisons = members(model_of(torch.ones(10)).requires_grad_(), 2)
     next(models[0].parameters()).data[3] = value
-    assert investigated(comparisons, 1).verdict is Verdict.NO_MAJORITY
+    assert investigated(comparisons, 1).verdict is Conclusion.NO_MAJORITY
 
 
 def test_an_infinity_that_all_have_excuses_no_difference_beside_it() -> None:
@@ -252,7 +257,7 @@ def test_an_infinity_that_all_have_excuses_no_difference_beside_it() -> None:
     for model in models:
         next(model.parameters()).data[3] = -float("inf")
     next(models[0].parameters()).data[4] = 2.0
-    assert investigated(comparisons, 1).verdict is Verdict.NO_MAJORITY
+    assert investigated(comparisons, 1).verdict is Conclusion.NO_MAJORITY
 
 
 # ---- handing out
@@ -305,7 +310,7 @@ def test_of_a_parameter_that_is_spread_over_a_groups_ranks_the_local_part_is_com
     comparisons = [comparing(model_of(spread(local, ranks))) for local in locals_]
     assert not compare(comparisons, range(1))
     finding = investigated(comparisons, 1)
-    assert finding.verdict is Verdict.NO_MAJORITY
+    assert finding.verdict is Conclusion.NO_MAJORITY
     assert "0 of 'model' differs" in finding.text
     together(2, lambda group: comparisons[group.rank].level(group))
     assert torch.equal(*locals_)

@@ -9,7 +9,6 @@ import signal
 import torch
 from torch import nn
 
-from everstep.train.manager import engine_of
 from tests.kit.loop import make_step, wrap
 
 # Each weight is large enough to share no chunk with what a rank has of its own.
@@ -93,6 +92,6 @@ def has_a_deaf_donor(run, deaf_group):
 
     def on_save():
         if run.life.steps and run.group == deaf_group and os.environ["RANK"] == "1":
-            engine_of(run.manager, "test").participant.session.runtime.transport.close()
+            run.manager._engine.participant.session.runtime.transport.close()
 
     return train(run, on_save=on_save)

@@ -129,7 +129,8 @@ def test_any_other_iterable_is_read_forward():
 def test_a_loader_with_a_state_is_loaded_with_that_of_the_dead_rank():
     job = Job(Stream, dies_at=2 * STATE_EVERY_BATCHES + 3)
     job.assert_returned_in_place()
-    assert job.numbers["returned"].read[0] == 2 * (2 * STATE_EVERY_BATCHES)
+    # The first few batches are read to try the state.
+    assert min(n for n in job.numbers["returned"].read if n > 6) == 2 * (2 * STATE_EVERY_BATCHES)
 
 
 def test_with_min_replicas_the_others_wait_and_go_on_with_the_same_epoch():

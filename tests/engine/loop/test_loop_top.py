@@ -66,7 +66,7 @@ def note_and_await_return(run, result):
     replica = run.manager._engine.participant.session.runtime.replica
     if isinstance(replica, Replica):
         wait_until(
-            lambda: replica.does_proposal_await_top or len(replica.quorum.members) > 1,
+            lambda: replica.does_proposal_await_boundary or len(replica.quorum.members) > 1,
             DEADLINE_S,
         )
 

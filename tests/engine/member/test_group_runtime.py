@@ -78,7 +78,7 @@ def test_ranks_whose_store_has_an_ipv6_address_find_each_other() -> None:
         place = GroupSettings(rank=rank, size=2, store=("::1", store.port))
         config = ReplicaConfig(replica_id="0", nonce="n")
         with make_runtime(ManagerSettings(group=place), config, None) as runtime:
-            assert runtime.siblings is not None
+            assert runtime.group_peers is not None
 
     with ThreadPoolExecutor(2) as threads:
         leader = threads.submit(join_and_leave, 0)
@@ -136,7 +136,7 @@ class SlowWork:
 
 def is_wait_interrupted(runtime):
     with contextlib.suppress(es.GroupDrained):
-        runtime.siblings.wait(SlowWork())
+        runtime.group_peers.wait(SlowWork())
         return False
     return True
 
@@ -171,7 +171,9 @@ def test_a_leader_that_has_left_begins_no_step_without_its_followers() -> None:
 
 
 @pytest.mark.soak
-def test_ranks_that_make_their_checkpointer_after_a_sibling_was_drained_are_drained_too() -> None:
+def test_ranks_that_make_their_checkpointer_after_a_group_peer_was_drained_are_drained_too() -> (
+    None
+):
     with runtimes() as team, ThreadPoolExecutor(RANKS) as threads:
         list(threads.map(lambda runtime: runtime.__enter__(), team))
         team[0].ask_to_leave(20.0)
@@ -200,6 +202,6 @@ def is_saved_before_the_drain(manager, _group, folder):
 
 
 def test_ranks_without_a_lighthouse_begin_a_due_checkpoint_before_they_are_drained(tmp_path):
-    """A sibling that has not heard of the drain yet may be in `state_dict()`, a collective."""
+    """A group peer that has not heard of the drain yet may be in `state_dict()`, a collective."""
     on = Processes(ranks=2, has_process_group=True)
     assert run_groups(0, is_saved_before_the_drain, tmp_path, on=on) == [True, True]

@@ -12,7 +12,7 @@ import everstep as es
 from everstep.integrations.datasets_stream import Guard, guarded
 from everstep.integrations.huggingface import prepare
 from everstep.recovery.packing import pack, unpack
-from everstep.train.data.open_shard import digest_of
+from everstep.train.data.seeker import checksum_of
 
 pytestmark = pytest.mark.extra
 datasets = pytest.importorskip("datasets")
@@ -235,7 +235,7 @@ def test_the_position_of_0_4_0_in_a_shuffled_stream_opens(tmp_path):
     rows = iter(plain)
     assert len([*itertools.islice(rows, 80)]) == 80
     state = {"count": 20, "stream": plain.state_dict()}
-    content = pack([state, digest_of([[*itertools.islice(rows, 4)]])])
+    content = pack([state, checksum_of([[*itertools.islice(rows, 4)]])])
     position["states"] = [[0, 20, base64.b64encode(content).decode()]]
     file.write_text(json.dumps(saved))
     trainer = trainer_of(tmp_path, stream, max_steps=80)

@@ -12,7 +12,6 @@ import xxhash
 import everstep as es
 from everstep.core.types import Lineage, LineageEntry
 from everstep.engine.reductions.header import Contribution
-from everstep.train.manager import engine_of
 
 Record = dict[str, Any]
 
@@ -50,8 +49,8 @@ class RecordingSampler(es.DistributedSampler):
 
     def contribution(self) -> Contribution:
         contribution = super().contribution()
-        stepper = self._engine.participant.session.stepper
-        runtime = self._engine.participant.session.runtime
+        stepper = self._engine._participant.session.stepper
+        runtime = self._engine._participant.session.runtime
         batch = stepper._begun.attempt_id if stepper._begun is not None else None
         with runtime.changed:
             member, evictions = str(runtime.replica.member), runtime.replica.evictions
@@ -63,13 +62,13 @@ class RecordingSampler(es.DistributedSampler):
                 "member": member,
                 "step": batch.step + 1,
                 "attempt": batch.attempt,
-                "runs_along": self._engine.participant.runs_along_now,
+                "runs_along": self._engine._participant.runs_along_now,
             }
             draw |= {
                 "positions": positions,
                 "ids": [self._order.index(position) for position in positions],
             }
-            sent = self._engine.same_batches.with_fingerprint(contribution)
+            sent = self._engine.pass_watch.with_fingerprint(contribution)
             self._report(draw | {"columns": list(sent.columns)})
         return contribution
 
@@ -78,7 +77,7 @@ class Commits:
     """What the step at hand comes to if it commits: the lineage's entry, and the lineage with it."""
 
     def __init__(self, manager: es.Manager) -> None:
-        self._engine = engine_of(manager)
+        self._engine = manager._engine
         self._tag: LineageEntry | None = None
         self._units: list[str] = []
         self._lineage: Lineage | None = None

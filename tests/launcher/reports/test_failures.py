@@ -163,7 +163,9 @@ def test_a_group_whose_script_raises_the_same_before_its_first_step_is_given_up_
     )
     assert agent.wait(START_S) == 93
     assert "FileNotFoundError: " in last_line(agent)
-    assert last_line(agent).endswith("; 3 attempts in a row raised this before the first step")
+    assert last_line(agent).endswith(
+        "; no restart: 3 attempts in a row ended before the first step"
+    )
     report = tmp_path / "job.html"
     command = spawn(
         ["-m", "everstep.cli", "report", str(report)], env=QUIET | {"TMPDIR": str(tmp_path)}
@@ -645,7 +647,8 @@ def test_a_checkpoint_of_another_model_ends_all_groups_and_the_last_line_says_wh
     folder = str(tmp_path / "checkpoints")
     assert start_agent(spawn, tmp_path, *arguments, "1", folder).wait(START_S) == 0
     agent = start_agent(spawn, tmp_path, *arguments, "2", folder)
-    assert agent.wait(START_S) == 93
+    # Each group has to fail three times, and each waits for the other before it reads.
+    assert agent.wait(3 * START_S) == 93
     said = stderr_of(agent)
     assert (
         "was saved by another script, or before this one was changed: model.weight is"

@@ -1,24 +1,24 @@
 """A job with bad samples and bad machines, under the real rules of core/batches/.
 
 The protocol's own worlds show that all members get the same results of a reduction. So this one
-has a single casebook, and goes from attempt to attempt. Groups are killed at random, and one that
+has a single list of suspect batches, and goes from attempt to attempt. Groups are killed at random, and one that
 has ended returns after a while.
 """
 
 import random
 
-from everstep.core.batches.casebook import Casebook
 from everstep.core.batches.dealing import reordered
 from everstep.core.batches.evidence import (
     Death,
     Objection,
-    Testimony,
+    RankReport,
     batch_of,
     checksum_of,
     of_group,
     samples_of,
 )
 from everstep.core.batches.sample_stream import SampleStream, slots_of
+from everstep.core.batches.suspect_batches import SuspectBatches
 from everstep.core.types import MemberId
 from tests.simulator.checkers import Violation
 
@@ -36,9 +36,11 @@ def positions_in(samples):
 
 
 class BatchWorld:
-    def __init__(self, seed, casebook_type=Casebook, stream_type=SampleStream, reorder=reordered):
+    def __init__(
+        self, seed, suspect_batches_type=SuspectBatches, stream_type=SampleStream, reorder=reordered
+    ):
         rng = self.rng = random.Random(seed)
-        self.casebook = casebook_type()
+        self.suspect_batches = suspect_batches_type()
         self.stream = stream_type()
         self.reorder = reorder
         self.members = [MemberId(f"g{number}", 1) for number in range(rng.randint(2, 6))]
@@ -111,10 +113,10 @@ class BatchWorld:
         if not failing:
             self._commit([number for it in self.members for number in blocks[it]])
         self._kill_at_random()
-        suspects = self.casebook.suspects
+        suspects = self.suspect_batches.suspects
         settled = batch_of(it for it in suspects if not self.stream.is_pending(it[1]))
         return [
-            Testimony(
+            RankReport(
                 member=member,
                 max_skips=100,
                 begun_among=begun_among,
@@ -135,29 +137,29 @@ class BatchWorld:
         self.stream.commit(numbers, BATCH)
         self.order = list(map(str, self.members))
         self.step += 1
-        self.casebook.step_committed()
+        self.suspect_batches.step_committed()
 
     def _inquire(self, accounts):
-        suspects = self.casebook.suspects
+        suspects = self.suspect_batches.suspects
         heard = [it for account in accounts for it in of_group([account], suspects)]
-        ruling = self.casebook.hear(heard, self.members, self.step)
-        for fault in ruling.faults:
+        resolution = self.suspect_batches.hear(heard, self.members, self.step)
+        for fault in resolution.faults:
             is_bad = positions_in(fault.samples) & self.not_finite
             if not is_bad and not fault.is_fatal and fault.member.replica_id != self.bad_machine:
                 raise Violation(f"B1 {fault.member} is blamed for the NaN of another group")
-        if ruling.stop:
-            raise Violation(f"B6 the job ends: {ruling.stop}")
-        for skip in ruling.skips:
+        if resolution.stop:
+            raise Violation(f"B6 the job ends: {resolution.stop}")
+        for skip in resolution.skips:
             self._skip(positions_in(skip.samples))
-        for member in ruling.left_out:
+        for member in resolution.left_out:
             if member.replica_id != self.bad_machine:
                 raise Violation(f"B5 {member} is left out, and its machine is good")
             self.left_out += 1
             self._end(member)
-        self.stream.set_aside(positions_in(ruling.set_aside))
+        self.stream.set_aside(positions_in(resolution.set_aside))
         order = slots_of(self.order, list(map(str, self.members)))
         failed_at = {}
-        for case in ruling.trials:
+        for case in resolution.trials:
             before = self.stream.place_of(min(positions_in(samples_of(case.batch))))
             if before is not None:
                 failed_at.setdefault(before // BATCH % len(order), set()).add(

@@ -7,8 +7,8 @@ has no inquiry, as in a real job. That lets a month of a thousand groups pass in
 import math
 import random
 
-from everstep.core.batches.casebook import Casebook
-from everstep.core.batches.evidence import Objection, Testimony, batch_of, checksum_of, samples_of
+from everstep.core.batches.evidence import Objection, RankReport, batch_of, checksum_of, samples_of
+from everstep.core.batches.suspect_batches import SuspectBatches
 from everstep.core.types import MemberId
 from tests.simulator.checkers import Violation
 
@@ -17,9 +17,9 @@ MONTH = 43_200
 
 
 class ChanceWorld:
-    def __init__(self, seed, groups, chance, casebook_type=Casebook):
+    def __init__(self, seed, groups, chance, suspect_batches_type=SuspectBatches):
         self.rng = random.Random(seed)
-        self.casebook = casebook_type()
+        self.suspect_batches = suspect_batches_type()
         self.members = []
         # How likely a batch gives NaN on any group, and on those with a bad machine, by place.
         self.chance = chance
@@ -47,8 +47,8 @@ class ChanceWorld:
     def attempt(self, failing):
         if not failing:
             self.step += 1
-            self.casebook.step_committed()
-        if failing or self.casebook.cases:
+            self.suspect_batches.step_committed()
+        if failing or self.suspect_batches.cases:
             self._inquire(failing)
 
     def _new_member(self, place):
@@ -68,14 +68,14 @@ class ChanceWorld:
     def _inquire(self, failing):
         held = {place: {("sampler", next(self._numbers))} for place in failing}
         # Each suspect batch has gone to a group that has not failed with it, if there is one.
-        shaky = {case.member for case in self.casebook.cases}
+        shaky = {case.member for case in self.suspect_batches.cases}
         places = self.rng.sample(range(len(self.members)), min(len(self.members), 4 * len(shaky)))
         places.sort(key=lambda place: self.members[place] in shaky)
-        for place, case in zip(places, self.casebook.cases, strict=False):
+        for place, case in zip(places, self.suspect_batches.cases, strict=False):
             held[place] = samples_of(case.batch)
         begun_among = checksum_of(self.members)
-        testimonies = [
-            Testimony(
+        rank_reports = [
+            RankReport(
                 member=self.members[place],
                 max_skips=1 << 30,
                 begun_among=begun_among,
@@ -85,10 +85,10 @@ class ChanceWorld:
             )
             for place, samples in held.items()
         ]
-        ruling = self.casebook.hear(testimonies, self.members, self.step)
-        if ruling.stop:
-            raise Violation(f"B6 the job ends: {ruling.stop}")
-        for member, why in ruling.left_out.items():
+        resolution = self.suspect_batches.hear(rank_reports, self.members, self.step)
+        if resolution.stop:
+            raise Violation(f"B6 the job ends: {resolution.stop}")
+        for member, why in resolution.left_out.items():
             place = self.members.index(member)
             if self.bad_machines.pop(place, None) is None:
                 raise Violation(f"B5 {member} is left out at step {self.step}, by chance: {why}")

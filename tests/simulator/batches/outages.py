@@ -31,7 +31,7 @@ class _OutageWorld(BatchWorld):
             return super()._attempt()
         except _NobodyLeft:
             # The last group has saved its state, and the job resumes from that.
-            self.casebook = self.casebook.for_new_history()
+            self.suspect_batches = self.suspect_batches.for_new_history()
             self.members = [MemberId(it.replica_id, it.incarnation + 1) for it in self.members]
             return []
 

@@ -53,6 +53,8 @@ class Story:
     has_earlier_run: bool = False
     # The script is converted, and has its main rank in this group.
     main: str = ""
+    # Only the group that reads the checkpoint raises, and it does so before its quorum is built.
+    is_of_checkpoint: bool = False
 
 
 class _Script(Process):
@@ -60,6 +62,13 @@ class _Script(Process):
 
     error = None
     first_step = None
+
+    def _build(self, quorum, claim):
+        if self._world.story.is_of_checkpoint and claim.lineage is not None:
+            self.error = self._world.raised_by(self.replica_id, 0, 0)
+            self.kill()
+        else:
+            super()._build(quorum, claim)
 
     def _reduce(self, quorum):
         if self.first_step is None:
@@ -127,7 +136,8 @@ class _Node(Agent):
     def _set_up(self):
         if not self._is_running:
             return
-        if (kind := self._world.raised_by(self._name, None, 0)) is None:
+        is_early = not self._world.story.is_of_checkpoint
+        if not is_early or (kind := self._world.raised_by(self._name, None, 0)) is None:
             self._world.start_process(self._name)
         else:
             self._report_gone(kind, step=0, steps=0)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from everstep.core.batches.casebook import Casebook
 from everstep.core.batches.sample_stream import SampleStream
+from everstep.core.batches.suspect_batches import SuspectBatches
 from tests.simulator.batches.bad_batches import BatchWorld
 from tests.simulator.batches.outages import HangingReads, RaisingReads
 from tests.simulator.checkers import Violation
@@ -24,25 +24,25 @@ def test_an_outage_that_all_reads_share_convicts_no_sample_and_no_machine(world_
     for seed in range(seeds):
         world = world_type(seed).run()
         assert world.fatal <= world.skipped, seed
-        assert world.casebook.strikes == [], seed
+        assert world.suspect_batches.strikes == [], seed
 
 
-class BelievesOneMachine(Casebook):
+class BelievesOneMachine(SuspectBatches):
     def _is_second_failure(self, case, fault, members):
         return True
 
 
-class BlamesWhoeverIsLeft(Casebook):
-    def _admitted(self, testimonies, members):
-        return testimonies
+class BlamesWhoeverIsLeft(SuspectBatches):
+    def _admitted(self, rank_reports, members):
+        return rank_reports
 
 
-class LetsTheLastHolderTry(Casebook):
+class LetsTheLastHolderTry(SuspectBatches):
     def _cases_to_set_aside(self, groups):
         return []
 
 
-class KeepsBadMachines(Casebook):
+class KeepsBadMachines(SuspectBatches):
     def _bad_machines(self, members, step):
         return {}
 
@@ -53,12 +53,12 @@ class ForgetsWhatIsSetAside(SampleStream):
         super().set_aside(positions)
 
 
-class OverlooksOtherDeaths(Casebook):
+class OverlooksOtherDeaths(SuspectBatches):
     def _is_outage(self, faults, members):
         return False
 
 
-class LetsAllButOneTry(Casebook):
+class LetsAllButOneTry(SuspectBatches):
     def _cases_to_set_aside(self, groups):
         return [case for case in self.cases if case.is_fatal][max(0, groups - 1) :]
 
@@ -79,11 +79,11 @@ def stays_in_place(order, failed_at, members):
     ("rule", "sabotage"),
     [
         ("B0", {"stream_type": ForgetsWhatIsSetAside}),
-        ("B1", {"casebook_type": BlamesWhoeverIsLeft}),
+        ("B1", {"suspect_batches_type": BlamesWhoeverIsLeft}),
         ("B5", {"reorder": stays_in_place}),
-        ("B3", {"reorder": stays_in_place, "casebook_type": BelievesOneMachine}),
-        ("B4", {"casebook_type": LetsTheLastHolderTry}),
-        ("B6", {"casebook_type": KeepsBadMachines}),
+        ("B3", {"reorder": stays_in_place, "suspect_batches_type": BelievesOneMachine}),
+        ("B4", {"suspect_batches_type": LetsTheLastHolderTry}),
+        ("B6", {"suspect_batches_type": KeepsBadMachines}),
     ],
 )
 def test_a_job_without_one_of_the_rules_is_caught(rule, sabotage):
@@ -101,9 +101,9 @@ def test_a_job_without_one_of_the_rules_is_caught(rule, sabotage):
     [
         (RaisingReads, "B3", {"is_at_fault": reads_no_other_batch}),
         (RaisingReads, "B3", {"is_at_fault": reads_its_batch_once}),
-        (HangingReads, "B3", {"casebook_type": OverlooksOtherDeaths}),
+        (HangingReads, "B3", {"suspect_batches_type": OverlooksOtherDeaths}),
         pytest.param(
-            HangingReads, "B2", {"casebook_type": LetsAllButOneTry}, marks=pytest.mark.soak
+            HangingReads, "B2", {"suspect_batches_type": LetsAllButOneTry}, marks=pytest.mark.soak
         ),
     ],
 )

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from everstep.core.batches.casebook import Casebook
+from everstep.core.batches.suspect_batches import SuspectBatches
 from tests.simulator.batches.chance import MONTH, ChanceWorld
 from tests.simulator.checkers import Violation
 
@@ -29,9 +29,9 @@ def test_nan_that_comes_by_chance_on_all_groups_alike_blames_no_machine(groups, 
     assert ChanceWorld(0, groups, chance).run(steps).step == steps
 
 
-def through_changes(casebook_type):
+def through_changes(suspect_batches_type):
     """NaN becomes common, all groups but one restart, and the job grows and shrinks."""
-    world = ChanceWorld(0, 3, 0.0, casebook_type).run(1000)
+    world = ChanceWorld(0, 3, 0.0, suspect_batches_type).run(1000)
     world.chance = 0.05
     world.run(1000)
     world.restart(1)
@@ -45,7 +45,7 @@ def through_changes(casebook_type):
 
 
 def test_neither_a_change_of_that_chance_nor_of_the_members_blames_a_machine():
-    assert through_changes(Casebook).left_out == []
+    assert through_changes(SuspectBatches).left_out == []
 
 
 @pytest.mark.parametrize(
@@ -68,8 +68,8 @@ def test_a_machine_that_goes_bad_is_found(groups, chance, bad_machines, within_s
     assert sorted(world.run(within_steps).left_out) == sorted(bad_machines)
 
 
-def with_a_nan_each_week(casebook_type):
-    world = ChanceWorld(0, 1000, 0.0, casebook_type)
+def with_a_nan_each_week(suspect_batches_type):
+    world = ChanceWorld(0, 1000, 0.0, suspect_batches_type)
     for _ in range(6):
         world.attempt({7})
         world.run(MONTH // 4)
@@ -77,21 +77,21 @@ def with_a_nan_each_week(casebook_type):
 
 
 def test_strikes_fade():
-    assert len(with_a_nan_each_week(Casebook).casebook.strikes) == 1
+    assert len(with_a_nan_each_week(SuspectBatches).suspect_batches.strikes) == 1
 
 
-class NeverForgets(Casebook):
+class NeverForgets(SuspectBatches):
     def _forget_strikes(self, step):
         pass
 
 
-class ForgetsWhoHasLeft(Casebook):
+class ForgetsWhoHasLeft(SuspectBatches):
     def _bad_machines(self, members, step):
         self.strikes = [strike for strike in self.strikes if strike.member in members]
         return super()._bad_machines(members, step)
 
 
-class CountsToThree(Casebook):
+class CountsToThree(SuspectBatches):
     def _bad_machines(self, members, step):
         struck = [strike.member for strike in self.strikes]
         return {member: "three strikes" for member in members if struck.count(member) >= 3}
@@ -112,4 +112,6 @@ def test_a_rule_that_blames_a_machine_for_chance_is_caught(job, sabotage):
 
 def test_the_strikes_that_release_0_4_has_stored_can_be_read():
     stored = b'{"strikes": [{"member": ["0", 1], "is_measured": true}], "skips": 2}'
-    assert msgspec.json.decode(stored, type=Casebook).for_new_history() == Casebook(skips=2)
+    assert msgspec.json.decode(stored, type=SuspectBatches).for_new_history() == SuspectBatches(
+        skips=2
+    )

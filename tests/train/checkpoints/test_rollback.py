@@ -61,7 +61,7 @@ def test_the_heartbeat_tells_of_a_start_from_the_checkpoint_of_a_rollback(run, r
             manager.register("model", torch.nn.Linear(4, 1))
             checkpointer = es.Checkpointer(manager, run)
             manager.start_step()
-            return checkpointer._engine.participant.status.added_to(Heartbeat(), 0.0)
+            return checkpointer._engine.status.added_to(Heartbeat(), 0.0)
 
     assert not heartbeat_after_a_start().is_rolled_back
     assert rollback(2, "--folder", run).code == 0

@@ -4,6 +4,7 @@ Each client reads from a server of this test's own, directly and in a DataLoader
 """
 
 import http.server
+import multiprocessing
 import os
 import threading
 import traceback
@@ -127,6 +128,7 @@ CLIENTS = [
 def judge_read(raised, read, url, folder, pipe):
     """Run in a process of its own, since the clients leave threads behind."""
     os.environ |= {"AWS_EC2_METADATA_DISABLED": "true", "NO_PROXY": "*", "no_proxy": "*"}
+    multiprocessing.set_start_method("fork", force=True)
     error = raised(lambda: read(url, folder))
     pipe.send((judge_error(error), "".join(traceback.format_exception(error))))
 

@@ -10,7 +10,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 import everstep as es
-from everstep.engine.advice import Advice
+from everstep.train.gradients.reducer import warn_of_bfloat16
+from everstep.train.manager import engine_of
 from tests.engine.ranks.known_gradients import Known, input_of, mean_input, pattern, rank
 from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import assert_same_weights, make_step, sgd, wrap
@@ -119,17 +120,11 @@ def test_equal_batches_are_noticed_in_spite_of_the_rounding(caplog):
     assert "same batches" in caplog.text
 
 
-def test_a_sum_in_bfloat16_over_hundreds_of_groups_is_warned_of_once():
-    said = []
-    advice = Advice(
-        warn=lambda text, *values: said.append(text % values),
-        is_main=lambda: True,
-        is_resumed=lambda: False,
-        is_before_first_step=lambda: False,
-    )
-    for groups in (64, 1000, 1000):
-        advice.sums_in_bfloat16(groups)
-    (warning,) = said
+def test_a_sum_in_bfloat16_over_hundreds_of_groups_is_warned_of_once(caplog):
+    with es.Manager() as manager:
+        for groups in (64, 1000, 1000):
+            warn_of_bfloat16(engine_of(manager), groups)
+    (warning,) = caplog.messages
     assert "1000" in warning
     assert "reduce_dtype=torch.float32" in warning
 

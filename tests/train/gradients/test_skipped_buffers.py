@@ -8,7 +8,6 @@ import pytest
 import torch
 
 import everstep as es
-from everstep.train.manager import engine_of
 from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import assert_same_weights, wrap
 
@@ -99,7 +98,7 @@ def test_a_step_that_commits_keeps_an_infinity_that_the_model_writes():
 
 def one_rank_meets_nan(manager, group, victim):
     """Return the statistics with which this rank validates after the skipped step."""
-    rank, _ = engine_of(manager).participant.group_place()
+    rank, _ = manager._engine.participant.group_place()
     net, training = set_up(manager)
     model, optimizer, _ = training
     scaled_step(*training, GOOD)

@@ -1,14 +1,17 @@
 """Copies and moves tensors as torch's own optimizers and DDP do, and notices writes to a tensor.
 
 The engine and train/ddp.py use this for gradients, buffers and the inputs of a forward pass. The
-private names are `_foreach_copy_`, `Tensor._version`, `_storage_Use_Count` and `_to_kwargs`.
+private names are `_foreach_copy_`, `Tensor._version`, `_unsafe_preserve_version_counter`,
+`_storage_Use_Count` and `_to_kwargs`.
 """
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.distributed.utils import _to_kwargs
 
 
@@ -25,6 +28,16 @@ def writes_to(tensor: Tensor) -> int:
     """Return a number that grows when something writes to the tensor, except by way of `.data`."""
     # An inference tensor has no version counter, so writes to it go unnoticed.
     return -1 if tensor.is_inference() else tensor._version
+
+
+@contextlib.contextmanager
+def writes_unnoticed(tensors: Sequence[Tensor]) -> Iterator[None]:
+    """Let the block write to these tensors, and a backward pass that has saved them still run."""
+    with contextlib.ExitStack() as stack:
+        for tensor in tensors:
+            if not tensor.is_inference():
+                stack.enter_context(_unsafe_preserve_version_counter(tensor))
+        yield
 
 
 def users_of_memory(tensor: Tensor) -> int:

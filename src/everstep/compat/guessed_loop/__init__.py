@@ -2,7 +2,7 @@
 
 Earlier releases let a script loop over `range()`, or `while manager.current_step() < n`, and these
 guesses keep such programs working. They are frozen: a script that they get wrong should use one of
-our loops. The engine imports them only for a script that needs them.
+our loops. guesses.py imports them only for a script that needs them.
 
-Begin with guessed_gate.py.
+Begin with guesser.py.
 """

@@ -49,11 +49,8 @@ class IterationStarts:
     then come in this order:
 
     1. At the draw: `note_start`, then `step_begins`.
-    2. At the forward pass: `step_begins`, then `note_forward`.
+    2. At the forward pass: `note_forward`.
     3. Before the vote: `step_made`.
-
-    `step_begins` comes twice because the ScriptLoop calls it at each place where a step can begin,
-    even if the step has already begun.
     """
 
     def __init__(self) -> None:

@@ -3,7 +3,7 @@
 Joiners are let in by a vote. But at the vote in `optimizer.step()` nobody knows whether the script
 goes on to reduce a loss for its log, which a joiner at the top of its loop would not do. So once a
 script has reduced between two steps, only a vote at the top of its loop lets joiners in.
-That is the entry vote of engine/loop/gate.py.
+That is the entry vote of core/loop/machine.py.
 """
 
 import enum

@@ -3,19 +3,20 @@
 A joiner's script starts at the beginning of an iteration. So the members admit a joiner only when
 their own scripts are about to begin an iteration too (rule T4b in docs/protocol.md).
 
-Each step is noted as one letter, which says whose turn it is (engine/loop/turns.py). An iteration
+Each step is noted as one letter, which says whose turn it is (core/loop/turns.py). An iteration
 is the shortest sequence of letters that repeats:
 
     AAAAABAAAAAB    a GAN's critic makes five steps, and then its generator makes one
     AAA-AAA-        the script reduces a loss for its log after every third step
 """
 
+from collections.abc import Iterable
 from typing import Any
 
-from everstep.engine.loop.turns import ANY_OPTIMIZER as ANY_OPTIMIZER
-from everstep.engine.loop.turns import BY_SCRIPT as BY_SCRIPT
-from everstep.engine.loop.turns import FIRST_OPTIMIZER as FIRST_OPTIMIZER
-from everstep.engine.loop.turns import ONLY_REDUCTIONS as ONLY_REDUCTIONS
+from everstep.core.loop.turns import ANY_OPTIMIZER as ANY_OPTIMIZER
+from everstep.core.loop.turns import BY_SCRIPT as BY_SCRIPT
+from everstep.core.loop.turns import FIRST_OPTIMIZER as FIRST_OPTIMIZER
+from everstep.core.loop.turns import ONLY_REDUCTIONS as ONLY_REDUCTIONS
 
 # The letters of this many steps are kept. An iteration can be at most half as long.
 STEPS_KEPT = 512
@@ -45,8 +46,12 @@ class OptimizerOrder:
         next_letter = chr(ord(FIRST_OPTIMIZER) + len(self._letter_of))
         return self._letter_of.setdefault(optimizer, next_letter)
 
+    def add_all(self, optimizers: Iterable[str]) -> None:
+        for name in optimizers:
+            self.add(name)
+
     def take(self, letter: str) -> None:
-        """Note whose turn the current step is. The gate calls this before each vote."""
+        """Note whose turn the current step is. The guesser calls this before each vote."""
         if self._step_count == 0:
             self._first_turn = letter
         self._recent_turns = (self._recent_turns + letter)[-STEPS_KEPT:]

@@ -1,39 +1,54 @@
-"""Guesses which tops begin an iteration in a script whose optimizers take turns.
+"""Guesses which boundaries begin an iteration in a script whose optimizers take turns.
 
 A GAN may step its generator only at every fifth batch, by a counter of its own, or draw a batch for
-each of its optimizers. Every batch is a top, but a joiner's script begins with the first of them.
+each of its optimizers. Every batch has a boundary, but a joiner's script begins with the
+first of them.
 """
 
-from collections.abc import Iterable
 from typing import Any
 
 from everstep.compat.guessed_loop.optimizer_order import OptimizerOrder
+from everstep.core.loop.kinds import NO_LOOP, STEPS
+from everstep.core.loop.machine import Belief, LoopMachine
+from everstep.core.loop.turns import ONLY_REDUCTIONS
 from everstep.core.member.proposals import JOINER_WAIT_STEPS_MAX
+from everstep.engine.loop.listeners import Listener, Order
+from everstep.engine.state.registry import Registry
 
 
-class Rhythm:
+class Rhythm(Listener):
     """Only a script with several optimizers has one."""
 
-    def __init__(self, optimizers: Iterable[str]) -> None:
+    order = Order.LOOP
+
+    def __init__(self, loop: LoopMachine, registry: Registry) -> None:
+        self._loop = loop
+        self._registry = registry
         self._order = OptimizerOrder()
-        for name in optimizers:
-            self._order.add(name)
-        self._tops_refused = 0
+        self._steps_since_boundary = 0
+        self._boundaries_refused = 0
 
-    def add_optimizer(self, name: str) -> None:
-        self._order.add(name)
+    def before_vote(self, turn: str) -> None:
+        kind = self._loop.kind
+        if turn != ONLY_REDUCTIONS and kind is not NO_LOOP and not kind.is_range:
+            self._order.add_all(self._registry.wrapped_optimizers)
+            self._order.take(turn)
+            self._steps_since_boundary += 1
 
-    def step_made(self, turn: str) -> None:
-        self._order.take(turn)
-
-    def admits_joiners(self) -> bool:
-        """Call this once at each top. Steps that follow no order do not keep joiners out."""
-        self._tops_refused = 0 if self._order.ends_iteration() else self._tops_refused + 1
-        return not 0 < self._tops_refused < JOINER_WAIT_STEPS_MAX
+    def at_boundary(self) -> None:
+        """Hold joiners off in mid-order. Steps that follow no order do not keep them out for ever."""
+        steps, self._steps_since_boundary = self._steps_since_boundary, 0
+        is_refused = False
+        if steps:
+            is_in_order = not self._order.ends_iteration()
+            self._boundaries_refused = self._boundaries_refused + 1 if is_in_order else 0
+            has_all_turns = self._loop.kind is STEPS and steps > 1
+            is_refused = 0 < self._boundaries_refused < JOINER_WAIT_STEPS_MAX and not has_all_turns
+        self._loop.believe(Belief(ends_iteration=not is_refused))
 
     def state_dict(self) -> dict[str, object]:
         return {"rhythm": self._order.state_dict()}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def take_over(self, state: dict[str, Any]) -> None:
         if "rhythm" in state:
             self._order.load_state_dict(state["rhythm"])

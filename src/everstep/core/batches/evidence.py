@@ -97,11 +97,11 @@ class Objection(enum.IntEnum):
     DREW_MORE = 5
 
 
-class Testimony(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class RankReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What one rank knows of the latest attempt, and of the open cases."""
 
     member: MemberId
-    # The rank's setting. The lowest one counts, so that all members come to one ruling.
+    # The rank's setting. The lowest one counts, so that all members come to one resolution.
     max_skips: int
     # The `checksum_of` the members with which the attempt has begun.
     begun_among: bytes = b""
@@ -141,23 +141,23 @@ class Testimony(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.objection > Objection.NO_STEP or self.has_overflowed
 
 
-def of_group(ranks: Sequence[Testimony], suspects: set[Sample]) -> list[Testimony]:
-    """Return those testimonies of a group's ranks that the other groups need to hear."""
+def of_group(ranks: Sequence[RankReport], suspects: set[Sample]) -> list[RankReport]:
+    """Return those reports of a group's ranks that the other groups need to hear."""
     fewest = min((len(each.held) for each in ranks if each.held), default=0)
     relevant = []
     for each in ranks:
-        testimony = each
+        rank_report = each
         if len(each.held) > fewest and each.objection < Objection.BAD_AVERAGE:
             # The script has trained on its last batch at least.
             blamed = tuple(range(len(each.held) - 1))
-            testimony = msgspec.structs.replace(
+            rank_report = msgspec.structs.replace(
                 each, objection=Objection.DREW_MORE, why=_DREW_MORE, blamed=blamed
             )
         has_news = each.bad_pass or each.deaths or each.settled or each.is_blocked
         has_data_trouble = each.unreadable or each.awaits_data
         has_suspect = not suspects.isdisjoint(each.samples)
-        if testimony.is_troubled or has_news or has_data_trouble or has_suspect:
-            relevant.append(testimony)
+        if rank_report.is_troubled or has_news or has_data_trouble or has_suspect:
+            relevant.append(rank_report)
     return relevant
 
 
@@ -166,16 +166,16 @@ def checksum_of(members: Iterable[MemberId]) -> bytes:
     return hashlib.blake2b(names.encode(), digest_size=8).digest()
 
 
-def without_hearsay(testimony: Testimony) -> Testimony:
-    """Return what a testimony proves if a member of its attempt may be missing.
+def without_hearsay(rank_report: RankReport) -> RankReport:
+    """Return what a report proves if a member of its attempt may be missing.
 
     A NaN of that member has made all others object. So their batches have neither failed nor
     passed.
     """
-    if not testimony.is_troubled or testimony.bad_pass == 1:
-        return testimony
+    if not rank_report.is_troubled or rank_report.bad_pass == 1:
+        return rank_report
     return msgspec.structs.replace(
-        testimony, objection=Objection.OTHER, held=(), blamed=(), bad_pass=0
+        rank_report, objection=Objection.OTHER, held=(), blamed=(), bad_pass=0
     )
 
 
@@ -191,17 +191,17 @@ class Fault(NamedTuple):
     is_left_behind: bool = False
 
 
-def faults_in(testimonies: Sequence[Testimony]) -> list[Fault]:
+def faults_in(rank_reports: Sequence[RankReport]) -> list[Fault]:
     """Return a fault for each group that has caused the abort, and one for each death."""
     faults: dict[MemberId, Fault] = {}
-    for each in _culprits(testimonies):
+    for each in _culprits(rank_reports):
         is_traced = each.bad_pass and each.objection is not Objection.REPORTED
         is_measured = each.bad_pass > 0 or each.objection is Objection.BAD_AVERAGE
         first = Fault(
             each.member, NOT_FINITE if is_traced else each.why, set(), is_measured=is_measured
         )
         faults.setdefault(each.member, first).samples.update(each.blamed_samples)
-    deaths = {death.member: death for each in testimonies for death in each.deaths}
+    deaths = {death.member: death for each in rank_reports for death in each.deaths}
     fatal = [
         Fault(
             it.member,
@@ -215,9 +215,9 @@ def faults_in(testimonies: Sequence[Testimony]) -> list[Fault]:
     return [*faults.values(), *fatal]
 
 
-def _culprits(testimonies: Sequence[Testimony]) -> list[Testimony]:
-    objectors = [each for each in testimonies if each.objection >= Objection.BAD_AVERAGE]
-    origins = first_not_finite(testimonies)
+def _culprits(rank_reports: Sequence[RankReport]) -> list[RankReport]:
+    objectors = [each for each in rank_reports if each.objection >= Objection.BAD_AVERAGE]
+    origins = first_not_finite(rank_reports)
     if not objectors or not origins:
         return objectors
     # One group's NaN makes all object. And it may have reached all ranks of that group, of which
@@ -225,7 +225,7 @@ def _culprits(testimonies: Sequence[Testimony]) -> list[Testimony]:
     return [each for each in origins if each.objection is Objection.REPORTED] or origins
 
 
-def first_not_finite(testimonies: Sequence[Testimony]) -> list[Testimony]:
+def first_not_finite(rank_reports: Sequence[RankReport]) -> list[RankReport]:
     """Return the ranks at which a NaN has begun. Later passes add to an average that has it."""
-    first = min((each.bad_pass for each in testimonies if each.bad_pass), default=None)
-    return [each for each in testimonies if each.bad_pass == first]
+    first = min((each.bad_pass for each in rank_reports if each.bad_pass), default=None)
+    return [each for each in rank_reports if each.bad_pass == first]

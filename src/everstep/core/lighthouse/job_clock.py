@@ -122,6 +122,7 @@ class JobClock:
         # The fields below begin anew at each progress.
         self._failures: dict[str, _Series] = BoundedDict(GROUPS_MAX)
         self._stands_still_since: float | None = None
+        self._all_ready_since: float | None = None
         self._reruns = 0
 
     # ---- what is heard
@@ -168,6 +169,7 @@ class JobClock:
     def _note_progress(self) -> None:
         self._failures.clear()
         self._stands_still_since = None
+        self._all_ready_since = None
         self._reruns = 0
 
     # ---- what is decided
@@ -225,7 +227,7 @@ class JobClock:
             for group, series in failures.items()
             if series.is_full and self._is_past_timeout(series, series.failed_at)
         }
-        culprit = self._culprit_among(overdue)
+        culprit = self._culprit_among(overdue) or self._culprit_while_others_wait(overdue, now)
         return None if culprit is None else self._times_out(culprit, now)
 
     def _culprit_among(self, failing: dict[str, _Series]) -> _Series | None:
@@ -236,6 +238,24 @@ class JobClock:
             return _latest_of(failing.values())
         needed = self._needed_to_begin(failing)
         return failing[needed[0]] if needed else None
+
+    def _culprit_while_others_wait(self, overdue: dict[str, _Series], now: float) -> _Series | None:
+        """Return one of these groups if all others have been ready for the whole timeout.
+
+        Only one group reads a checkpoint. If it fails at that, the others never get to fail.
+        """
+        connected = (peer for peer in self._state.roster.peers() if peer.link is not None)
+        if self._groups_besides({*self._failures, *(it.member.replica_id for it in connected)}):
+            self._all_ready_since = None
+            return None
+        if self._all_ready_since is None:
+            self._all_ready_since = now
+        if not overdue:
+            return None
+        latest = _latest_of(overdue.values())
+        timeout_s = latest.latest.no_progress_s
+        is_over = timeout_s is not None and latest.failed_at >= self._all_ready_since + timeout_s
+        return latest if is_over else None
 
     def _groups_besides(self, failing: Collection[str]) -> set[str]:
         """Return the other groups that have an agent or a process here."""

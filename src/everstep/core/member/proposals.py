@@ -49,7 +49,7 @@ class Proposals:
     def have_joiners_waited_too_long(self) -> bool:
         return self.joiners_waited_steps >= JOINER_WAIT_STEPS_MAX
 
-    def awaits_top(self, quorum: Quorum) -> bool:
+    def awaits_boundary(self, quorum: Quorum) -> bool:
         """Return whether a proposal waits that a vote within an iteration may put off."""
         newest = self.newest
         if newest is None or self.have_joiners_waited_too_long:

@@ -261,8 +261,8 @@ class ReplicaState:
         return self._proposals.newest
 
     @property
-    def does_proposal_await_top(self) -> bool:
-        return self.quorum is not None and self._proposals.awaits_top(self.quorum)
+    def does_proposal_await_boundary(self) -> bool:
+        return self.quorum is not None and self._proposals.awaits_boundary(self.quorum)
 
     @property
     def has_current_news(self) -> bool:

@@ -27,9 +27,9 @@ from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.types import MemberId
 from everstep.core.witnesses import NEWCOMER_STEPS
 from everstep.engine.divergence.findings import (
+    Conclusion,
     Finding,
     Standing,
-    Verdict,
     longest_here,
     real_difference,
     rounding_difference,
@@ -290,7 +290,7 @@ class Comparison:
         self._pending_digests.clear()
         if not differing:
             self._end_levelling(step)
-            return Finding(Verdict.EQUAL)
+            return Finding(Conclusion.EQUAL)
 
         # The message names the first parameter that differs by more than rounding. Begin with the
         # parameters that the vote has compared, since `when` is known to be true only for them.

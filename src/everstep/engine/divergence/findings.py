@@ -40,7 +40,7 @@ _ROUNDING = (
 )
 
 
-class Verdict(enum.Enum):
+class Conclusion(enum.Enum):
     """What an investigation has found."""
 
     # The weights are equal after all.
@@ -57,7 +57,7 @@ class Verdict(enum.Enum):
 class Finding:
     """The result of an investigation, which is the same on every member."""
 
-    verdict: Verdict
+    verdict: Conclusion
     # The members whose weights are wrong, by their position among those compared.
     differing: tuple[int, ...] = ()
     # A message for the user: what differs, since when, and what to do. It is empty for EQUAL, and
@@ -101,7 +101,7 @@ def real_difference(
     differing = outvoted(rows, veterans, compared)
     if differing is None:
         text = _NO_MAJORITY.format(_join_names(names), what)
-        return Finding(Verdict.NO_MAJORITY, text=text, what=what, source=longest_here(standings))
+        return Finding(Conclusion.NO_MAJORITY, text=text, what=what, source=longest_here(standings))
     newcomers = tuple(rank for rank in differing if rank not in veterans)
     # A newcomer may have had a flipped bit like any member, so it copies the state once more. But if
     # nobody confirms the veteran's weights, that would hide a difference which may be the veteran's.
@@ -110,7 +110,7 @@ def real_difference(
     message = _NEWCOMERS_DIFFER if newcomers == differing else _SOME_DIFFER
     text = message.format(_join_names([names[rank] for rank in differing]), what)
     source = min(veterans.difference(differing))
-    return Finding(Verdict.SOME_DIFFER, differing, text, what, newcomers, incurable, source)
+    return Finding(Conclusion.SOME_DIFFER, differing, text, what, newcomers, incurable, source)
 
 
 def rounding_difference(
@@ -119,7 +119,7 @@ def rounding_difference(
     """Return the Finding for weights that differ by rounding. All take over those of `source`."""
     text = _ROUNDING.format(parameter, when, names[source]) if is_new else ""
     what = f"{parameter} differs by rounding, {when}"
-    return Finding(Verdict.ROUNDING, text=text, what=what, source=source)
+    return Finding(Conclusion.ROUNDING, text=text, what=what, source=source)
 
 
 def when_last_equal(

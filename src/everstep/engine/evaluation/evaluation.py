@@ -38,9 +38,9 @@ from everstep.core.types import MemberId
 from everstep.engine.evaluation.evaluation_buffers import EvaluationBuffers
 from everstep.engine.evaluation.evaluation_handover import BufferHandover
 from everstep.engine.evaluation.evaluation_peers import EvaluationPeers
-from everstep.engine.evaluation.loader_batches import indices_of, loader_like
+from everstep.engine.loop.loader_batches import indices_of, loader_like
+from everstep.engine.member.group_peers import GroupPeers
 from everstep.engine.member.runtime import MemberRuntime
-from everstep.engine.member.siblings import Siblings
 from everstep.errors import ConfigError
 
 # A group waits for the others' sums up to this many times as long as its own share took.
@@ -88,7 +88,7 @@ class Evaluation:
         with_share: tuple[MemberId, ...],
         name: str,
         settle: Callable[[], None],
-        siblings_with_copies: Siblings | None = None,
+        group_peers_with_copies: GroupPeers | None = None,
         learners: tuple[MemberId, ...] = (),
         times_stepped_aside: int = 0,
     ) -> None:
@@ -96,12 +96,12 @@ class Evaluation:
 
         - `name` is unique to this evaluation, and the same on all members.
         - `settle` makes this member enter the new quorum after a failure.
-        - `siblings_with_copies` connects the ranks of this group, if each holds the whole model.
+        - `group_peers_with_copies` connects the ranks of this group, if each holds the whole model.
         - `times_stepped_aside` counts the earlier evaluations that this process gave up as a
           learner, because the others did not begin in time.
         """
         self.times_stepped_aside = times_stepped_aside
-        self._siblings_with_copies = siblings_with_copies
+        self._group_peers_with_copies = group_peers_with_copies
         self._runtime = runtime
         self._peers = EvaluationPeers(runtime, with_share, learners, name, settle)
         # The numbers of the members whose shares did not arrive.
@@ -129,9 +129,9 @@ class Evaluation:
             # with copies, they alternate: rank 0 takes 1, 7, ... and rank 1 takes 4, 10, ...
             first = number
             stride = self._peers.share_count
-            if self._siblings_with_copies is not None:
-                first += stride * self._siblings_with_copies.rank
-                stride *= self._siblings_with_copies.size
+            if self._group_peers_with_copies is not None:
+                first += stride * self._group_peers_with_copies.rank
+                stride *= self._group_peers_with_copies.size
             batches: Iterable[Any] = (
                 itertools.islice(loader, first, None, stride)
                 if indices is None
@@ -151,8 +151,8 @@ class Evaluation:
                     "same loader"
                 )
         all_shares = [shares[number] for number in range(self._peers.share_count)]
-        if self._siblings_with_copies is not None:
-            all_shares = self._gather_from_ranks(self._siblings_with_copies, all_shares)
+        if self._group_peers_with_copies is not None:
+            all_shares = self._gather_from_ranks(self._group_peers_with_copies, all_shares)
         totals = [
             torch.tensor(share.sums, dtype=torch.float64, device="cpu").view(share.shape)
             for share in all_shares
@@ -207,7 +207,9 @@ class Evaluation:
         """Hand the buffers over, evaluate, and exchange shares. Repeat that if the source dies."""
         peers = self._peers
         handover = BufferHandover(peers, buffers, SHARE_TIMEOUT_S)
-        holds_whole_model = self._siblings_with_copies is not None or self._runtime.group_size == 1
+        holds_whole_model = (
+            self._group_peers_with_copies is not None or self._runtime.group_size == 1
+        )
         shares: dict[int, Share] = {}
         # Member 0 is the first source of the buffers. The loop repeats only if a source fails.
         for source in range(peers.share_count):
@@ -314,9 +316,9 @@ class Evaluation:
 
     # ---- with the other ranks of this group
 
-    def _gather_from_ranks(self, siblings: Siblings, own: list[Share]) -> list[Share]:
+    def _gather_from_ranks(self, group_peers: GroupPeers, own: list[Share]) -> list[Share]:
         """Return the results of all this group's ranks. Raises ConfigError if batches differ."""
-        values = siblings.gather(msgspec.msgpack.encode(own), self._peers.settle_after_failure)
+        values = group_peers.gather(msgspec.msgpack.encode(own), self._peers.settle_after_failure)
         found = [
             share for value in values for share in msgspec.msgpack.decode(value, type=list[Share])
         ]
@@ -337,7 +339,7 @@ class Evaluation:
         keeps all of its `shares`.
         """
         missing = [number for number in range(self._peers.share_count) if number not in shares]
-        if self._siblings_with_copies is None:
+        if self._group_peers_with_copies is None:
             missing = self._missing_on_any_rank(missing)
         return {number: share for number, share in shares.items() if number not in missing}
 

@@ -61,7 +61,7 @@ class EvaluationBuffers:
             return
         # Only those that differ are copied, since the others may be frozen weights.
         own = torch.tensor([digest_of_all([it]) for it in self._buffers.values()], device="cpu")
-        with copies.siblings.collectives() as group:
+        with copies.group_peers.collectives() as group:
             differs = (group.on_cpu.allgather(own) != own).any(dim=0).tolist()
         keys = list(itertools.compress(self._buffers, differs))
         self._save_originals(keys)

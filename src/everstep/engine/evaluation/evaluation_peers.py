@@ -7,7 +7,6 @@ value is simply missing from the result.
 
 import contextlib
 import math
-import select
 import time
 from collections.abc import Callable, Iterable
 
@@ -159,9 +158,7 @@ class EvaluationPeers:
 
     def _wait_for_value(self, number: int, client: StoreClient, deadline: float) -> bool:
         """Wait for the member's value. Return False if the member is gone or late."""
-        poll = select.poll()
-        poll.register(client.fileno(), select.POLLIN)
-        while not poll.poll(POLL_INTERVAL_S * 1000):
+        while not client.has_reply(POLL_INTERVAL_S):
             self._runtime.check()
             if self.is_gone(number) or time.monotonic() >= deadline:
                 return False

@@ -1,7 +1,7 @@
 """Sets up each call of `manager.evaluate`: its name, the groups that take part, and the buffers.
 
 The groups exchange no message to agree on these. Each derives them from the last committed step,
-which the Engine reports here. evaluation.py then shares the batches out and adds the results up.
+which it is given. evaluation.py then shares the batches out and adds the results up.
 """
 
 from collections.abc import Callable, Iterable
@@ -34,22 +34,19 @@ class Evaluator:
         self.has_replaced_buffers = False
         # Together with the step, this gives each evaluation its name.
         self._calls_since_step = 0
-        self._learners: tuple[MemberId, ...] = ()
         # The last committed step that this group took part in.
-        self._last_step_taken_part_in: int | None = None
+        self._last_commit: StepResult | None = None
         # A learner steps aside if the other groups do not begin the evaluation in time. This
         # counts how often this group has done so. Its timeout doubles each time, up to a limit.
         self._times_stepped_aside = 0
 
-    def step_committed(self, decision: StepResult) -> None:
-        self._calls_since_step = 0
-        self._learners = decision.listeners
-        self._last_step_taken_part_in = decision.step
-
-    def next_name(self, current_step: Callable[[], int]) -> str:
+    def next_name(self, last_commit: StepResult | None, step: int) -> str:
         """Count an evaluation, and return a name for it that all groups agree on."""
+        if last_commit is not self._last_commit:
+            self._last_commit = last_commit
+            self._calls_since_step = 0
         self._calls_since_step += 1
-        return f"{current_step()}.{self._calls_since_step}"
+        return f"{step}.{self._calls_since_step}"
 
     def run(
         self,
@@ -73,14 +70,15 @@ class Evaluator:
         `measure` runs the script's modules. All groups then evaluate with the module buffers of the
         lowest-ranked group.
         """
-        siblings = None if copies is None else copies.siblings
+        group_peers = None if copies is None else copies.group_peers
         # If this group has missed the last committed step, the other groups do not expect it in the
         # evaluation. With empty `members` and `learners`, it then evaluates all batches alone.
-        is_expected = self._last_step_taken_part_in == known_step
-        members = self._main_rank.last_members if is_expected else ()
-        learners = self._learners if is_expected else ()
+        members: tuple[MemberId, ...] = ()
+        learners: tuple[MemberId, ...] = ()
+        if self._last_commit is not None and self._last_commit.step == known_step:
+            members, learners = self._main_rank.last_members, self._last_commit.listeners
         evaluation = Evaluation(
-            runtime, members, name, self._settle, siblings, learners, self._times_stepped_aside
+            runtime, members, name, self._settle, group_peers, learners, self._times_stepped_aside
         )
         buffers = EvaluationBuffers(self._registry.modules if runs_modules else {})
         with buffers.restored_afterwards():

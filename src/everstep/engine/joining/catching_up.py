@@ -120,12 +120,13 @@ class CatchUp:
         state: LiveState,
         comparison: Comparison,
         fetches: SlicedFetches,
+        first_weights: FirstWeights,
     ) -> None:
         self._runtime = runtime
         self._state = state
         self._comparison = comparison
         self.fetches = fetches
-        self.first_weights = FirstWeights(runtime, state, fetches)
+        self.first_weights = first_weights
         self._progress: _Progress | None = None
         # The sweep's fetch that runs during the forward and backward passes of the current step.
         self._background_fetch: tuple[Pieces, BackgroundFetch] | None = None
@@ -377,19 +378,10 @@ class CatchUp:
                 progress.report.latest.seconds,
             )
 
-    def close(self) -> None:
-        """Stop the background fetch and remove the hook of `first_weights`, at the script's end."""
-        self.first_weights.stop_watching()
-        self.stop_background_fetch()
-        self.fetches.close()
-
     def note_state_held(self) -> None:
         """Note that this rank holds the job's state, however it has come by it."""
-        self.fetches.withdraw()
         self._progress = None
         self.has_weights = True
-        self.first_weights.unplaced_tensors = {}
-        self.first_weights.has_written = False
         self.stage = CatchUpStage.FULL
 
     # ---- what entry, sweeps and check have in common

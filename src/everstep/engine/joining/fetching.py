@@ -14,11 +14,11 @@ from everstep.core.member.learners import Setback
 from everstep.core.member.moves import Recover
 from everstep.core.member.replica_events import CollectiveFailed, StateRecovered, StepAside
 from everstep.core.recovery import RecoveryReport
-from everstep.engine.joining.catching_up import CatchUp
 from everstep.engine.joining.fetch_watch import reporting_progress
-from everstep.engine.joining.first_weights import bytes_in
+from everstep.engine.joining.first_weights import FirstWeights, bytes_in
 from everstep.engine.joining.held_state import HeldState
 from everstep.engine.joining.quorum_transfers import QuorumTransfers, ms_since
+from everstep.engine.joining.sliced_fetches import SlicedFetches
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import LiveState
 from everstep.errors import RecoveryFailed, RemoteProtocolError, StepInterrupted, first_line
@@ -42,13 +42,15 @@ class Fetcher:
         runtime: MemberRuntime,
         state: LiveState,
         held: HeldState,
-        catch_up: CatchUp,
+        fetches: SlicedFetches,
+        first_weights: FirstWeights,
         transfers: QuorumTransfers,
     ) -> None:
         self._runtime = runtime
         self._state = state
         self._held = held
-        self._catch_up = catch_up
+        self._fetches = fetches
+        self._first_weights = first_weights
         self._transfers = transfers
         # The fetched state that waits to be applied, and the text to log about it then.
         self._fetched: tuple[dict[str, object], str] | None = None
@@ -64,7 +66,7 @@ class Fetcher:
         Raises ConfigError if the state does not fit this script.
         """
         runtime = self._runtime
-        move = self._catch_up.fetches.choose_primary(move)
+        move = self._fetches.choose_primary(move)
         quorum_id = move.quorum.id
         self._runs_along = move.runs_along
         # A failure may have kept an earlier state from being loaded. `_allocations` has its bytes.
@@ -112,18 +114,20 @@ class Fetcher:
         """Fetch what this group needs to enter as a learner. Keep it for `_load_fetched`."""
         self._allocations = {}
         transfer = self._transfers.describe(move.lineage, self._transfers.rank, move.donors)
+        learner = self._held.learner
+        assert learner is not None
         try:
-            self._fetched = self._catch_up.enter(move, transfer.donors[0], transfer.key)
+            self._fetched = learner.enter(move, transfer.donors[0], transfer.key)
         finally:
             # Even a fetch that has failed may have overwritten some of this rank's tensors.
-            self._held.is_torn |= self._catch_up.has_written
+            self._held.is_torn |= learner.has_written
 
     def _fetch_whole(self, move: Recover) -> None:
         """Fetch the state from the donors, verify it, and keep it for `_load_fetched`."""
         # This rank may have fetched weights once before its group joined (first_weights.py). Values
         # for which the script had no tensor yet, such as an optimizer's moments, were then put into
         # `unplaced_tensors`. Free that memory, since the fetch below brings all values again.
-        self._catch_up.first_weights.unplaced_tensors = {}
+        self._first_weights.forget()
         runtime = self._runtime
         started_at = time.monotonic()
         step = move.lineage.step
@@ -144,7 +148,7 @@ class Fetcher:
             if self._transfers.outgoing
             else Arrival(own_state, in_place=is_in_place, allocations=self._allocations)
         )
-        fetch = self._catch_up.fetches.fetch(transfer, arrival)
+        fetch = self._fetches.fetch(transfer, arrival)
         report = fetch.report
         progress_template = RecoveryReport(
             quorum_id=move.quorum.id, step=step, transport=runtime.transport.name
@@ -196,8 +200,8 @@ class Fetcher:
         self._load_fetched()
 
     def _stop_serving(self) -> None:
-        """Serve what was fetched no longer, neither to siblings nor to other joiners."""
-        self._catch_up.fetches.withdraw()
+        """Serve what was fetched no longer, neither to group peers nor to other joiners."""
+        self._fetches.withdraw()
         self._transfers.withdraw()
 
     def _load_fetched(self) -> None:

@@ -26,10 +26,11 @@ from torch.utils.hooks import RemovableHandle
 
 from everstep.collectives.torch_private.tracing import untraced
 from everstep.core.member.replica_events import LookForDonor
-from everstep.core.messages import Activity, Donor, LoopProgress
+from everstep.core.messages import Activity, Donor
 from everstep.engine.joining.background_fetch import BackgroundFetch
 from everstep.engine.joining.serving import pre_join_key, roles_of
 from everstep.engine.joining.sliced_fetches import SlicedFetches
+from everstep.engine.member.rank_exchange import RankExchange
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import LiveState
 from everstep.errors import GroupDrained, StateMismatch
@@ -93,6 +94,15 @@ class FirstWeights:
             self._hook.remove()
             self._hook = None
 
+    def forget(self) -> None:
+        """Let go of what the early fetch has left, since this rank gets or has the whole state."""
+        self.unplaced_tensors = {}
+
+    def note_state_held(self) -> None:
+        self._fetches.withdraw()
+        self.forget()
+        self.has_written = False
+
     def before_joining(self) -> bool:
         """Fetch the state now, if there is a donor and the state exceeds SMALL_STATE_BYTES.
 
@@ -113,29 +123,20 @@ class FirstWeights:
         donor = self._wait_for_answer()
         return self._is_true_on_any_rank(donor.exists or donor.has_holders, "job running")
 
-    def ask_for_progress(self, *, of_all_ranks: bool) -> LoopProgress | None:
-        """Return where a running job is in its epochs. `of_all_ranks` gives rank 0's answer."""
-        loop = self._ask_for_donor().loop
+    def ask_for_job(self, *, of_all_ranks: bool) -> Donor:
+        """Return what the lighthouse says of the job. `of_all_ranks` gives rank 0's answer."""
+        answer = self._wait_for_answer()
         if not of_all_ranks:
-            return loop
-        answer = self._of_all_ranks(msgspec.msgpack.encode(loop), "progress")[0]
-        agreed: LoopProgress | None = msgspec.msgpack.decode(answer, type=LoopProgress | None)
-        return agreed
+            return answer
+        agreed = self._of_all_ranks(msgspec.msgpack.encode(answer), "progress")[0]
+        return msgspec.msgpack.decode(agreed, type=Donor)
 
     def _is_true_on_any_rank(self, condition: bool, name: str) -> bool:
         return bytes([True]) in self._of_all_ranks(bytes([condition]), name)
 
     def _of_all_ranks(self, value: bytes, name: str) -> list[bytes]:
-        siblings = self._runtime.siblings
-        if siblings is None:
-            return [value]
-
-        def end_if_drained() -> None:
-            if self._runtime.view().has_left:
-                raise GroupDrained
-
-        answers = siblings.gather(value, end_if_drained, name=name)
-        # `gather` leaves this rank marked as COMPUTING, but it has not joined yet.
+        answers = RankExchange(self._runtime).exchange(name, value, awaited="to join the job")
+        # That leaves this rank marked as COMPUTING, but it has not joined yet.
         self._runtime.timekeeper.mark(Activity.STARTING)
         return answers
 

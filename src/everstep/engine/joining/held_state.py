@@ -13,14 +13,16 @@ equal the job's. A state stays torn until it is known to be the job's, or a chec
 """
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
+from everstep.core.member.moves import Recover
 from everstep.core.messages import Activity
 from everstep.core.types import Lineage
-from everstep.engine.joining.catching_up import CatchUp
+from everstep.engine.joining.first_weights import FirstWeights
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import LiveState
 from everstep.errors import RecoveryFailed
+from everstep.recovery import Peer
 
 
 class OwnStart(NamedTuple):
@@ -38,13 +40,27 @@ class KeptStart(NamedTuple):
     read: Callable[[], dict[str, object]] | None
 
 
+class Learner(Protocol):
+    """Fetches the state bit by bit. catching_up.py has the only implementation."""
+
+    has_written: bool
+
+    def enter(self, move: Recover, donor: Peer, key: str) -> tuple[dict[str, object], str]: ...
+
+    def note_state_held(self) -> None: ...
+
+
 class HeldState:
     """What is known about the state in this rank's tensors. Only the training thread changes it."""
 
-    def __init__(self, runtime: MemberRuntime, state: LiveState, catch_up: CatchUp) -> None:
+    def __init__(
+        self, runtime: MemberRuntime, state: LiveState, first_weights: FirstWeights
+    ) -> None:
         self._runtime = runtime
         self._state = state
-        self._catch_up = catch_up
+        self._first_weights = first_weights
+        # This is None unless this process may catch up.
+        self.learner: Learner | None = None
         # Whoever writes unproven values into the tensors sets this. Only this class clears it.
         self.is_torn = False
         # The machine's `evictions` goes up whenever the group loses its state. This is its value
@@ -57,6 +73,9 @@ class HeldState:
         self.kept: KeptStart | None = None
         # The step of the checkpoint that was read, until `confirm_start_step` has confirmed it.
         self._checkpoint_step: int | None = None
+
+    def learn_with(self, learner: Learner) -> None:
+        self.learner = learner
 
     def script_has_loaded(self, step: int) -> None:
         self.scripts_step = step
@@ -76,7 +95,12 @@ class HeldState:
         self.is_torn = False
         self._evictions_at_load = self._runtime.view().evictions
         self._checkpoint_step = None
-        self._catch_up.note_state_held()
+        self._tell_fetches()
+
+    def _tell_fetches(self) -> None:
+        self._first_weights.note_state_held()
+        if self.learner is not None:
+            self.learner.note_state_held()
 
     def ensure(self, lineage: Lineage) -> None:
         """Make sure that this rank holds the state that its machine claims.
@@ -87,7 +111,7 @@ class HeldState:
         evictions = self._runtime.view().evictions
         # Before this group joined, it may have fetched weights from the running job straight into
         # its tensors (first_weights.py).
-        self.is_torn |= self._catch_up.first_weights.has_written
+        self.is_torn |= self._first_weights.has_written
         holds_state = self._evictions_at_load == evictions
         if not holds_state:
             # The machine claims a state that this rank has not loaded, so a history begins here.
@@ -103,7 +127,7 @@ class HeldState:
                 "a new history was to begin with this process's weights, but an unfinished "
                 "transfer of live state has overwritten some of them: restart this replica group"
             )
-        self._catch_up.note_state_held()
+        self._tell_fetches()
 
     def _read_checkpoint(self, lineage: Lineage) -> None:
         # A checkpoint must exist if the history begins at another step than the script's own state.

@@ -1,8 +1,7 @@
 """Brings a rank into a new quorum, and serves the training state to that quorum's joiners.
 
 The members first settle (rank_claim.py), and then the donors serve their state. The joiners' side
-is in fetching.py. If nobody has the state, it may come from a checkpoint (held_state.py). This file
-also triggers the writing of checkpoints.
+is in fetching.py. If nobody has the state, it may come from a checkpoint (held_state.py).
 
 The member's state machine decides what is due, and the Stepper then calls
 `Recovery`. The state itself is in live_state.py, and recovery/transport.py moves its bytes.
@@ -19,9 +18,8 @@ from everstep.collectives.membership import Membership
 from everstep.core.member.replica_events import BarrierEnded
 from everstep.core.recovery import Claim, RecoveryPlan
 from everstep.core.types import NO_ROUND, Quorum, genesis
-from everstep.engine.divergence.comparison import Comparison
-from everstep.engine.joining.catching_up import CatchUp
 from everstep.engine.joining.fetching import Fetcher
+from everstep.engine.joining.first_weights import FirstWeights
 from everstep.engine.joining.held_state import HeldState
 from everstep.engine.joining.quorum_transfers import QuorumTransfers, ms_since
 from everstep.engine.joining.rank_claim import RankClaim, check_same_setup, pack_claim, unpack_claim
@@ -36,9 +34,6 @@ from everstep.recovery import Snapshot
 from everstep.recovery.relay import snapshot_for_relays
 from everstep.recovery.transports import can_relay
 
-# After this many steps the state is checked once for values that cannot be sent. Optimizers and the
-# script's own objects have made their state by then.
-CHECK_AFTER_STEPS = 2
 # A joiner waits this much longer for a quorum's members, since the one with the state may first
 # have to read a checkpoint. A member that never comes is found by the holders' own timeout.
 JOINER_EXTRA_WAIT_S = 24 * 3600.0
@@ -54,25 +49,24 @@ class Recovery:
         self,
         runtime: MemberRuntime,
         state: LiveState,
-        comparison: Comparison,
         fetches: SlicedFetches,
     ) -> None:
         self._runtime = runtime
         self._state = state
-        # The donor's side and the joiner's side of a join in which the members keep training.
+        self.fetches = fetches
+        # The donor's side of a join in which the members keep training.
         self.server = StateServer(runtime, state)
-        self.catch_up = CatchUp(runtime, state, comparison, fetches)
+        self.first_weights = FirstWeights(runtime, state, fetches)
         # Tracks whether this rank's tensors really hold the job's state.
-        self.held = HeldState(runtime, state, self.catch_up)
+        self.held = HeldState(runtime, state, self.first_weights)
         # Knows the current quorum, and the address at which each member serves its state.
         self.transfers = QuorumTransfers(runtime)
         # The Stepper calls this directly when this group is a joiner.
-        self.fetcher = Fetcher(runtime, state, self.held, self.catch_up, self.transfers)
+        self.fetcher = Fetcher(
+            runtime, state, self.held, fetches, self.first_weights, self.transfers
+        )
         # The failure round that was the newest when `settle` last began to build a process group.
         self._round = NO_ROUND
-        self._is_state_checked = False
-        # The steps that this rank has seen commit. All ranks of a group count alike.
-        self.steps_committed = 0
         # Whether every member of the quorum has `RankClaim.compares_fully`.
         self.do_all_compare_fully = False
         # The highest `min_replicas` that a member of the quorum has claimed.
@@ -96,20 +90,13 @@ class Recovery:
     def checkpoints(self) -> Checkpoints:
         return self._state.checkpoints
 
-    def save_if_due(self) -> None:
-        """Write a checkpoint if one is asked for. Call this between two steps.
+    @property
+    def has_checkpointer(self) -> bool:
+        return self._state.has_checkpointer
 
-        Once, early in the training, this also checks that the state can be saved and sent. All
-        ranks of a group do so after the same step, since `state_dict()` may be a collective.
-        """
-        if not self._is_state_checked and self.steps_committed >= CHECK_AFTER_STEPS:
-            self._is_state_checked = True
-            # Without a lighthouse no group can join, so the state is never sent.
-            if self._runtime.has_lighthouse or self._state.has_checkpointer:
-                self._state.check()
-        if self.checkpoints.is_asked_for:
-            with self._runtime.timekeeper.section("checkpoint"):
-                self.checkpoints.save(self._state.save_checked())
+    def close(self) -> None:
+        self.first_weights.stop_watching()
+        self.fetches.close()
 
     # ---- a new quorum
 

@@ -40,15 +40,15 @@ class SlicedFetches:
         self._latest: Slices | None = None
 
     def open(self) -> None:
-        """Send this rank's address to its siblings, without waiting for theirs."""
+        """Send this rank's address to its group peers, without waiting for theirs."""
         runtime = self._runtime
         has_http = runtime.has_lighthouse and type(runtime.transport) is HttpTransport
-        if runtime.siblings is None or self._rank_count == 1 or not has_http:
+        if runtime.group_peers is None or self._rank_count == 1 or not has_http:
             return
         address = (runtime.recovery_address or runtime.view().config.recovery).encode()
         # If the leader is gone, the group's channel reports that.
         with contextlib.suppress(PeerLost, TimeoutError):
-            self._store = runtime.siblings.connect(self._store_key)
+            self._store = runtime.group_peers.connect(self._store_key)
             self._store.bring(
                 self._store_key, self._position, self._rank_count, address, ADDRESSES_TIMEOUT_S
             )
@@ -97,7 +97,7 @@ class SlicedFetches:
         return self._http.read(address, key, arrival, slices)
 
     def withdraw(self) -> None:
-        """Stop serving the latest fetch's slice. Siblings that still lack it ask their donors."""
+        """Stop serving the latest fetch's slice. Group peers that still lack it ask their donors."""
         if self._latest is not None:
             self._latest.withdraw()
 

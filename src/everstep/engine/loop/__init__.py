@@ -1,7 +1,4 @@
-"""Knows where the script is in its loop.
+"""What follows a script's loop in its process. core/loop/ decides, and explains the words.
 
-A *top* is the beginning of an iteration, where no gradients have been accumulated. Everstep's own
-loops say when the script is at one. Groups enter only there (gate.py). A state belongs to a
-*place*: a top, and how far the script had come since (place.py). A script that gets the state of a
-later place than its own runs up to that place without effect, which is a *replay* (replay.py).
+Begin with listeners.py: each feature hears of the script's steps from there.
 """

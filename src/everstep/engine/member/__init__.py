@@ -2,6 +2,6 @@
 
 Begin with runtime.py. group_runtime.py extends it for groups of several ranks.
 
-The ranks of one group are each other's *siblings*. A *channel* is the connection between a follower
-and its leader.
+The ranks of one group are each other's *group peers*. A *channel* is the connection between a
+follower and its leader.
 """

@@ -40,10 +40,10 @@ from everstep.core.member.replica_events import AskToLeave, Leave
 from everstep.core.messages import Activity, Goodbye
 from everstep.core.types import DETAIL_CHARS_MAX, QuorumId
 from everstep.engine.member.group_channel import GroupClient, GroupServer
+from everstep.engine.member.group_peers import GroupPeers
 from everstep.engine.member.leader_address import STARTUP_MARGIN_S, LeaderAddress
 from everstep.engine.member.runtime import WAIT_SLICE_S, MemberRuntime
 from everstep.engine.member.script_status import lingering_place
-from everstep.engine.member.siblings import Siblings
 from everstep.errors import GroupDrained, GroupFailed
 from everstep.link.discovery.local_lighthouses import token_for
 from everstep.settings.config import ManagerSettings
@@ -96,9 +96,9 @@ class RankRuntime(MemberRuntime):
             maxlen=REQUESTS_TO_LEAVE_MAX
         )
 
-    def _connect_siblings(self, store: str, key: bytes) -> None:
+    def _connect_group_peers(self, store: str, key: bytes) -> None:
         """Set up the exchange among this group's ranks, through the store that the leader hosts."""
-        self.siblings = Siblings(
+        self.group_peers = GroupPeers(
             self,
             store=store,
             key=key,
@@ -116,7 +116,7 @@ class RankRuntime(MemberRuntime):
         with self.changed:
             self.changed.wait_for(self.check, timeout_s)
 
-    def leaves_without_sibling(self) -> bool:
+    def leaves_without_group_peer(self) -> bool:
         return self._leaves and self.replica.departure.has_some_script_ended
 
     @property
@@ -139,9 +139,9 @@ class RankRuntime(MemberRuntime):
         to leave. The ranks hear of such a request at different places of their scripts.
         """
         self.feed(Leave(reason, self.has_finished))
-        if self.siblings is not None and self._leaves:
+        if self.group_peers is not None and self._leaves:
             # This ends the wait of a rank that is in a collective which this one never begins.
-            self.siblings.abort()
+            self.group_peers.abort()
         with self.timekeeper.waiting():
             self.wait_until(lambda _: self._has_everyone_left, math.inf)
 
@@ -176,7 +176,11 @@ class RankRuntime(MemberRuntime):
             if message is not None:
                 self._driver.receive(message)
             # A training thread that is blocked in a collective of the ranks cannot check this.
-            if self.siblings is not None and self.siblings.is_waiting and self._is_abandoned():
+            if (
+                self.group_peers is not None
+                and self.group_peers.is_waiting
+                and self._is_abandoned()
+            ):
                 self._fail_group(_ABANDONED)
         except Exception as error:
             # A bug must reach the training thread, which would otherwise wait for an answer.
@@ -189,8 +193,8 @@ class RankRuntime(MemberRuntime):
                 return
             self._error = GroupFailed(f"this replica group has failed: {detail}")
             self.process_group.abort(EVERY_QUORUM)
-            if self.siblings is not None:
-                self.siblings.abort()
+            if self.group_peers is not None:
+                self.group_peers.abort()
             if self._current_fetch is not None:
                 self._current_fetch.abort()
             self.changed.notify_all()
@@ -209,8 +213,8 @@ class RankRuntime(MemberRuntime):
         super()._close_servers()
         if self._channel is not None:
             self._channel.close()
-        if self.siblings is not None:
-            self.siblings.close()
+        if self.group_peers is not None:
+            self.group_peers.close()
 
 
 class LeaderRuntime(RankRuntime):
@@ -220,16 +224,16 @@ class LeaderRuntime(RankRuntime):
     # The exception that has ended the script, if any. The followers are told of it.
     _ended_by: BaseException | None = None
     # The ranks exchange values through this store, which the leader hosts.
-    _siblings_store: HostedStore | None = None
+    _group_peers_store: HostedStore | None = None
 
     def _start(self) -> None:
         secret = secrets.token_hex(16)
         key = self._leader_address.auth_key(secret)
         self._channel = GroupServer(self.group_size, key, self)
         address = self._channel.listen(self._addresses.collectives)
-        self._siblings_store = HostedStore(self._addresses.collectives, key)
-        store = self._siblings_store.address
-        self._connect_siblings(store, key)
+        self._group_peers_store = HostedStore(self._addresses.collectives, key)
+        store = self._group_peers_store.address
+        self._connect_group_peers(store, key)
         self._leader_address.publish(address, secret, store)
         missing = self._channel.wait_complete(self._settings.connect_timeout_s + STARTUP_MARGIN_S)
         if missing:
@@ -285,8 +289,8 @@ class LeaderRuntime(RankRuntime):
             )
             self._channel.send(GroupEnds(detail[:500]))
         super()._close_servers()
-        if self._siblings_store is not None:
-            self._siblings_store.close()
+        if self._group_peers_store is not None:
+            self._group_peers_store.close()
 
     # ---- what the channel calls, on its own thread (the protocol LeaderHandler)
 
@@ -328,8 +332,8 @@ class FollowerRuntime(RankRuntime):
             raise GroupFailed(
                 f"the leader (rank 0) of this replica group was not found: {error}"
             ) from error
-        # `locate` has read the address and key of the siblings' store along with the leader's.
-        self._connect_siblings(*self._leader_address.siblings_store_access)
+        # `locate` has read the address and key of the group peers' store along with the leader's.
+        self._connect_group_peers(*self._leader_address.group_peers_store_access)
         # Wait for the first *view*: the leader's state, which it sends out on every change.
         if not self.wait_until(lambda _: self.follower.has_view, 2 * timeout_s):
             raise GroupFailed("the leader (rank 0) of this replica group never joined the job")

@@ -5,7 +5,7 @@ launcher's. The followers read it there (group_runtime.py). The entry has three 
 
 - The address of the leader's channel.
 - A secret, from which the ranks derive the key that authenticates their connections.
-- The address of the *siblings' store*. The leader hosts it, and the ranks exchange values in it.
+- The address of the *group peers' store*. The leader hosts it, and the ranks exchange values in it.
 """
 
 import datetime
@@ -30,17 +30,17 @@ STORE_TIMEOUT_S = 2.0
 class LeaderAddress:
     """The leader's entry in the store. The leader calls `publish`, and a follower `locate`."""
 
-    # The address of the siblings' store, and the `auth_key` to connect with. `locate` sets this.
-    siblings_store_access: tuple[str, bytes]
+    # The address of the group peers' store, and the `auth_key` to connect with. `locate` sets this.
+    group_peers_store_access: tuple[str, bytes]
 
     def __init__(self, settings: ManagerSettings, token: bytes) -> None:
         """`token` is the job's shared secret."""
         self._settings = settings
         self._token = token
 
-    def publish(self, channel: str, secret: str, siblings_store: str) -> None:
+    def publish(self, channel: str, secret: str, group_peers_store: str) -> None:
         """Write the entry. Only a process that can read the store learns the secret."""
-        self._store.set(self._entry_name, f"{channel} {secret} {siblings_store}")
+        self._store.set(self._entry_name, f"{channel} {secret} {group_peers_store}")
 
     def locate(self) -> tuple[str, int, bytes]:
         """Return the leader's host, port and `auth_key`. Raises OSError until it has published.
@@ -50,10 +50,10 @@ class LeaderAddress:
         """
         try:
             entry = self._store.get(self._entry_name)
-            address, secret, siblings_store = entry.decode().split()
+            address, secret, group_peers_store = entry.decode().split()
         except RuntimeError as error:  # includes torch's DistStoreError
             raise TimeoutError(f"the leader has published no address: {str(error)[:200]}") from None
-        self.siblings_store_access = siblings_store, self.auth_key(secret)
+        self.group_peers_store_access = group_peers_store, self.auth_key(secret)
         return (*host_and_port(address), self.auth_key(secret))
 
     def auth_key(self, secret: str) -> bytes:
@@ -66,7 +66,7 @@ class LeaderAddress:
 
     @functools.cached_property
     def _store(self) -> Store:
-        """The torch Store that holds the leader's entry. This is not the siblings' store."""
+        """The torch Store that holds the leader's entry. This is not the group peers' store."""
         group = self._settings.group
         if group.store is not None:
             timeout = datetime.timedelta(seconds=STORE_TIMEOUT_S)

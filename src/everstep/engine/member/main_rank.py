@@ -23,6 +23,8 @@ class MainRank:
     def __init__(self) -> None:
         # The contributors of the latest step that this group has seen commit.
         self.last_members: tuple[MemberId, ...] = ()
+        # This group is the first of them.
+        self.is_first_group = False
         # This is None before this group's first step.
         self.is_main: bool | None = None
         # True from when a step's result says that this group is left out, until it commits a step
@@ -63,13 +65,12 @@ class MainRank:
                 return next(iter(members), None)
         return first
 
-    def step_committed(self, runtime: MemberRuntime, members: tuple[MemberId, ...]) -> bool:
-        """Record that `members` made the step. Return whether this group is the first of them."""
+    def step_committed(self, runtime: MemberRuntime, members: tuple[MemberId, ...]) -> None:
+        """Record that `members` made the step."""
         self.last_members = members
         self._is_left_out = False
-        is_first = bool(members) and members[0] == runtime.replica.member
-        self.is_main = is_first and runtime.group_rank == 0
-        return is_first
+        self.is_first_group = bool(members) and members[0] == runtime.replica.member
+        self.is_main = self.is_first_group and runtime.group_rank == 0
 
     def left_out(self) -> None:
         self.is_main = False

@@ -20,9 +20,9 @@ from everstep.collectives.torch_private.streams import current_stream
 from everstep.core.messages import Activity
 from everstep.engine.member.timekeeper import Timekeeper
 
-# A GPU can be held up by another group too. A sibling rank may wait for that group, or CUDA may run
-# our stream behind a reduction. The GPU counts as held up if it has an unfinished reduction, and
-# has not come to the next one for this long. Buckets follow each other within milliseconds in a
+# A GPU can be held up by another group too. A group peer rank may wait for that group, or CUDA may
+# run our stream behind a reduction. The GPU counts as held up if it has an unfinished reduction,
+# and has not come to the next one for this long. Buckets follow each other within milliseconds in a
 # model of any size, and a group counts as stuck after 10 s at the earliest.
 HELD_UP_AFTER_S = 2.0
 

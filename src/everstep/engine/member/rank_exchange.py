@@ -1,4 +1,4 @@
-"""Lets the ranks of a replica group agree on a checkpoint, without torch.distributed."""
+"""Lets the ranks of a replica group agree on how to join, and on a checkpoint."""
 
 import contextlib
 import dataclasses
@@ -34,7 +34,7 @@ class Posted:
 class RankExchange:
     """Gathers values among the ranks of this group, also while the group is entering a quorum.
 
-    In general, gathering on the way into a quorum can deadlock (siblings.py): rank 0 could wait
+    In general, gathering on the way into a quorum can deadlock (group_peers.py): rank 0 could wait
     here for rank 1, while rank 1 waits for rank 0 to enter the quorum. But it is safe while the job
     resumes from a checkpoint, since no rank enters the quorum before all ranks have read their
     checkpoint. If the group is evicted meanwhile, a rank that waits here gives up.
@@ -43,15 +43,17 @@ class RankExchange:
     def __init__(self, runtime: MemberRuntime) -> None:
         self._runtime = runtime
 
-    def exchange(self, name: str, value: bytes) -> list[bytes]:
+    def exchange(self, name: str, value: bytes, *, awaited: str) -> list[bytes]:
         """Return the `value` of every rank. All pass the same `name`, and a new one in each call.
+
+        `awaited` says what the other ranks have yet to do, for the log.
 
         Raises GroupFailed if a rank is lost. Raises StepInterrupted if the group is evicted
         meanwhile, and GroupDrained if it has left the job.
         """
         runtime = self._runtime
-        # The siblings are the group's other ranks. A group of one rank has none.
-        if runtime.siblings is None:
+        # The group peers are the group's other ranks. A group of one rank has none.
+        if runtime.group_peers is None:
             return [value]
         began_at = time.monotonic()
         with runtime.changed:
@@ -68,21 +70,18 @@ class RankExchange:
                     raise _Interrupted
             if time.monotonic() - began_at > WARN_AFTER_S and not has_warned:
                 has_warned = True
-                runtime.log.warning(
-                    "waiting: the other ranks of this group have yet to make their Checkpointer, "
-                    "or to read their part of a checkpoint"
-                )
+                runtime.log.warning("waiting: the other ranks of this group have yet %s", awaited)
 
         try:
-            return runtime.siblings.gather(value, check_wait, name=name)
+            return runtime.group_peers.gather(value, check_wait, name=name)
         except _Interrupted:
             raise StepInterrupted("this group has lost its place in the job") from None
         except GroupFailed:
             # If another error has ended this group's part in the job, `check` raises that error.
             runtime.check()
-            # Suppose that the group has left the job, so a sibling has raised GroupDrained and has
-            # exited. This rank then calls `gather`, which reports the sibling as lost. But nothing
-            # has failed, so this rank raises GroupDrained too.
+            # Suppose that the group has left the job, so a group peer has raised GroupDrained and
+            # has exited. This rank then calls `gather`, which reports the group peer as lost. But
+            # nothing has failed, so this rank raises GroupDrained too.
             if runtime.replica.departure.has_left:
                 raise GroupDrained from None
             raise
@@ -94,11 +93,11 @@ class RankExchange:
         training thread calls this, or with `is_rescue` the rescue thread.
         """
         runtime = self._runtime
-        assert runtime.siblings is not None
+        assert runtime.group_peers is not None
         try:
             with (
                 contextlib.nullcontext() if is_rescue else runtime.waiting(),
-                contextlib.closing(runtime.siblings.connect(name)) as client,
+                contextlib.closing(runtime.group_peers.connect(name)) as client,
             ):
                 board = self._post_and_wait(client, name, value)
         except (PeerLost, TimeoutError) as error:
@@ -128,7 +127,7 @@ class RankExchange:
 
 
 class _Interrupted(Exception):
-    """Carries an eviction out of `Siblings.gather`.
+    """Carries an eviction out of `GroupPeers.gather`.
 
     StepInterrupted cannot do that: `gather` would take it for a lost rank, and raise GroupFailed.
     """

@@ -80,13 +80,13 @@ from everstep.core.types import (
     host_and_port,
     worker_name,
 )
+from everstep.engine.member.group_peers import GroupPeers
 from everstep.engine.member.news_log import NewsLog
 from everstep.engine.member.own_address import OwnAddresses, choose_addresses
 from everstep.engine.member.own_gpu import OwnGpu
 from everstep.engine.member.parking import Parking
 from everstep.engine.member.path_watch import LongWait, PathWatch
 from everstep.engine.member.script_status import ScriptStatus
-from everstep.engine.member.siblings import Siblings
 from everstep.engine.member.stuck_exit import end_stuck_script
 from everstep.engine.member.timekeeper import Timekeeper
 from everstep.engine.member.view import MemberView, view_of
@@ -195,7 +195,7 @@ class MemberRuntime:
         # The address of a follower's recovery transport. The leader's address is in the quorum.
         self.recovery_address = ""
         # The other ranks of this replica group, if it has several.
-        self.siblings: Siblings | None = None
+        self.group_peers: GroupPeers | None = None
 
         # The running fetch of another member's state. An abort of the collectives ends it too.
         self._current_fetch: Fetching | None = None

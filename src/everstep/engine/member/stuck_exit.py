@@ -11,10 +11,10 @@ import sys
 import threading
 
 from everstep.exit_codes import ExitCode
-from everstep.inprocess.interrupt import fail_function
 from everstep.logs import write_line
 from everstep.monitor.error_file import handled_error, write_hang
 from everstep.monitor.script_line import script_line
+from everstep.running_function import fail_function
 
 # When the lighthouse ends a stuck process, a script that is handling an exception gets this long
 # to clean up.

@@ -28,7 +28,7 @@ from everstep.collectives.process_group import Work
 from everstep.collectives.torch_private.tensors import writes_to
 from everstep.collectives.torch_private.tracing import untraced
 from everstep.engine.divergence.comparison import are_equal, extremes
-from everstep.engine.member.siblings import Siblings
+from everstep.engine.member.group_peers import GroupPeers
 from everstep.engine.ranks.gradient_rows import Rows
 from everstep.engine.reductions.buckets import Bucket, GradientReduction, GradientWatch
 
@@ -76,17 +76,17 @@ class _Pass:
 class CopiedGradients:
     """Takes the buckets of a backward pass through the three parts.
 
-    `siblings` connects the ranks of this group. `reduce` begins part 2. A pass calls `add` for each
-    bucket and then `flush_last_bucket`, waits for part 2, and calls `gather`.
+    `group_peers` connects the ranks of this group. `reduce` begins part 2. A pass calls `add` for
+    each bucket and then `flush_last_bucket`, waits for part 2, and calls `gather`.
     """
 
     def __init__(
         self,
-        siblings: Siblings,
+        group_peers: GroupPeers,
         reduce: Callable[[GradientReduction], None],
         watch: RankWatch | None = None,
     ) -> None:
-        self._siblings = siblings
+        self._group_peers = group_peers
         self._reduce = reduce
         self._watch = watch
         self._rows_of: dict[Bucket, Rows] = {}
@@ -140,7 +140,7 @@ class CopiedGradients:
         rows.fill()
         if self._watch is not None:
             self._watch.note_of_rank(rows.as_real)
-        with self._siblings.collectives(is_on_gpu=rows.as_real.is_cuda) as group:
+        with self._group_peers.collectives(is_on_gpu=rows.as_real.is_cuda) as group:
             if gathers_early:
                 # The script may have moved the module since it has wrapped it.
                 group.connect_gpu(rows.as_real.device)
@@ -151,7 +151,9 @@ class CopiedGradients:
     def _rows_for(self, bucket: Bucket) -> Rows:
         rows = self._rows_of.get(bucket)
         if rows is None or not rows.can_be_filled():
-            rows = self._rows_of[bucket] = Rows(bucket, self._siblings.rank, self._siblings.size)
+            rows = self._rows_of[bucket] = Rows(
+                bucket, self._group_peers.rank, self._group_peers.size
+            )
             last = len(bucket.parameters) - 1
             self._milestones.update(id(bucket.parameters[at]) for at in (last // 4, 2 * last // 3))
             for index, parameter in enumerate(bucket.parameters):
@@ -168,7 +170,7 @@ class CopiedGradients:
         this.scattering = None
         # `add` leaves this to us, since the script's own hook may still want the last gradient.
         rows.swap_in_views(this.viewable_ids)
-        self._siblings.wait(work)
+        self._group_peers.wait(work)
         this.reductions.append(_RowReduction(rows, self._watch))
         this.is_gather_due = this.gathers_early
         self._reduce(this.reductions[-1])
@@ -181,7 +183,7 @@ class CopiedGradients:
         this.is_gather_due = False
         due = this.reductions[len(this.early_gathers) :]
         is_on_gpu = all(reduction.rows.as_real.is_cuda for reduction in due)
-        with self._siblings.collectives(is_on_gpu=is_on_gpu) as group:
+        with self._group_peers.collectives(is_on_gpu=is_on_gpu) as group:
             # A GPU queues the gather behind part 2. On the CPU, part 2 must have ended everywhere.
             if not is_on_gpu:
                 ended = _count_leading(reduction.has_ended for reduction in due)
@@ -204,17 +206,17 @@ class CopiedGradients:
         self._pass = _Pass()
         self.knows_of_views = False
         for work in this.early_gathers:
-            self._siblings.wait(work)
+            self._group_peers.wait(work)
         final_count = self._count_final(this)
         late = [reduction.rows for reduction in this.reductions[final_count:]]
-        with self._siblings.collectives() as group:
+        with self._group_peers.collectives() as group:
             works = [group.all_gather(rows.as_real) for rows in late]
         for reduction in this.reductions[:final_count]:
             if reduction.scale != 1.0:
                 reduction.rows.scale_other_rows(reduction.scale)
             reduction.rows.hand_over()
         for rows, work in zip(late, works, strict=True):
-            self._siblings.wait(work)
+            self._group_peers.wait(work)
             rows.hand_over()
 
     def _count_final(self, this: _Pass) -> int:
@@ -229,7 +231,7 @@ class CopiedGradients:
         own_count = _count_leading(are_final) if this.trusts_early_gathers else 0
         # Each rank scales the rows that it has received, so all must use the same factors.
         scales = hash(tuple(reduction.scale for reduction in early)) >> 2
-        with self._siblings.collectives() as group:
+        with self._group_peers.collectives() as group:
             count, *scale_extremes = group.on_cpu.least(
                 "the end of a backward pass", [own_count, *extremes(scales)], is_patient=True
             )

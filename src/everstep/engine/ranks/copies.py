@@ -2,7 +2,7 @@
 
 The copies begin with the weights of rank 0, and a part of the weights is compared after every step.
 copied_gradients.py averages their gradients, and shared_buffers.py shares their buffers.
-siblings.py has the collectives among the ranks.
+group_peers.py has the collectives among the ranks.
 """
 
 import itertools
@@ -14,9 +14,9 @@ import torch
 from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.torch_private.tensors import copy_each
 from everstep.engine.divergence.comparison import Comparison, are_equal, extremes
-from everstep.engine.divergence.findings import Verdict
+from everstep.engine.divergence.findings import Conclusion
 from everstep.engine.divergence.weight_digest import digest_of_all, in_batches
-from everstep.engine.member.siblings import Siblings
+from everstep.engine.member.group_peers import GroupPeers
 from everstep.engine.state.registry import Part, Registry
 from everstep.errors import ReplicasDiffer
 from everstep.recovery.layout import as_bytes
@@ -41,9 +41,9 @@ log = logging.getLogger("everstep")
 class Copies:
     """All copied modules of one rank. Every rank of the group makes the same calls."""
 
-    def __init__(self, siblings: Siblings, comparison: Comparison) -> None:
+    def __init__(self, group_peers: GroupPeers, comparison: Comparison) -> None:
         """The ranks compare their copies with the settings of the groups' `comparison`."""
-        self.siblings = siblings
+        self.group_peers = group_peers
         self._copied = Registry()
         self.comparison = comparison.with_same_settings(self._copied)
         self._has_warned = False
@@ -51,7 +51,7 @@ class Copies:
     @property
     def is_open(self) -> bool:
         """False once the Manager has ended. If it starts again, it makes a new Copies object."""
-        return not self.siblings.is_closed
+        return not self.group_peers.is_closed
 
     def add(self, name: str, module: torch.nn.Module) -> None:
         """Compare this module's weights from now on, and get ready to average its gradients."""
@@ -59,7 +59,7 @@ class Copies:
         self._copied.add(part, may_replace=True)
         # NCCL takes its buffers from the driver. torch's DDP connects at this point, too.
         for first in itertools.islice(module.parameters(), 1):
-            with self.siblings.collectives() as group:
+            with self.group_peers.collectives() as group:
                 group.connect_gpu(first.device)
 
     def make_equal(self, module: torch.nn.Module) -> bool:
@@ -80,7 +80,7 @@ class Copies:
         sizes = torch.tensor(
             [-1 if tensor is None else tensor.nbytes for tensor in tensors], device="cpu"
         )
-        with self.siblings.collectives() as group:
+        with self.group_peers.collectives() as group:
             sizes_by_rank = group.on_cpu.allgather(sizes)
             has_same_size_everywhere = (sizes_by_rank == sizes).all(dim=0).tolist()
         by_device: dict[torch.device, list[torch.Tensor]] = {}
@@ -94,9 +94,9 @@ class Copies:
     def reduce(self, tensor: torch.Tensor, op: ReduceOp) -> torch.Tensor:
         """Return a script's own tensor, combined over the ranks."""
         combined = tensor.detach().clone(memory_format=torch.contiguous_format)
-        with self.siblings.collectives() as group:
+        with self.group_peers.collectives() as group:
             work = group.allreduce(combined, op, "manager.allreduce")
-        self.siblings.wait(work)
+        self.group_peers.wait(work)
         return combined
 
     def compare(self, step: int) -> None:
@@ -111,10 +111,10 @@ class Copies:
         """
         if self._are_equal("the copies' weights", self.comparison.digest(step)):
             return
-        names = [f"rank {rank}" for rank in range(self.siblings.size)]
-        with self.siblings.collectives() as group:
+        names = [f"rank {rank}" for rank in range(self.group_peers.size)]
+        with self.group_peers.collectives() as group:
             finding = self.comparison.investigate(group.on_cpu, step, names)
-        if finding.verdict is Verdict.EQUAL:
+        if finding.verdict is Conclusion.EQUAL:
             self.comparison.note_equal(step)
             return
         # `differing` has the ranks that differ from the majority, if there is a majority.
@@ -123,12 +123,12 @@ class Copies:
         # `levels_without_majority` is True if the Manager has `on_difference="level"`. Among copies
         # that setting allows overwriting, whether or not there is a majority.
         may_overwrite = (
-            finding.verdict is Verdict.ROUNDING or self.comparison.levels_without_majority
+            finding.verdict is Conclusion.ROUNDING or self.comparison.levels_without_majority
         )
         if not may_overwrite:
             self.comparison.doubt_checkpoints(step)
             raise ReplicasDiffer(_COPIES_DIFFER.format(what))
-        if self.siblings.rank == 0 and not self._has_warned:
+        if self.group_peers.rank == 0 and not self._has_warned:
             self._has_warned = True
             log.warning(_COPIES_OVERWRITTEN, what)
         self.share(self.comparison.parameters())
@@ -142,7 +142,7 @@ class Copies:
 
     def _are_equal(self, what: str, digest: int) -> bool:
         """Return whether all ranks have the same `digest`, a checksum of weights."""
-        with self.siblings.collectives() as group:
+        with self.group_peers.collectives() as group:
             digest_and_negation = extremes(digest)
             # `least` is an allreduce with MIN, and with `is_patient` it has no timeout. The MIN of
             # the negations gives the highest digest, so one allreduce finds both extremes.
@@ -154,10 +154,10 @@ class Copies:
         packed = [(tensor, tensor.contiguous()) for tensor in tensors]
         for pieces in in_batches((as_bytes(values) for _, values in packed), PIECE_BYTES):
             flat = torch.cat(pieces)
-            with self.siblings.collectives() as group:
+            with self.group_peers.collectives() as group:
                 work = group.broadcast(flat)
-            self.siblings.wait(work)
-            if self.siblings.rank > 0:
+            self.group_peers.wait(work)
+            if self.group_peers.rank > 0:
                 copy_each(pieces, torch.split(flat, [len(piece) for piece in pieces]))
         # A tensor that is not contiguous has received its values in a copy.
         for tensor, values in packed:

@@ -29,7 +29,7 @@ import xxhash
 from everstep.collectives.store import MEMBERS_MAX
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.divergence.weight_digest import digest_of_all
-from everstep.engine.member.siblings import Siblings
+from everstep.engine.member.group_peers import GroupPeers
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.ranks.inner_parallelism import has_parameters_of_each_rank, spans_ranks
 from everstep.engine.ranks.regrouping import start_again_as_groups
@@ -110,17 +110,17 @@ class RankLayout:
         self._must_compare_unclear = False
         self._commits = 0
 
-    def start(self, siblings: Siblings | None, *, is_placed_by_launcher: bool) -> None:
+    def start(self, group_peers: GroupPeers | None, *, is_placed_by_launcher: bool) -> None:
         """Forget earlier decisions, since the Manager starts.
 
-        `siblings` is the connection to the group's other ranks, or None if there are none.
+        `group_peers` is the connection to the group's other ranks, or None if there are none.
         `is_placed_by_launcher` is True if the script leaves it to `everstep run` how the workers
         form groups: it has passed no lighthouse, group id or group size to its Manager.
         """
         self._is_placed_by_launcher = is_placed_by_launcher
-        self._copies = None if siblings is None else Copies(siblings, self._comparison)
-        # `siblings.gather` goes through a store, which serves MEMBERS_MAX ranks at most.
-        self._must_compare_unclear = siblings is not None and siblings.size <= MEMBERS_MAX
+        self._copies = None if group_peers is None else Copies(group_peers, self._comparison)
+        # `group_peers.gather` goes through a store, which serves MEMBERS_MAX ranks at most.
+        self._must_compare_unclear = group_peers is not None and group_peers.size <= MEMBERS_MAX
         self._commits = 0
         for held in self._held.values():
             held.replication = None
@@ -236,7 +236,7 @@ class RankLayout:
         if self.has_copies:
             self._copies.compare(step)
         if self._must_compare_unclear and self._commits in COMPARE_AFTER_STEPS:
-            self._compare_unclear(self._copies.siblings)
+            self._compare_unclear(self._copies.group_peers)
 
     def _add_registered(self) -> None:
         """If the script has wrapped no module, add the modules that it has registered instead.
@@ -263,8 +263,8 @@ class RankLayout:
             return held.declared or Replication.UNCLEAR
         # Copies can run as separate replica groups, so the agent may restart the workers here.
         self.ask_for_groups()
-        siblings = copies.siblings
-        shapes = siblings.gather(_digest_of_shapes([held.module]))
+        group_peers = copies.group_peers
+        shapes = group_peers.gather(_digest_of_shapes([held.module]))
         odd_rank = next((rank for rank, digest in enumerate(shapes) if digest != shapes[0]), None)
         if odd_rank is not None and held.declared is None:
             return Replication.PARTS
@@ -273,8 +273,8 @@ class RankLayout:
                 f"ranks='copies', but {name!r} has other names or shapes on rank {odd_rank} than "
                 "on rank 0: build it the same way on all ranks, or write ranks='parts'"
             )
-        if held.declared is None and grouping() is Grouping.AUTOMATIC and siblings.rank == 0:
-            log.warning(_TAKEN_FOR_COPIES, name, siblings.size)
+        if held.declared is None and grouping() is Grouping.AUTOMATIC and group_peers.rank == 0:
+            log.warning(_TAKEN_FOR_COPIES, name, group_peers.size)
         copies.add(name, held.module)
         self._make_equal(held, copies)
         return Replication.COPIES
@@ -293,7 +293,7 @@ class RankLayout:
         if copies.make_equal(held.module):
             copies.share(self._registry.optimizer_state(held.module))
 
-    def _compare_unclear(self, siblings: Siblings) -> None:
+    def _compare_unclear(self, group_peers: GroupPeers) -> None:
         """Warn if the unclear modules have equal shapes on all ranks, but different weights.
 
         Every rank must call this, even one without an unclear module. Another rank may have one,
@@ -309,7 +309,7 @@ class RankLayout:
         weights = digest_of_all(
             weight for module in unclear.values() for weight in module.parameters()
         )
-        answers = siblings.gather(shapes + weights.to_bytes(8, "little"))
+        answers = group_peers.gather(shapes + weights.to_bytes(8, "little"))
         are_shapes_equal = all(answer.startswith(shapes) for answer in answers)
         if not unclear or not are_shapes_equal:
             # No later comparison is needed. Different shapes prove that the ranks hold parts.
@@ -319,8 +319,8 @@ class RankLayout:
         if do_weights_differ:
             self._must_compare_unclear = False
             names = ", ".join(map(repr, unclear))
-            text = _MAY_BE_SEVERAL_MODELS.format(size=siblings.size, names=names)
-            _warn_now_and_at_end(text, siblings.rank)
+            text = _MAY_BE_SEVERAL_MODELS.format(size=group_peers.size, names=names)
+            _warn_now_and_at_end(text, group_peers.rank)
 
 
 def _declared_replication(ranks: str | None, module: torch.nn.Module) -> Replication | None:

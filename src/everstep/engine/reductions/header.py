@@ -74,7 +74,7 @@ _SLOTS = 2
 _WEIGHT = 5
 # How many numbers one member's row has.
 ROW_NUMBERS = _COLUMNS * _LIMBS
-# No slot needs its highest limb. A member sets it to 1 to ask for an entry vote (loop/gate.py).
+# No slot needs its highest limb. A member sets it to 1 to ask for an entry vote (core/loop/).
 _ASKS_FOR_ENTRY = (_SLOT + 1) * _LIMBS - 1
 _INVALID_SUM = "the step header's sum holds numbers that no member writes"
 

@@ -5,9 +5,11 @@ that must follow the steps, such as the samplers.
 """
 
 import dataclasses
-from typing import Any
+from collections.abc import Collection
+from typing import Any, NamedTuple
 
-from everstep.core.types import MemberId
+from everstep.core.member.attempts import Beginning
+from everstep.core.types import MemberId, QuorumId
 from everstep.engine.reductions.header import Contributions
 
 
@@ -43,8 +45,18 @@ class StepResult:
     first_reduction_groups: int = dataclasses.field(default=0, repr=False, compare=False)
     # The step's learners: the groups that have run along in it.
     listeners: tuple[MemberId, ...] = dataclasses.field(default=(), repr=False, compare=False)
-    # All members have asked for a vote at the top of the script's loop, to let joiners in.
+    # All members have asked for a vote at the next iteration boundary, to let joiners in.
     is_entry_vote_due: bool = dataclasses.field(default=False, repr=False, compare=False)
 
     def __bool__(self) -> bool:
         return self.committed
+
+
+class EndedAttempt(NamedTuple):
+    """What all members know alike of an attempt that is decided."""
+
+    begun: Beginning
+    # The quorum that has made its last reduction.
+    reduced_in: QuorumId | None
+    # The members of its last backward pass.
+    reduced_by: Collection[MemberId]

@@ -5,33 +5,23 @@ usually further on: it waits in `backward()` or `step()`. Its weights are normal
 the last step. They are not if the script has changed them meanwhile: it adds noise, climbs as in
 sharpness-aware minimisation, or has swapped an average in. Such weights must not be saved.
 
-So each step begins by taking a *fingerprint* of the weights, and an emergency compares it. To read
-all weights in every step would cost too much. A fingerprint therefore has torch's count of the
-writes to each parameter, and a sample of its values. The sample reveals writes by way of `.data`,
-which torch does not count.
+So each step begins by taking a fingerprint of the weights, and an emergency compares it.
 """
 
-import collections
 import contextlib
 import dataclasses
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator
 
 import torch
 from torch import Tensor
 
-from everstep.collectives.torch_private.tensors import writes_to
 from everstep.collectives.torch_private.tracing import untraced
 from everstep.engine.divergence.comparison import Comparison
-from everstep.engine.divergence.parameter_bytes import is_dense, local_values
+from everstep.engine.divergence.fingerprint import Fingerprint
+from everstep.engine.divergence.parameter_bytes import local_values
 from everstep.engine.state.live_state import LiveState
 from everstep.errors import EverstepError
 from everstep.recovery.sharded import is_sharded
-
-# This many elements are sampled from each parameter, whatever its size.
-SAMPLE_ELEMENTS = 1024
-
-# This returns pairs: a tensor that has moved on since the last step, and its value at that step.
-Rollback = Callable[[], Iterable[tuple[Tensor, Tensor]]]
 
 BETWEEN_STEPS = (
     "the script is in its own code between two steps, where its state may be half updated"
@@ -51,7 +41,7 @@ class _Mark:
     step: int
     # `LiveState.loads` at that time.
     loads: int
-    fingerprint: "Fingerprint"
+    fingerprint: Fingerprint
     # The GPU that the script uses, if any. Other threads begin on GPU 0.
     gpu: int | None
 
@@ -63,8 +53,6 @@ class CommittedState:
         self._state = state
         self._comparison = comparison
         self._mark: _Mark | None = None
-        # What a step changes before it commits, by the name of the module: buffers, for example.
-        self.rollbacks: dict[str, Rollback] = {}
 
     @property
     def step(self) -> int | None:
@@ -111,7 +99,7 @@ class CommittedState:
             raise NotCommitted(obstacle)
         earlier = {
             _memory_of(tensor): value
-            for rollback in self.rollbacks.values()
+            for rollback in self._state.registry.rollbacks.values()
             for tensor, value in rollback()
         }
         earlier.pop(None, None)
@@ -133,36 +121,3 @@ def _memory_of(tensor: Tensor) -> tuple[object, ...] | None:
     if values is None:
         return None
     return values.data_ptr(), values.shape, values.dtype, is_sharded(tensor)
-
-
-class Fingerprint:
-    """Shows whether any of these parameters has changed. Making one does not wait for a GPU."""
-
-    def __init__(self, parameters: Sequence[Tensor]) -> None:
-        self._parameters = parameters
-        self._writes = list(map(writes_to, parameters))
-        self._samples = samples_of(parameters)
-
-    def is_unchanged(self) -> bool:
-        now = Fingerprint(self._parameters)
-        if now._writes != self._writes or now._samples.keys() != self._samples.keys():
-            return False
-        # The bytes are compared, since a NaN is not equal to itself.
-        return all(
-            torch.equal(sample.view(torch.uint8), now._samples[kind].view(torch.uint8))
-            for kind, sample in self._samples.items()
-        )
-
-
-@torch.no_grad()
-def samples_of(parameters: Sequence[Tensor]) -> dict[tuple[torch.device, torch.dtype], Tensor]:
-    """Return a copy of the middle of each parameter, as one tensor for each device and dtype."""
-    samples = collections.defaultdict(list)
-    for values in map(local_values, parameters):
-        if values is None or not (values.is_contiguous() or is_dense(values)):
-            continue
-        elements = values.numel()
-        length = min(elements, SAMPLE_ELEMENTS)
-        start = values.storage_offset() + (elements - length) // 2
-        samples[values.device, values.dtype].append(values.as_strided((length,), (1,), start))
-    return {kind: torch.cat(pieces) for kind, pieces in samples.items()}

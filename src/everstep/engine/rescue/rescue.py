@@ -25,9 +25,10 @@ from collections.abc import Callable
 
 import msgspec
 
+from everstep.core.loop.machine import LoopMachine
 from everstep.engine.member.rescue_need import STANDSTILL_S, RescueNeed
 from everstep.engine.member.runtime import MemberRuntime
-from everstep.engine.rescue.committed_state import CommittedState
+from everstep.engine.rescue.committed_state import BETWEEN_STEPS, CommittedState
 from everstep.engine.rescue.rescue_ranks import RescueRanks
 from everstep.engine.state.live_state import Election, Rescuer
 from everstep.engine.state.wrapped_modules import WrappedModules
@@ -79,6 +80,7 @@ class Rescue:
         state: CommittedState,
         modules: WrappedModules,
         rescuer: Rescuer,
+        loop: LoopMachine,
         poll_signals: Callable[[], None],
     ) -> None:
         self._runtime = runtime
@@ -86,6 +88,7 @@ class Rescue:
         self._state = state
         self._modules = modules
         self._rescuer = rescuer
+        self._loop = loop
         self._poll_signals = poll_signals
         self._is_leader = runtime.group_rank == 0
         self._ranks = RescueRanks(runtime)
@@ -260,7 +263,11 @@ class Rescue:
         # A thread that hangs never comes to rest. It cannot commit a step while it is held.
         if not is_at_rest and cause is not _Cause.FAILING:
             return _Readiness(is_at_rest=False)
-        return _Readiness(is_at_rest=True, step=self._state.step, obstacle=self._state.obstacle())
+        # Between two epochs, only a call of ours tells which of the script's lines have run.
+        is_in_own_lines = not is_parked or self._has_script_ended
+        is_place_unknown = is_in_own_lines and self._loop.is_between_epochs
+        obstacle = BETWEEN_STEPS if is_place_unknown else self._state.obstacle()
+        return _Readiness(is_at_rest=True, step=self._state.step, obstacle=obstacle)
 
     def _say(self, text: str) -> None:
         """Log as a warning, so that the line shows even if the script sets up no logging."""

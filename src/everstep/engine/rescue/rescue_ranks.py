@@ -5,7 +5,6 @@ they need nothing of the training threads, which may hang. All ranks make the sa
 same order. In a group of one rank, each call returns at once.
 """
 
-import select
 from typing import TypeVar
 
 import msgspec
@@ -18,7 +17,6 @@ _KEY_PREFIX = "rescue "
 # The store is a thread of the leader's process, which may be paused. If that process ends, the
 # connection closes, so this limit is only a last resort.
 _STORE_TIMEOUT_S = 86400.0
-_POLL_MS = 250
 
 _Value = TypeVar("_Value")
 
@@ -32,8 +30,8 @@ class RescueRanks:
         self._gatherings = 0
 
     def connect(self) -> None:
-        if self._runtime.siblings is not None:
-            self._client = self._runtime.siblings.connect(_KEY_PREFIX)
+        if self._runtime.group_peers is not None:
+            self._client = self._runtime.group_peers.connect(_KEY_PREFIX)
 
     def sever(self) -> None:
         """End a call that waits. Any thread may call this."""
@@ -60,17 +58,17 @@ class RescueRanks:
         key = self._key
         self._gatherings += 1
         encoded = msgspec.msgpack.encode(value)
-        self._client.bring(key, runtime.group_rank, runtime.group_size, encoded, _STORE_TIMEOUT_S)
-        poll = select.poll()
-        poll.register(self._client.fileno(), select.POLLIN)
-        while not poll.poll(_POLL_MS):
-            runtime.check()
-            # The leader's save would fail if an agent killed this follower meanwhile. The leader
-            # asks for no time while it waits, since a follower may never answer.
-            if runtime.group_rank > 0:
-                saves.ask_for_time()
-        values = self._client.take(key, runtime.group_size, _STORE_TIMEOUT_S)
+        values = self._client.gather_patiently(
+            key, runtime.group_rank, runtime.group_size, encoded, _STORE_TIMEOUT_S, self._meanwhile
+        )
         return [msgspec.msgpack.decode(each, type=kind) for each in values]
+
+    def _meanwhile(self) -> None:
+        self._runtime.check()
+        # The leader's save would fail if an agent killed this follower meanwhile. The leader asks
+        # for no time while it waits, since a follower may never answer.
+        if self._runtime.group_rank > 0:
+            saves.ask_for_time()
 
     @property
     def _key(self) -> str:

@@ -1,76 +1,92 @@
-"""The training thread's part in rescues (rescue.py), as the Engine and the ScriptLoop call it.
+"""The training thread's part in rescues (rescue.py). It listens once the script has a Checkpointer.
 
-It notes where the script's state is that of a committed step, lets the rescue thread in, and says
-which of the script's exceptions deserve a rescue. Without a Checkpointer it does nothing.
+It notes where the script's state is that of a committed step, and says which of the script's
+exceptions deserve a rescue.
 """
 
 from collections.abc import Callable
 
 from everstep.collectives.torch_private.loader_errors import QuietWorkerDeaths, is_from_data_loader
+from everstep.core.loop.machine import LoopMachine
 from everstep.engine.divergence.comparison import Comparison
+from everstep.engine.loop.listeners import DecidedStep, Listener
 from everstep.engine.member.main_rank import MainRank
 from everstep.engine.member.rescue_need import RescueNeed
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.rescue.committed_state import WEIGHTS_CHANGED, CommittedState
 from everstep.engine.rescue.rescue import Rescue
-from everstep.engine.state.live_state import LiveState
+from everstep.engine.state.live_state import LiveState, Rescuer
+from everstep.engine.state.registry import Save
 from everstep.engine.state.wrapped_modules import WrappedModules
 from everstep.errors import EverstepError
 
 
-class Rescuing:
-    """Lives as long as the Engine. Rescues are possible from `start` to `close`."""
+class Rescuing(Listener):
+    """Rescues are possible from `start` to `close`. A Manager that starts again gets a new one."""
 
     def __init__(
-        self, live_state: LiveState, comparison: Comparison, poll_signals: Callable[[], None]
+        self,
+        runtime: MemberRuntime,
+        live_state: LiveState,
+        comparison: Comparison,
+        loop: LoopMachine,
     ) -> None:
-        self._poll_signals = poll_signals
+        self._runtime = runtime
         self._live_state = live_state
-        self.state = CommittedState(live_state, comparison)
+        self._loop = loop
+        self._state = CommittedState(live_state, comparison)
         self._worker_deaths = QuietWorkerDeaths()
-        # Both are None unless rescues are possible.
-        self._runtime: MemberRuntime | None = None
         self._rescue: Rescue | None = None
         # The latest exception that a sampler or loader of ours has met while it drew a batch.
-        self.error_of_draw: BaseException | None = None
+        self._error_of_draw: BaseException | None = None
 
-    def start(self, runtime: MemberRuntime, main_rank: MainRank, modules: WrappedModules) -> None:
-        rescuer = self._live_state.checkpoints.rescuer
-        if rescuer is not None:
-            need = RescueNeed(runtime, main_rank)
-            self._runtime = runtime
-            self._rescue = Rescue(runtime, need, self.state, modules, rescuer, self._poll_signals)
-            self._rescue.start()
+    def start(
+        self,
+        rescuer: Rescuer,
+        main_rank: MainRank,
+        modules: WrappedModules,
+        poll_signals: Callable[[], None],
+    ) -> None:
+        need = RescueNeed(self._runtime, main_rank)
+        self._rescue = Rescue(
+            self._runtime, need, self._state, modules, rescuer, self._loop, poll_signals
+        )
+        self._rescue.start()
+
+    def committed_state(self) -> Save | None:
+        """Return what reads the last committed step, if the script has gone on from there."""
+        return None if self._state.step is None else self._state.read
 
     def between_steps(self) -> None:
-        """Note the state, if this is the first place since a commit or a load where it is complete.
-
-        Call this wherever a periodic checkpoint could be taken.
-        """
-        if self._runtime is None or self.state.step is not None:
+        """Note the state, if this is the first such place since a commit or a load."""
+        if self._state.step is not None:
             return
         self._worker_deaths.install()
         step = self._runtime.view().step
         # A joiner's script may have yet to register some parts of the state that it has received.
         if step >= 0 and not self._live_state.expects_more_parts:
-            self.state.note(step)
+            self._state.note(step)
 
-    @property
-    def waits(self) -> bool:
-        """Whether the rescue thread waits for `give_way`."""
-        return self._runtime is not None and self._runtime.parking.is_held
+    def before_step_begins(self) -> None:
+        # If the group has left the job while its script has swapped in other weights, the script
+        # finishes its iteration. That restores the weights for the last save.
+        if self._runtime.view().has_left and self._state.obstacle() == WEIGHTS_CHANGED:
+            self._loop.left_out_between_steps()
 
-    def give_way(self) -> None:
-        """Stand still while the rescue thread copies the state, if it wants to."""
-        if self._runtime is not None:
-            self._runtime.parking.stop_if_held()
+    def step_decided(self, step: DecidedStep) -> None:
+        # The script goes on to update its weights, or to its own code at the end of an iteration.
+        if step.result.committed or (not step.is_skipped and self._loop.may_end_iteration):
+            self._state.forget()
 
-    @property
-    def has_left_with_changed_weights(self) -> bool:
-        """Whether the group has left the job, and its weights are not those of the last step."""
-        if self._runtime is None or not self._runtime.view().has_left:
-            return False
-        return self.state.obstacle() == WEIGHTS_CHANGED
+    def loading_fails(self, error: Exception) -> None:
+        self._error_of_draw = error
+
+    def batches_end(self) -> None:
+        if self._loop.is_resumable:
+            # The script may go on to swap in other weights.
+            self.between_steps()
+        else:
+            self._state.forget()
 
     def script_ends(self, error: BaseException | None) -> None:
         """Complete a rescue that is under way, or make one if `error` calls for that."""
@@ -83,7 +99,6 @@ class Rescuing:
         The script's own exceptions do not count. It may have found that the training has diverged,
         and a resume must then be able to go back to an earlier checkpoint.
         """
-        assert self._runtime is not None
         view = self._runtime.view()
         if error is None or isinstance(error, SystemExit):
             # A group that has left without a vote does not know whether the writer of the last
@@ -91,13 +106,11 @@ class Rescuing:
             return view.has_left and view.is_frozen
         if isinstance(error, EverstepError):
             return False
-        is_of_loader = error is self.error_of_draw or is_from_data_loader(error)
+        is_of_loader = error is self._error_of_draw or is_from_data_loader(error)
         return is_of_loader or isinstance(error, KeyboardInterrupt)
 
     def close(self) -> None:
+        self._state.forget()
         if self._rescue is not None:
             self._rescue.close()
         self._worker_deaths.remove()
-        self._runtime = None
-        self._rescue = None
-        self.error_of_draw = None

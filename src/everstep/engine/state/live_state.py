@@ -328,6 +328,10 @@ class LiveState:
         """Give the recovered state to the parts that have not loaded it yet."""
         while self._pending_loads:
             self.load_if_late(next(iter(self._pending_loads)))
+        self.look_for_more()
+
+    def look_for_more(self) -> None:
+        """Let the parts find the objects that the script has made for them, such as schedulers."""
         for part in self._parts.values():
             if part.look_for_more is not None:
                 part.look_for_more()

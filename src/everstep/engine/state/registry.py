@@ -4,7 +4,7 @@ Whoever needs the script's modules or optimizers asks here.
 """
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 import torch
@@ -13,6 +13,8 @@ from everstep.errors import ConfigError
 
 Save = Callable[[], Mapping[str, object]]
 Load = Callable[[dict[str, object]], object]
+# This returns pairs: a tensor that has moved on since the last step, and its value at that step.
+Rollback = Callable[[], Iterable[tuple[torch.Tensor, torch.Tensor]]]
 
 _NAME_IS_TAKEN = "{!r} is registered already; give the second object a name of its own"
 
@@ -51,6 +53,8 @@ class Registry:
         self.modules: Mapping[str, torch.nn.Module] = {}
         self.optimizers: Mapping[str, torch.optim.Optimizer] = {}
         self.wrapped_optimizers: dict[str, WrappedOptimizer] = {}
+        # What a step changes before it commits, by the name of the module: buffers, for example.
+        self.rollbacks: dict[str, Rollback] = {}
         # How often a part was added or replaced. What is derived from the parts holds until then.
         self.changes = 0
 

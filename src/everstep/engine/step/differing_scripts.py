@@ -15,7 +15,7 @@ from typing import NoReturn
 from everstep.core.types import Quorum
 from everstep.engine.divergence.comparison import Comparison, are_equal, extremes
 from everstep.engine.member.runtime import MemberRuntime
-from everstep.engine.step.running_along import RunningAlong
+from everstep.engine.step.no_learners import NoLearners
 from everstep.errors import ConfigError, PeerLost
 
 _HOW_TO_KEEP_SCRIPTS_ALIKE = (
@@ -27,7 +27,7 @@ _HOW_TO_KEEP_SCRIPTS_ALIKE = (
 
 def agree_to_give_up_optional(
     runtime: MemberRuntime,
-    along: RunningAlong,
+    along: NoLearners,
     quorum: Quorum,
     *,
     is_own_operation_required: bool,
@@ -65,7 +65,7 @@ def agree_to_give_up_optional(
 
 def blame_odd_script(
     runtime: MemberRuntime,
-    along: RunningAlong,
+    along: NoLearners,
     comparison: Comparison,
     quorum: Quorum,
     operation: str,

@@ -17,9 +17,11 @@ from everstep.core.member.learners import CatchUpStage, Setback
 from everstep.core.member.replica_events import ReadyToJoin, StepAside
 from everstep.core.types import Quorum
 from everstep.engine.divergence.first_difference import TEXT_BYTES
+from everstep.engine.joining.catching_up import CatchUp
 from everstep.engine.joining.recovering import Recovery
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.step.full_members import FullMembers
+from everstep.engine.step.no_learners import NoLearners
 from everstep.engine.step.vote import END_OF_STEP
 from everstep.errors import StepInterrupted
 from everstep.monitor.script_line import script_line
@@ -33,17 +35,18 @@ _ELSEWHERE = (
 )
 
 
-class RunningAlong:
+class RunningAlong(NoLearners):
     """Follows the steps of one rank. Only the training thread calls it."""
 
-    def __init__(self, runtime: MemberRuntime, recovery: Recovery) -> None:
-        self._runtime = runtime
-        self._recovery = recovery
+    def __init__(
+        self, runtime: MemberRuntime, recovery: Recovery, catch_up: CatchUp, mode: JoinMode
+    ) -> None:
+        super().__init__(runtime, recovery)
         self._server = recovery.server
-        self._catch_up = recovery.catch_up
-        # Whether this process runs along when it joins, and lets others do so. `choose` sets this
-        # before the first step. To learn whether this group runs along right now, use `is_learner`.
-        self.mode = JoinMode.WAIT
+        self._catch_up = catch_up
+        # Whether this process runs along when it joins, and lets others do so. To learn whether
+        # this group runs along right now, use `is_learner`.
+        self.mode = mode
         # The current step if its quorum has learners, and else None. `_begun.learners` maps
         # the ranks of all learners to their stages. `_begun.is_learner` says whether this
         # group is one of them.
@@ -54,21 +57,21 @@ class RunningAlong:
         # It is reset when the group becomes a full member. differing_scripts.py reads it.
         self.has_differed = False
 
-    def choose(self, mode: JoinMode) -> None:
-        self.mode = mode
+    @property
+    def is_inexact(self) -> bool:
+        """Whether this group runs along, and its weights may still differ from the job's."""
+        return self._catch_up.is_inexact
+
+    def close(self) -> None:
+        self._catch_up.stop_background_fetch()
 
     def prepare_to_join(self) -> bool:
         """Fetch a running job's weights if needed, and return whether to allow running along."""
-        first_weights = self._catch_up.first_weights
-        # A script may make a forward pass before its first step. The ScriptLoop may have set a hook
-        # that fetches the job's weights for such a pass. From here on the hook is not needed.
-        first_weights.stop_watching()
-        if self.mode is JoinMode.WAIT:
-            return False
+        super().prepare_to_join()
         # A script may join before it has called `manager.steps()`, by printing `current_step()`.
         # The members have come further in the same script, and are donors only if they allow
         # running along. So a process whose mode is still UNCHOSEN does as they do.
-        has_donor = first_weights.before_joining()
+        has_donor = self._recovery.first_weights.before_joining()
         if has_donor:
             self.mode = JoinMode.RUN_ALONG
         return self.mode is JoinMode.RUN_ALONG

@@ -4,7 +4,7 @@ With that call a script reduces a tensor of its own, such as a loss for its log.
 reduction to the current step, as it does with gradients.
 """
 
-from typing import Protocol
+from collections.abc import Callable
 
 import torch
 
@@ -29,22 +29,20 @@ def checked_reduce_op(tensor: torch.Tensor, op: str) -> ReduceOp:
     return _REDUCE_OPS[op]
 
 
-class Counter(Protocol):
-    """Counts the reductions that the script has seen end (`Offset` in loop/place.py)."""
-
-    reductions: int
-
-
 class AllReduce:
     """A script's own reduction that is under way."""
 
     def __init__(
-        self, stepper: Stepper | None, reduction: Reduction, counter: Counter | None = None
+        self,
+        stepper: Stepper | None,
+        reduction: Reduction,
+        counter: Callable[[], None] | None = None,
     ) -> None:
         """`stepper` is None if nothing is reduced.
 
         A group may lose its place in the quorum in the middle of an iteration. Its script then goes
-        on, but nothing is reduced until that iteration ends (loop/gate.py).
+        on, but nothing is reduced until that iteration ends. `counter` is called at the first
+        `wait`.
         """
         self._stepper = stepper
         self._reduction = reduction
@@ -55,5 +53,5 @@ class AllReduce:
         if self._stepper is not None:
             self._stepper.wait_for(self._reduction)
         if self._counter is not None:
-            self._counter.reductions += 1
+            self._counter()
             self._counter = None

@@ -22,10 +22,11 @@ script already has changes.
 
 import dataclasses
 import time
-from collections.abc import Callable, Collection
-from typing import NamedTuple, Protocol
+from collections.abc import Callable
+from typing import Protocol
 
 from everstep.collectives.process_group import Work
+from everstep.core.loop.machine import LoopMachine
 from everstep.core.member.attempts import Beginning, Outcome
 from everstep.core.member.moves import (
     Apply,
@@ -41,19 +42,19 @@ from everstep.core.member.moves import (
 from everstep.core.member.replica_events import Applied, ReadyToJoin, Returned, UnitReduced
 from everstep.core.messages import Activity
 from everstep.core.pause import Pause
-from everstep.core.types import MemberId, Quorum, QuorumId
+from everstep.core.types import Quorum
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.joining.recovering import Recovery
 from everstep.engine.member.runtime import WAIT_SLICE_S, MemberRuntime
 from everstep.engine.reductions.buckets import GradientReduction
 from everstep.engine.reductions.header import Contribution, Contributions, StepHeader, merge_headers
 from everstep.engine.reductions.reduction_log import Reduction, ReductionLog
-from everstep.engine.reductions.step_result import StepResult
+from everstep.engine.reductions.step_result import EndedAttempt, StepResult
 from everstep.engine.reductions.weight_changes import ChangeReduction
 from everstep.engine.step.differing_scripts import agree_to_give_up_optional, blame_odd_script
-from everstep.engine.step.running_along import RunningAlong
+from everstep.engine.step.no_learners import NoLearners
 from everstep.engine.step.unequal_digests import UnequalDigests
-from everstep.engine.step.voter import AttemptRecord, LoopPlace, Voter
+from everstep.engine.step.voter import AttemptRecord, Voter
 from everstep.engine.step.wait_log import WaitLog
 from everstep.errors import GroupDrained, OperationsDiffer, ReplicasDiffer, StepInterrupted
 
@@ -77,18 +78,8 @@ class _HandOver:
     units: int
 
 
-class EndedAttempt(NamedTuple):
-    """What all members know alike of an attempt that is decided."""
-
-    begun: Beginning
-    # The quorum that has made its last reduction.
-    reduced_in: QuorumId | None
-    # The members of its last backward pass.
-    reduced_by: Collection[MemberId]
-
-
 class Inquiry(Protocol):
-    """What precedes an attempt's first reduction after a failure (suspects/inquest.py)."""
+    """What precedes an attempt's first reduction after a failure (suspects/diagnosis.py)."""
 
     has_work: bool
 
@@ -104,7 +95,7 @@ class Stepper:
         recovery: Recovery,
         comparison: Comparison,
         contribution: Callable[[bool], tuple[Contribution, Reduction | None]],
-        loop: LoopPlace,
+        loop: LoopMachine,
         inquiry: Inquiry,
     ) -> None:
         """`contribution` calls back into the Engine.
@@ -120,9 +111,7 @@ class Stepper:
         self._contribution = contribution
         self._loop = loop
         self._inquiry = inquiry
-        self.along = RunningAlong(runtime, recovery)
-        self._voter = Voter(runtime, self.along, comparison, recovery, loop)
-        self._unequal_digests = UnequalDigests(runtime, self.along, comparison, recovery)
+        self.use_for_learners(NoLearners(runtime, recovery))
 
         # These belong to the current attempt. `_begun` is None between two attempts.
         self._begun: Beginning | None = None
@@ -137,13 +126,18 @@ class Stepper:
         # Whether `reduce_optional` may be used. It becomes False for good once the members' scripts
         # make different numbers of forward passes, or are likely to.
         self.makes_optional = True
-        # This is set while the script runs its end-of-epoch code. An attempt that
-        # begins meanwhile does not write the checkpoint that is due.
-        self.postpones_checkpoint = False
         self._wait_log = WaitLog(runtime.log)
         self._shown_pause: Pause | None = None
 
     # ---- what the Engine and the ScriptLoop call
+
+    def use_for_learners(self, along: NoLearners) -> None:
+        """Say what does a step's extra work for groups that catch up. Call this before `begin`."""
+        self.along = along
+        self._voter = Voter(self._runtime, along, self._comparison, self._recovery, self._loop)
+        self._unequal_digests = UnequalDigests(
+            self._runtime, along, self._comparison, self._recovery
+        )
 
     @property
     def is_in_step(self) -> bool:
@@ -182,7 +176,7 @@ class Stepper:
     def begin(self) -> None:
         """Settle in the quorum, and begin an attempt, unless one has begun already.
 
-        This saves a checkpoint, joins, builds a process group and recovers as needed. It is cheap
+        This joins, builds a process group and recovers as needed. It is cheap
         when none of these is needed.
 
         Exception: a follower begins without settling if its leader has begun the attempt already
@@ -194,12 +188,6 @@ class Stepper:
         if self._begun is not None:
             return
         replica = self._replica
-        if self._runtime.group_size > 1 and not replica.lighthouse:
-            # A save may need all ranks of the group, since `state_dict()` may be a collective. But
-            # without a lighthouse, the ranks may learn at different times that the group has left.
-            # One rank could raise GroupDrained below, while another waits for it in a save. To
-            # avoid that hang, all ranks save here, before any of them can raise.
-            self._save_if_due()
         with self._runtime.changed:
             # Begin no attempt in these two cases:
             # - `is_leave_requested`: a group of one rank without a lighthouse was asked to leave.
@@ -212,7 +200,6 @@ class Stepper:
                 raise GroupDrained
         if not self.has_ever_begun:
             self._prepare_to_join()
-        self._save_if_due()
         # Make moves until this rank is settled. The machine shows that by asking for Reduce.
         self._drive(lambda move: isinstance(move, Reduce) or replica.has_leader_begun)
         self._begun = self._runtime.begin_attempt()
@@ -224,19 +211,6 @@ class Stepper:
             self.begin()
         if self._inquiry.has_work:
             self._inquiry.hold(self._runtime, self)
-
-    def _save_if_due(self) -> None:
-        if not self.postpones_checkpoint:
-            self._recovery.save_if_due()
-
-    def postpone_checkpoint(self) -> None:
-        """Write no checkpoint until `save_postponed_checkpoint`, or until a step commits."""
-        self.postpones_checkpoint = True
-
-    def save_postponed_checkpoint(self) -> None:
-        if self.postpones_checkpoint:
-            self.postpones_checkpoint = False
-            self._recovery.save_if_due()
 
     def _prepare_to_join(self) -> None:
         """Fetch a running job's weights if needed, while the others train on. Then ask to join."""
@@ -400,9 +374,9 @@ class Stepper:
         if extra_reduction is not None:
             self._reduction_log.append(extra_reduction)
         header = StepHeader(contribution, is_of_backward=is_of_backward)
-        if self._loop.gate.needs_entry_vote():
+        if self._loop.needs_entry_vote:
             with self._runtime.changed:
-                if self._replica.does_proposal_await_top:
+                if self._replica.does_proposal_await_boundary:
                     header.ask_for_entry_vote()
         self._attempt.headers.append(header)
         return header
@@ -651,16 +625,12 @@ class Stepper:
             is_asked=is_state_requested,
             has_returned_members=any(member.has_returned for member in members),
             is_entry_vote_due=self._attempt.headers[-1].do_all_ask_for_entry
-            or (lacks_members and self._loop.gate.needs_entry_vote()),
+            or (lacks_members and self._loop.needs_entry_vote),
         )
         # In a group of several ranks, every rank takes the leader's outcome.
         outcome = self._runtime.agree_on_outcome(own_outcome)
         self.has_returned_members = outcome.has_returned_members
         self.along.step_ended(outcome)
-        if outcome.committed:
-            self._recovery.steps_committed += 1
-            # A script that trains on without a sampler after its epochs never asks for the save.
-            self.postpones_checkpoint = False
         contributions = self.contributions if outcome.committed else Contributions()
         first_reduction_groups = self._first_reduction_groups()
         self._reduction_log.clear()

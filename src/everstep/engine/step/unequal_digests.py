@@ -16,10 +16,10 @@ from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.member.replica_events import Compared, Difference
 from everstep.core.types import MemberId, Quorum
 from everstep.engine.divergence.comparison import Comparison, are_equal, extremes
-from everstep.engine.divergence.findings import Verdict
+from everstep.engine.divergence.findings import Conclusion
 from everstep.engine.joining.recovering import Recovery
 from everstep.engine.member.runtime import MemberRuntime
-from everstep.engine.step.running_along import RunningAlong
+from everstep.engine.step.no_learners import NoLearners
 
 _OVERRULED = (
     "this group's script would step with %s. The settings of group %s are used instead, since it "
@@ -35,7 +35,7 @@ class UnequalDigests:
     def __init__(
         self,
         runtime: MemberRuntime,
-        along: RunningAlong,
+        along: NoLearners,
         comparison: Comparison,
         recovery: Recovery,
     ) -> None:
@@ -70,16 +70,16 @@ class UnequalDigests:
             self._runtime.log.warning("%s", finding.text)
         self._comparison.note_differing_newcomers((names[it] for it in finding.newcomers), step)
         # A veteran that may not train alone would wait for ever.
-        is_one_left = finding.verdict is Verdict.SOME_DIFFER and (
+        is_one_left = finding.verdict is Conclusion.SOME_DIFFER and (
             len(finding.incurable) == len(members) - 1
         )
-        ends_all = finding.verdict is Verdict.NO_MAJORITY or (
+        ends_all = finding.verdict is Conclusion.NO_MAJORITY or (
             is_one_left and self._recovery.min_replicas > 1
         )
         # With `on_difference="level"`, no difference ends a group.
         levels = self._comparison.levels_without_majority and (ends_all or bool(finding.incurable))
         difference = Difference.NONE
-        if finding.verdict is Verdict.ROUNDING or levels:
+        if finding.verdict is Conclusion.ROUNDING or levels:
             self._comparison.level(process_group, finding.source)
         elif ends_all:
             difference = Difference.NO_MAJORITY
@@ -95,7 +95,7 @@ class UnequalDigests:
             self._comparison.doubt_checkpoints(step)
         # If some groups differ from a majority, only the differing groups report to the lighthouse.
         # A group of the majority gives its machine an empty text, which means "report nothing".
-        has_outvoted = finding.verdict is Verdict.SOME_DIFFER and not levels
+        has_outvoted = finding.verdict is Conclusion.SOME_DIFFER and not levels
         is_in_majority = has_outvoted and difference is Difference.NONE
         compared = Compared(quorum.id, difference, "" if is_in_majority else finding.text)
         if difference is Difference.NO_MAJORITY:

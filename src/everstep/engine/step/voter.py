@@ -6,21 +6,20 @@ rank hands its ballot to the member's machine, and the group's vote travels as a
 """
 
 import dataclasses
-from typing import Protocol
 
 import msgspec
 
+from everstep.core.loop.machine import LoopMachine
 from everstep.core.member.attempts import Beginning
 from everstep.core.member.learners import CatchUpStage
 from everstep.core.member.moves import Ballot, VoteCast
 from everstep.core.types import Quorum, QuorumId
 from everstep.engine.divergence.comparison import NOTHING, Comparison, unequal_digest
 from everstep.engine.joining.recovering import Recovery
-from everstep.engine.loop.gate import Gate
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.reductions.header import StepHeader, merge_headers
 from everstep.engine.reductions.reduction_log import ReductionLog
-from everstep.engine.step.running_along import RunningAlong
+from everstep.engine.step.no_learners import NoLearners
 from everstep.engine.step.vote import END_OF_STEP, decode_vote, encode_vote
 
 
@@ -42,22 +41,16 @@ class AttemptRecord:
     objection: str = ""
 
 
-class LoopPlace(Protocol):
-    """The script's loop. Its gate says what the script's place means for joiners."""
-
-    gate: Gate
-
-
 class Voter:
     """Votes for one rank."""
 
     def __init__(
         self,
         runtime: MemberRuntime,
-        along: RunningAlong,
+        along: NoLearners,
         comparison: Comparison,
         recovery: Recovery,
-        loop: LoopPlace,
+        loop: LoopMachine,
     ) -> None:
         self._runtime = runtime
         self._along = along
@@ -138,7 +131,7 @@ class Voter:
         samples_digest = reduction_log.made_by()
         for header in attempt.headers:
             samples_digest = header.digest(samples_digest)
-        stance = self._loop.gate.stance()
+        terms = self._loop.vote_terms(has_checkpoints=self._recovery.has_checkpointer)
         return Ballot(
             objection=objection,
             reduced_in=first_unit.issued_in,
@@ -147,9 +140,9 @@ class Voter:
             weights=attempt.weights or self.weights_digest(begun),
             # A digest of how much each member has drawn. The ranks of a group must agree on it.
             shares=contributions.shares() if self._runtime.group_size > 1 else b"",
-            ends_iteration=stance.ends_iteration,
-            holds_joiners=stance.holds_joiners,
-            holds_end=stance.holds_end,
+            ends_iteration=terms.ends_iteration,
+            holds_joiners=terms.holds_joiners,
+            holds_end=terms.holds_end,
             stage=stage,
             is_asked=self._recovery.server.is_state_requested,
         )

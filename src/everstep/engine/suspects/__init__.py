@@ -1,6 +1,7 @@
 """Finds out which group and which batch have caused an abort, a death or a divergence.
 
-Begin with inquest.py, which holds the inquiries. Their rules and words are those of core/batches/.
+Begin with diagnosis.py, which holds the inquiries. Their rules and words are those of
+core/batches/.
 
 A *probe* is the sum of a bucket's gradients, or of a sample of them. It is finite if they all are.
 """

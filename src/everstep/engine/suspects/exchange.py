@@ -1,10 +1,10 @@
-"""Gives every rank the testimonies of all groups. All survivors hear the same, whatever fails."""
+"""Gives every rank the reports of all groups. All survivors hear the same, whatever fails."""
 
 from typing import NamedTuple
 
 import msgspec
 
-from everstep.core.batches.evidence import Sample, Testimony, of_group
+from everstep.core.batches.evidence import RankReport, Sample, of_group
 from everstep.core.types import MemberId
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.reductions.gather import Gather, gather
@@ -13,31 +13,31 @@ from everstep.engine.step.stepper import Stepper
 # The name of these operations. Members compare it, and error messages may show it.
 INQUIRY = "an inquiry"
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(list[Testimony]).decode
+_decode = msgspec.msgpack.Decoder(list[RankReport]).decode
 
 
 class Hearing(NamedTuple):
-    testimonies: list[Testimony]
+    rank_reports: list[RankReport]
     # The full members that have taken part.
     members: tuple[MemberId, ...]
 
 
 def hear_all(
-    own: Testimony, suspects: set[Sample], runtime: MemberRuntime, stepper: Stepper
+    own: RankReport, suspects: set[Sample], runtime: MemberRuntime, stepper: Stepper
 ) -> Hearing | None:
-    """Exchange the testimonies. Return None if this group loses its place meanwhile."""
+    """Exchange the reports. Return None if this group loses its place meanwhile."""
     ranks = [own]
-    if runtime.siblings is not None:
-        runtime.siblings.check_same_place(INQUIRY)
+    if runtime.group_peers is not None:
+        runtime.group_peers.check_same_place(INQUIRY)
         name = f"inquiry {stepper.current_beginning().attempt_id}"
-        ranks = [_decode(each)[0] for each in runtime.siblings.gather(_encode(ranks), name=name)]
+        ranks = [_decode(each)[0] for each in runtime.group_peers.gather(_encode(ranks), name=name)]
     relevant = of_group(ranks, suspects)
     content = _encode(relevant) if relevant else b""
     me = stepper.current_beginning().member
     values = gather(content, me, stepper.reduce_optional, INQUIRY, is_alike_in_group=True)
     if values is None:
         return None
-    heard = [testimony for each in values.values() if each for testimony in _decode(each)]
+    heard = [rank_report for each in values.values() if each for rank_report in _decode(each)]
     return Hearing(heard, tuple(values))
 
 

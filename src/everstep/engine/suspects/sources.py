@@ -4,18 +4,18 @@ import itertools
 from collections.abc import Collection, Iterable, Sequence
 from typing import Protocol
 
-from everstep.core.batches.casebook import Ruling
 from everstep.core.batches.dealing import reordered
 from everstep.core.batches.evidence import Batch, Sample, Unreadable, batch_of, samples_of
+from everstep.core.batches.suspect_batches import Resolution
 from everstep.core.types import MemberId
 
 # Logs and the status name this much of a batch. The source's state has all of a skipped one.
 NAMES_CHARS_MAX = 600
-# A testimony has room for this many batches of each source. A step with more blames its latest.
+# A report has room for this many batches of each source. A step with more blames its latest.
 HELD_MAX = 1024
 
 
-class Dealer(Protocol):
+class Tracker(Protocol):
     """How one source deals out its samples, each of which has a number. Members are given as text."""
 
     # No step can be made without the samples that are next, so none may be set aside.
@@ -57,8 +57,8 @@ class Dealer(Protocol):
     def reorder(self, order: list[str]) -> None: ...
 
 
-class StreamDealer(Dealer, Protocol):
-    """The dealer of a source whose failed reads do not reach the script."""
+class StreamTracker(Tracker, Protocol):
+    """The tracker of a source whose failed reads do not reach the script."""
 
     @property
     def awaits_data(self) -> bool:
@@ -70,21 +70,21 @@ class StreamDealer(Dealer, Protocol):
     def remedy(self, report: Unreadable, step: int) -> None: ...
 
 
-class Dealers:
-    """The dealers of all sources, by the sources' names."""
+class Trackers:
+    """The trackers of all sources, by the sources' names."""
 
     def __init__(self) -> None:
-        self.by_name: dict[str, Dealer] = {}
-        self.streams: dict[str, StreamDealer] = {}
+        self.by_name: dict[str, Tracker] = {}
+        self.streams: dict[str, StreamTracker] = {}
 
     def held(self, *, only_reduced: bool) -> tuple[Batch, ...]:
         """Return this rank's batches. The n-th has the n-th draw from each source."""
         by_source = [
             [
                 batch_of(_named(name, numbers))
-                for numbers in dealer.held(only_reduced=only_reduced)[-HELD_MAX:]
+                for numbers in tracker.held(only_reduced=only_reduced)[-HELD_MAX:]
             ]
-            for name, dealer in self.by_name.items()
+            for name, tracker in self.by_name.items()
         ]
         return tuple(sum(draw, ()) for draw in itertools.zip_longest(*by_source, fillvalue=()))
 
@@ -92,59 +92,61 @@ class Dealers:
         """Return the samples to blame if a read has just raised, or else None."""
         failed_reads = [
             _named(name, numbers)
-            for name, dealer in self.by_name.items()
-            if (numbers := dealer.unreadable()) is not None
+            for name, tracker in self.by_name.items()
+            if (numbers := tracker.unreadable()) is not None
         ]
         return set(itertools.chain(*failed_reads)) if failed_reads else None
 
     def dealt_to_others(self, present: Iterable[MemberId]) -> dict[str, set[Sample]]:
         names = set(map(str, present))
         dealt: dict[str, set[Sample]] = {}
-        for name, dealer in self.by_name.items():
-            for member, numbers in dealer.dealt_to_others(names).items():
+        for name, tracker in self.by_name.items():
+            for member, numbers in tracker.dealt_to_others(names).items():
                 dealt.setdefault(member, set()).update(_named(name, numbers))
         return dealt
 
     def pending(self, samples: set[Sample]) -> set[Sample]:
         """Return the samples still to be drawn. A joiner's script may have yet to make a source."""
-        dealers = self.by_name
+        trackers = self.by_name
         return {
             (name, it)
             for name, it in samples
-            if name not in dealers or dealers[name].is_pending(it)
+            if name not in trackers or trackers[name].is_pending(it)
         }
 
     def describe(self, samples: set[Sample]) -> str:
         texts = []
-        for name, dealer in self.by_name.items():
+        for name, tracker in self.by_name.items():
             if numbers := _numbers_in(name, samples):
                 of_source = f" of {name!r}" if len(self.by_name) > 1 else ""
-                texts.append(dealer.describe(numbers) + of_source)
+                texts.append(tracker.describe(numbers) + of_source)
         text = " and ".join(texts) or "a batch"
         return text if len(text) <= NAMES_CHARS_MAX else f"{text[:NAMES_CHARS_MAX]}…"
 
-    def carry_out(self, name: str, ruling: Ruling, step: int, members: Sequence[MemberId]) -> None:
-        """Have this source skip, set aside and deal as the ruling says."""
-        dealer = self.by_name[name]
-        for skip in ruling.skips:
+    def carry_out(
+        self, name: str, resolution: Resolution, step: int, members: Sequence[MemberId]
+    ) -> None:
+        """Have this source skip, set aside and deal as the resolution says."""
+        tracker = self.by_name[name]
+        for skip in resolution.skips:
             if numbers := _numbers_in(name, skip.samples):
-                dealer.skip(numbers, step, skip.why, is_fatal=skip.is_fatal)
-        for report in ruling.unreadable:
+                tracker.skip(numbers, step, skip.why, is_fatal=skip.is_fatal)
+        for report in resolution.unreadable:
             source, _ = report.sample
             if source == name:
                 self.streams[name].remedy(report, step)
-        dealer.set_aside(_numbers_in(name, ruling.set_aside))
-        if not ruling.trials:
+        tracker.set_aside(_numbers_in(name, resolution.set_aside))
+        if not resolution.trials:
             return
-        order = dealer.order(list(map(str, members)))
+        order = tracker.order(list(map(str, members)))
         failed_at: dict[int, set[str]] = {}
-        for case in ruling.trials:
+        for case in resolution.trials:
             numbers = _numbers_in(name, samples_of(case.batch))
-            place = dealer.place_of(numbers[0], len(order)) if numbers else None
+            place = tracker.place_of(numbers[0], len(order)) if numbers else None
             if place is not None:
                 failed_at.setdefault(place, set()).add(case.member.replica_id)
         if (new_order := reordered(order, failed_at, members)) != order:
-            dealer.reorder(new_order)
+            tracker.reorder(new_order)
 
 
 def _named(source: str, numbers: Iterable[int]) -> list[Sample]:

@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 
-from everstep.engine.reductions.sample_sources import SampleSources
+from everstep.engine.reductions.sample_sources import LeftOut
 from everstep.errors import ConfigError
 from everstep.train.checkpoints import files
 from everstep.train.checkpoints.files import METADATA, Damaged, Rollback
@@ -186,7 +186,7 @@ def _has_position_in_data(checkpoint: Checkpoint) -> bool:
 
 def leave_out_data(
     storage: Storage,
-    sources: SampleSources,
+    leave_out: Callable[[int, int], dict[str, LeftOut]],
     subfolder: str,
     step: int,
     skip_steps: int,
@@ -194,7 +194,7 @@ def leave_out_data(
     is_first_rank: bool,
 ) -> None:
     """Do what `--skip-steps` asks of a rank that has just loaded the checkpoint of `step`."""
-    by_source = sources.leave_out(skip_steps, at_step=step)
+    by_source = leave_out(skip_steps, step)
     if not by_source:
         raise ConfigError(
             "`everstep rollback --skip-steps` needs an es.DistributedSampler or es.ShardedLoader "

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from everstep.engine.engine import Engine
+from everstep.engine.api import EngineApi
 from everstep.engine.state.generators import seed_generators
 from everstep.errors import ConfigError
 from everstep.train.data.exact_limits import ExactLimits
@@ -22,7 +22,7 @@ from everstep.train.data.rank_blocks import RankBlocks
 class BatchSeeds:
     """Borrows the script's generators for the batches of one sampler."""
 
-    def __init__(self, engine: Engine, blocks: RankBlocks, seed: int) -> None:
+    def __init__(self, engine: EngineApi, blocks: RankBlocks, seed: int) -> None:
         self._generators = engine.generators
         self._blocks = blocks
         self._seed = seed

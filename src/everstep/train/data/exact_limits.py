@@ -5,8 +5,8 @@ import logging
 import torch
 
 from everstep.collectives.torch_private.modules import is_persistent
+from everstep.engine.api import EngineApi
 from everstep.engine.divergence.weight_digest import digest_of_all
-from everstep.engine.engine import Engine
 from everstep.engine.reductions.buckets import local_part
 from everstep.engine.reductions.module_buffers import buffers_of
 
@@ -28,7 +28,7 @@ _HARDWARE = "other hardware: the job has begun on {job}, and this rank has {own}
 class ExactLimits:
     """Looks at the first step of one process. Only the first rank of the job warns of its model."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: EngineApi) -> None:
         self._engine = engine
         # The digest of each buffer before the first batch, or None if that has yet to come.
         self._buffers: dict[str, int] | None = None
@@ -39,11 +39,10 @@ class ExactLimits:
 
     def batch_begins(self) -> None:
         if self._buffers is None:
-            participant = self._engine.participant
-            self._buffers = self._digests() if participant.is_first_rank_present() else {}
+            self._buffers = self._digests() if self._engine.is_first_rank_present() else {}
 
     def batch_ends(self) -> None:
-        self._has_seeded_forward |= self._engine.step_so_far.has_forward
+        self._has_seeded_forward |= self._engine.iteration.has_forward
 
     def step_committed(self) -> None:
         self.is_done = True
@@ -51,7 +50,7 @@ class ExactLimits:
         self.job_hardware = self.job_hardware or own
         if own != self.job_hardware:
             log.warning(_NOT_COVERED, _HARDWARE.format(job=self.job_hardware, own=own))
-        if not self._engine.participant.is_first_rank_present():
+        if not self._engine.is_first_rank_present():
             return
         if not self._has_seeded_forward:
             log.warning(_NOT_COVERED, _UNSEEDED)

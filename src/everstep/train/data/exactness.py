@@ -13,7 +13,7 @@ import logging
 
 import msgspec
 
-from everstep.engine.engine import Engine
+from everstep.engine.api import EngineApi
 from everstep.engine.reductions.header import Contributions
 from everstep.errors import ConfigError
 from everstep.train.data.sampler_progress import SamplerProgress, Share
@@ -61,7 +61,7 @@ class _Outcome(enum.Enum):
 class Exactness:
     """One exact sampler's rules for a commit, and its record. Both are alike on all members."""
 
-    def __init__(self, engine: Engine, progress: SamplerProgress) -> None:
+    def __init__(self, engine: EngineApi, progress: SamplerProgress) -> None:
         self._engine = engine
         self._progress = progress
         self.record = Record(progress.batch_size, progress.global_batch_size, progress.length)
@@ -77,12 +77,14 @@ class Exactness:
         return _FOLLOWS_ABORT if self._outcome in (_Outcome.ABORTED, _Outcome.REPLAYED) else ""
 
     def step_decided(self, *, is_committed: bool, has_blocks: bool) -> None:
-        cursor = self._engine.loop.cursor
-        if has_blocks and cursor.replay is not None:
+        iteration = self._engine.iteration
+        if iteration.has_left_course:
+            self.lose("it has resumed within an iteration, and the script has taken another course")
+        if has_blocks and iteration.is_replay:
             self._outcome = _Outcome.REPLAYED
         elif has_blocks:
             self._outcome = _Outcome.COMMITTED if is_committed else _Outcome.ABORTED
-        elif cursor.offset.steps == 1:
+        elif iteration.steps == 1:
             # This step has begun an iteration that does not draw from this sampler.
             self._outcome = _Outcome.UNKNOWN
         elif self._outcome is _Outcome.COMMITTED and not is_committed:
@@ -92,7 +94,7 @@ class Exactness:
         """Note that the job is no longer exact. All members call this at the same step."""
         if not self.record.why_inexact:
             self.record.why_inexact = why
-            if self._engine.participant.is_first_rank_present():
+            if self._engine.is_first_rank_present():
                 log.warning("the job is no longer exact: %s %s", why, _HELP)
 
     def load(self, saved: Record | None, *, has_trained: bool) -> None:
@@ -117,19 +119,19 @@ def record_in(state: str) -> Record | None:
     return msgspec.json.decode(state, type=Record) if state else None
 
 
-def load_without_option(engine: Engine, saved: Record) -> None:
+def load_without_option(engine: EngineApi, saved: Record) -> None:
     """React to the state of an exact job in a sampler without `exact=True`."""
     _refuse_in_running_job(engine, own="no exact=True", job=saved.settings)
     if not saved.why_inexact:
         log.warning("the job is no longer exact: this script's sampler has no exact=True %s", _HELP)
 
 
-def _refuse_in_running_job(engine: Engine, *, own: str, job: str) -> None:
+def _refuse_in_running_job(engine: EngineApi, *, own: str, job: str) -> None:
     # The groups would deal the batches differently, and no step would commit.
     if _is_from_running_job(engine):
         raise ConfigError(_OTHER_OPTION.format(own=own, job=job))
 
 
-def _is_from_running_job(engine: Engine) -> bool:
+def _is_from_running_job(engine: EngineApi) -> bool:
     """Return whether the state that is being loaded comes from another group."""
-    return engine.participant.has_ever_begun and not engine.live_state.is_from_checkpoint
+    return engine.has_joined and not engine.is_from_checkpoint

@@ -10,7 +10,7 @@ import statistics
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from everstep.engine.evaluation.loader_batches import indices_of
+from everstep.engine.loop.loader_batches import indices_of
 from everstep.engine.reductions.header import Contribution
 from everstep.engine.reductions.sample_sources import LeftOut
 from everstep.train.data.sample_order import SampleOrder

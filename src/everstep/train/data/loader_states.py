@@ -7,7 +7,7 @@ group dies, another group can continue its shard from the last state that was sh
 
 from collections.abc import Container
 
-from everstep.engine.engine import Engine
+from everstep.engine.api import EngineApi
 from everstep.recovery.packing import pack, unpack
 from everstep.train.data.open_shard import LoaderState
 
@@ -15,7 +15,7 @@ from everstep.train.data.open_shard import LoaderState
 class LoaderStates:
     """The loader states that the groups have shared. They are equal on every member."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: EngineApi) -> None:
         self._engine = engine
         # For each shard in progress, the newest loader state that its reader has shared.
         self.by_shard: dict[int, LoaderState] = {}

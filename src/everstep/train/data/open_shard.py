@@ -1,31 +1,20 @@
 """Reads one shard of a ShardedLoader, from the first batch that the job has not trained on.
 
-There are three ways to seek to that batch. The first that the shard's loader supports is used:
-
-1. Load the loader's `state_dict()` that the shard's last reader has shared, and read on from there.
-2. For a DataLoader over a map-style dataset, load only the remaining indices.
-3. Read from the beginning, and drop the batches that were already trained on (*committed*).
-
-The ranks of a group take the loader's batches in turn. So all positions here count batch sets.
+seeker.py gets the loader to that batch. The ranks of a group take the loader's batches in turn. So
+all positions here count batch sets.
 """
 
 import contextlib
-import itertools
-import logging
 import threading
-from collections import UserDict
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-import xxhash
-
-from everstep.engine.evaluation.loader_batches import indices_of, loader_like
-from everstep.errors import ConfigError, EverstepError
+from everstep.engine.loop.loader_batches import indices_of
+from everstep.errors import EverstepError
 from everstep.recovery.packing import pack, unpack
 from everstep.train.data.read_errors import UnreadablePiece
+from everstep.train.data.seeker import Bookmark, Seeker, is_stateful
 from everstep.train.data.shard_queue import batch_after
-
-log = logging.getLogger("everstep")
 
 
 class LoaderState(NamedTuple):
@@ -34,6 +23,14 @@ class LoaderState(NamedTuple):
     batches: int
     # The loader's `state_dict()` and a hash of its next batches, serialized by `pack`.
     content: bytes
+
+    @classmethod
+    def of(cls, bookmark: Bookmark) -> "LoaderState":
+        return cls(bookmark.position, pack([unpack(bookmark.state), bookmark.next_checksum]))
+
+    def bookmark(self) -> Bookmark:
+        state, next_checksum = unpack(self.content)
+        return Bookmark(self.batches, pack(state), next_checksum)
 
 
 class Start(NamedTuple):
@@ -88,14 +85,13 @@ class OpenShard:
         self._state_every = state_every
         self._rank = rank
         self._ranks = ranks
-        self._loader: Any = None
-        self._is_stateful = False
-        # Whether `_batches` leaves the skipped batches out by itself.
+        # This is None if the shard has no batch left, or has failed.
+        self._seeker: Seeker | None = None
+        # Whether the seeker leaves the skipped batches out by itself.
         self._omits_skipped = False
         self._is_loading_state = False
         self.failure: Failure | None = None
-        self._batches: Iterator[Any] = iter(())
-        # The position of `_batches` in the shard: how many batch sets have been read or skipped.
+        # The position in the shard: how many batch sets have been read or skipped.
         self._read_count = 0
         # This rank's batches that are read but not committed. `take` has handed out the first
         # `_taken_count` of them.
@@ -108,22 +104,18 @@ class OpenShard:
 
     def _open(self, open_loader: Callable[[], Any], state: LoaderState | None) -> None:
         """Make the loader, and seek as close to the first uncommitted batch as it allows."""
-        start_batch = self.committed
-        if self._is_past_end(start_batch):
+        if self._is_past_end(self.committed):
             return
-        self._loader = open_loader()
-        self._is_stateful = all(
-            hasattr(self._loader, it) for it in ("state_dict", "load_state_dict")
-        )
-        if state is None or not self._is_stateful:
-            self._seek_without_state(start_batch)
-        elif not self._seek_by_state(state):
-            log.warning(
-                "a loader did not continue at the saved position after load_state_dict(), so it is "
-                "read again from its beginning"
-            )
-            self._loader = open_loader()
-            self._seek_without_state(start_batch)
+        seeker = Seeker(open_loader(), reopen=open_loader, batches_per_read=self._ranks)
+        self._seeker = seeker
+        if state is not None and is_stateful(seeker.loader):
+            self._is_loading_state = True
+            seeker.go_to(state.bookmark())
+            self._is_loading_state = False
+            self._read_count = seeker.position
+            self.state = None if seeker.bookmark is None else state
+        elif (indices := indices_of(seeker.loader)) is not None:
+            self._use_indices(seeker, indices)
 
     @contextlib.contextmanager
     def _keeping_errors(self) -> Iterator[None]:
@@ -133,7 +125,7 @@ class OpenShard:
             raise
         except Exception as error:
             # The script's loader may raise anything, and cannot be read on after that.
-            self._batches = iter(())
+            self._seeker = None
             has_other_cause = isinstance(error, UnreadablePiece | OSError)
             self.failure = Failure(
                 batch=max(self._read_count, self.committed),
@@ -142,30 +134,8 @@ class OpenShard:
                 may_be_of_state=self._is_loading_state and not has_other_cause,
             )
 
-    def _seek_by_state(self, state: LoaderState) -> bool:
-        """Load the state, and return whether the loader then yields the expected batches.
-
-        Some loaders do not, such as those of the `datasets` library with a shuffle.
-        """
-        loader_state, digest_of_next = unpack(state.content)
-        self._is_loading_state = True
-        self._loader.load_state_dict(loader_state)
-        batches = iter(self._loader)
-        first_set = list(itertools.islice(batches, self._ranks))
-        self._is_loading_state = False
-        if digest_of_next and digest_of(first_set) != digest_of_next:
-            return False
-        self.state = state
-        self._read_count = state.batches
-        self._batches = itertools.chain(first_set, batches)
-        return True
-
-    def _seek_without_state(self, start_batch: int) -> None:
-        """Seek to `start_batch` if the loader's indices are known, and else to the beginning."""
-        indices = indices_of(self._loader)
-        if indices is None:
-            self._batches = iter(self._loader)
-            return
+    def _use_indices(self, seeker: Seeker, indices: list[list[int]]) -> None:
+        start_batch = self.committed
         # The loader is a plain DataLoader, which has no state to keep. `indices` has the dataset
         # indices of each batch. So a copy of the loader can begin anywhere, and need not load the
         # other ranks' batches at all.
@@ -175,7 +145,7 @@ class OpenShard:
             for start in starts
             if start // self._ranks not in self._start.skipped
         ]
-        self._batches = iter(loader_like(self._loader, own_indices))
+        seeker.use_indices(own_indices, start_batch)
         self._read_count = start_batch
         self._omits_skipped = True
         # The copy yields only this rank's batches, so it is read as if this were the only rank.
@@ -243,22 +213,21 @@ class OpenShard:
 
     def _read_one(self) -> bool:
         """Read the loader's next batch into the buffer. Return False at the shard's end."""
-        # The state is taken before the read, and stored with a hash of what the read returns. With
-        # that hash `_seek_by_state` checks that a loader really continues at this position.
-        loader_state = self._loader.state_dict() if self._is_state_due() else None
-        next_set = list(itertools.islice(self._batches, self._ranks))
-        if loader_state is not None:
-            self.state = LoaderState(self._read_count, pack([loader_state, digest_of(next_set)]))
+        seeker = self._seeker
+        if seeker is None:
+            return False
+        is_state_due = self._is_state_due(seeker)
+        next_set = seeker.read(takes_bookmark=is_state_due)
+        if is_state_due and seeker.bookmark is not None:
+            self.state = LoaderState.of(seeker.bookmark)
         if not next_set:
-            # Drop the iterator, since some loaders misbehave if `next` is called after their end.
-            self._batches = iter(())
             return False
         self._uncommitted.append(self._batch_for_rank(next_set))
         self._read_count += 1
         return True
 
-    def _is_state_due(self) -> bool:
-        if not self._is_stateful or self._read_count == 0:
+    def _is_state_due(self, seeker: Seeker) -> bool:
+        if not is_stateful(seeker.loader) or self._read_count == 0:
             return False
         if self.state is not None and self.state.batches == self._read_count:
             return False
@@ -268,13 +237,3 @@ class OpenShard:
     def _batch_for_rank(self, batches: list[Any]) -> Any:
         """Return this rank's batch of a set. In a short last set several ranks get the same."""
         return batches[self._rank % len(batches)]
-
-
-def digest_of(batches: list[Any]) -> int:
-    """Return a hash of the batches, or 0 if they hold objects that `pack` cannot serialize."""
-    # A tokenizer's batch is a mapping of its own class.
-    batches = [dict(it) if isinstance(it, UserDict) else it for it in batches]
-    try:
-        return xxhash.xxh3_64_intdigest(pack(batches))
-    except ConfigError:
-        return 0

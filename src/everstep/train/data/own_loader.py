@@ -1,11 +1,7 @@
-"""Reads the script's own loader for `manager.enumerate()`, from any batch on.
+"""Reads the script's own loader for `manager.enumerate()`, from any batch on (seeker.py).
 
-There are three ways to get to a batch. The first that the loader supports is used:
-
-1. Draw only the indices of the earlier batches from a DataLoader's sampler.
-2. Load the loader's `state_dict()`, and read on from there. Each rank has a state of its own, which
-   must outlive its node. So the groups share theirs from time to time.
-3. Read from the beginning, and drop the batches.
+Each rank's loader has a state of its own, which must outlive its node. So the groups share their
+bookmarks from time to time.
 """
 
 import collections
@@ -16,15 +12,17 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset, SequentialSampler
 
-from everstep.engine.batch_loop import END, STATE_EVERY_BATCHES
-from everstep.engine.evaluation.loader_batches import loader_like
-from everstep.engine.loop.place import LoaderState
+from everstep.core.loop.position import LoaderState
+from everstep.engine.batch_loop import STATE_EVERY_BATCHES
 from everstep.errors import ConfigError
-from everstep.recovery.packing import pack, unpack
+from everstep.train.data.seeker import Bookmark, Seeker, is_stateful
 
 _UNSENDABLE = (
     "the loader's state_dict() cannot be sent, so a group that returns reads its epoch from the "
     "beginning: %s"
+)
+_CANNOT_REWIND = (
+    "load_state_dict() neither takes it to a saved position, nor back to the beginning of its epoch"
 )
 
 log = logging.getLogger("everstep")
@@ -34,63 +32,101 @@ class OwnLoader:
     """One pass through a loader. The protocol `Reader` in engine/batch_loop.py has the methods."""
 
     def __init__(self, iterable: Iterable[Any]) -> None:
-        self._iterable = iterable
         # A tqdm bar yields what its `iterable` does.
         is_bar = type(iterable).__module__.startswith("tqdm") and hasattr(iterable, "iterable")
         given: Any = iterable
         self._bar = given if is_bar else None
         self._loader = given.iterable if is_bar else given
-        self.is_stateful = hasattr(self._loader, "state_dict")
-        self.is_stateful &= hasattr(self._loader, "load_state_dict")
-        self._has_indices = _has_indices(self._loader, is_stateful=self.is_stateful)
-        self.is_stateful &= not self._has_indices
-        self.is_slow = not self._has_indices and not self.is_stateful
+        self._seeker = Seeker(self._loader)
         self.length = length_of(self._loader)
-        self._batches: Iterator[Any] | None = None
-        self._position = 0
-        self._state = (0, b"")
+        self.is_stateful = is_stateful(self._loader)
+        self.is_one_shot = isinstance(self._loader, Iterator)
+        self.has_indices = _has_indices(self._loader)
+        self._takes_bookmarks = self.is_stateful and not self.has_indices
+        # A state that has failed its trial is not loaded again.
+        self._is_state_incomplete = False
+        self._first_batch: list[Any] | None = None
 
-    def seek(self, batch: int, state: LoaderState | None = None) -> None:
-        if self._batches is None:
-            self._open_near(batch, state)
-        assert self._batches is not None
-        _drop(self._batches, batch - self._position)
-        self._position = batch
+    @property
+    def position(self) -> int:
+        return self._seeker.position
 
-    def _open_near(self, batch: int, state: LoaderState | None) -> None:
-        loader = self._loader
-        if self._has_indices:
-            is_batched = loader.batch_sampler is not None
-            indices = iter(loader.batch_sampler if is_batched else loader.sampler)
-            _drop(indices, batch)
-            loader = loader_like(loader, indices)
-            self._position = batch
-        elif self.is_stateful and state is not None:
-            loader.load_state_dict(unpack(state.content))
-            self._position = state.batch
-        if self._bar is not None:
-            self._bar.iterable = loader
-            self._bar.update(self._position)
-        self._batches = iter(loader if self._bar is None else self._bar)
+    def forget_scripts_state(self) -> None:
+        # torchdata's loader keeps a loaded state until its next pass, even if that is an epoch
+        # away.
+        if getattr(self._loader, "next_iter_state", None) is not None:
+            self._loader.next_iter_state = None
+            self.has_indices = _has_indices(self._loader)
+            self._takes_bookmarks = not self.has_indices
 
-    def next(self) -> Any:
-        if self._batches is None:
-            self._batches = iter(self._iterable)
-        position = self._position
-        if self.is_stateful and position and position % STATE_EVERY_BATCHES == 0:
-            self._take_state()
-        self._position += 1
-        return next(self._batches, END)
+    def first_batch(self) -> list[Any]:
+        if self._first_batch is None:
+            # A loader that raises here is not asked again.
+            self._first_batch = []
+            self._first_batch = self._seeker.begin()
+        return self._first_batch
 
-    def _take_state(self) -> None:
+    def jumps(self) -> bool:
+        if self.has_indices:
+            return True
+        self.first_batch()
+        if not self.is_stateful:
+            return False
+        if self._seeker.has_complete_state():
+            return True
+        self._is_state_incomplete = True
+        if not self._seeker.rewind():
+            raise ConfigError(_CANNOT_REWIND)
+        return False
+
+    def seek(self, batch: int, state: LoaderState | None = None) -> bool:
+        seeker = self._seeker
+        self._first_batch = []
+        is_found = True
+        if state is not None and self.is_stateful and not self._is_state_incomplete:
+            self._takes_bookmarks = True
+            is_found = seeker.go_to(Bookmark(state.batch, state.content, *state.checksums))
+        elif self.has_indices:
+            loader = self._loader
+            indices = iter(loader.sampler if loader.batch_sampler is None else loader.batch_sampler)
+            collections.deque(itertools.islice(indices, batch), maxlen=0)
+            seeker.use_indices(indices, batch)
+        elif seeker.position > batch:
+            is_found = seeker.rewind()
+        seeker.skip_to(batch)
+        return is_found
+
+    def read(self) -> list[Any]:
+        position = self._seeker.position
+        # The first bookmark comes early, since the script may have loaded a state of its own.
+        is_due = position == 1 or (position > 0 and position % STATE_EVERY_BATCHES == 0)
+        if not is_due or not self._takes_bookmarks:
+            return self._seeker.read()
         try:
-            self._state = (self._position, pack(self._loader.state_dict()))
+            return self._seeker.read(takes_bookmark=True)
         except ConfigError as error:
-            if self._position == STATE_EVERY_BATCHES:
-                log.warning(_UNSENDABLE, error)
+            self._takes_bookmarks = False
+            log.warning(_UNSENDABLE, error)
+            return self._seeker.read()
 
-    def latest_state(self) -> tuple[int, bytes]:
-        return self._state
+    def shown(self, batches: Iterator[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
+        """Let the script's progress bar follow these batches, if the loader is within one."""
+        if self._bar is None:
+            yield from batches
+            return
+        for first in batches:
+            self._bar.iterable = itertools.chain([first], batches)
+            self._bar.update(first[0])
+            try:
+                yield from self._bar
+            finally:
+                self._bar.iterable = self._loader
+
+    def latest_state(self, call: int) -> LoaderState | None:
+        if (bookmark := self._seeker.bookmark) is None:
+            return None
+        position, state, *checksums = bookmark
+        return LoaderState(call, position, state, tuple(checksums))
 
 
 def length_of(iterable: object) -> int:
@@ -102,20 +138,17 @@ def length_of(iterable: object) -> int:
         return 0
 
 
-def _has_indices(loader: object, *, is_stateful: bool) -> bool:
+def _has_indices(loader: object) -> bool:
     """Return whether the loader's sampler tells which samples each batch has."""
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return False
-    if not is_stateful:
+    if not is_stateful(loader):
         # A subclass may change the batches, or their order.
         return type(loader).__iter__ is DataLoader.__iter__
-    # Any other sampler may have an order that only its state gives again.
+    # A state that the script has loaded moves the first batch. And any other sampler may have an
+    # order that only its state gives again.
     sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
     is_torchdatas = type(loader).__module__.startswith("torchdata")
-    return is_torchdatas and (
-        isinstance(sampler, SequentialSampler) or hasattr(sampler, "set_epoch")
-    )
-
-
-def _drop(items: Iterator[Any], count: int) -> None:
-    collections.deque(itertools.islice(items, count), maxlen=0)
+    is_at_start = getattr(loader, "next_iter_state", None) is None
+    is_ordered = isinstance(sampler, SequentialSampler) or hasattr(sampler, "set_epoch")
+    return is_torchdatas and is_at_start and is_ordered

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection
 
 import xxhash
 
-from everstep.engine.engine import Engine
+from everstep.engine.api import EngineApi
 from everstep.engine.reductions.header import Contribution
 from everstep.train.data.sampler_progress import (
     SamplerProgress,
@@ -28,12 +28,18 @@ from everstep.train.data.sampler_progress import (
 
 _DIGEST_MASK = (1 << 63) - 1
 
+_SHARES_BATCHES = (
+    "the model has DTensors and no FSDP2, so it is taken to be tensor parallel, and all %d ranks "
+    "of a replica group draw the same batches. If each needs its own, give es.DistributedSampler "
+    "shard=(rank, ranks). To silence this warning, give it (0, 1) there"
+)
+
 
 class RankBlocks:
     """This rank's slot, and the blocks that it has drawn and that are not committed yet."""
 
     def __init__(
-        self, engine: Engine, progress: SamplerProgress, given_share: tuple[int, int] | None
+        self, engine: EngineApi, progress: SamplerProgress, given_share: tuple[int, int] | None
     ) -> None:
         self._engine = engine
         # Which samples the job has committed. This class only reads `_progress`.
@@ -79,11 +85,11 @@ class RankBlocks:
         if self._engine.modules.share_batches:
             # All ranks of the group need the same samples, as with tensor parallelism.
             return Share(number=0, total=1)
-        return Share(*self._engine.participant.group_place())
+        return Share(*self._engine.group_place())
 
     def update_slot(self) -> None:
         """Work out this rank's slot and number of blocks from the members of the step at hand."""
-        members, me = self._engine.participant.members()
+        members, me = self._engine.members()
         groups = self._progress.groups_in_order(members)
         if me not in groups:
             # This group has no slot: it is left out of the quorum, and is not a contributor either.
@@ -142,10 +148,10 @@ class RankBlocks:
         """Return how many batches this rank has left in the epoch, if the quorum stays as it is."""
         slot = self._slot
         slots = self._slots
-        if not self._engine.participant.has_ever_begun:
+        if not self._engine.has_joined:
             # The quorum is unknown before the first step. Assume that all groups will be in it.
             slot = 0
-            slots = self._engine.participant.announced_groups * self.share.total
+            slots = self._engine.settings().announced_groups * self.share.total
         usual_blocks = self._progress.usual_blocks(slots)
         steps = self._progress.steps_left(epoch, self._progress.batch_size * usual_blocks)
         if steps == 0:
@@ -173,8 +179,9 @@ class RankBlocks:
 
     def forget_loader(self) -> None:
         """Prepare for a new iterator of the loader, which has fetched nothing yet."""
-        if self._given_share is None and self._engine.modules.share_batches:
-            self._engine.advice.shares_batches(self._engine.participant.ranks_per_group)
+        ranks = self._engine.settings().group.size
+        if self._given_share is None and self._engine.modules.share_batches and ranks > 1:
+            self._engine.warn_once(_SHARES_BATCHES, ranks)
         self._prefetched.clear()
         self._stale_batches = 0
         self.unreadable = None
@@ -183,7 +190,7 @@ class RankBlocks:
         self.forget_loader()
         # The script may have left its previous loop by `break`, and still hold a batch. If training
         # on that batch has not begun, forget the batch, so that it is drawn again.
-        if not self._engine.loop.has_begun_batch:
+        if not self._engine.iteration.has_begun_batch:
             self.used.clear()
         self._drop_reassigned()
 
@@ -282,12 +289,12 @@ class RankBlocks:
             weight=max(1, self._engine.step_so_far.batches_handed_out),
         )
 
-    def step_decided(self, epoch: int, *, is_left_out: bool) -> None:
+    def step_decided(self, epoch: int, *, was_apart: bool) -> None:
         """Drop the blocks that the step has settled. The job's progress must be updated first.
 
-        `is_left_out` is True if this group has been left out of the quorum.
+        `was_apart` is True if this group has not made the step with the others.
         """
-        if is_left_out:
+        if was_apart:
             self.used.clear()
         else:
             # The step consisted of the reduced blocks. They leave `used` whether it has committed

@@ -14,9 +14,9 @@ import logging
 import torch
 
 from everstep.collectives.process_group import ReduceOp
+from everstep.engine.api import EngineApi
 from everstep.engine.divergence.comparison import are_equal, extremes
 from everstep.engine.divergence.weight_digest import PendingInteger, sum_of
-from everstep.engine.engine import Engine
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.reductions.module_buffers import ModuleBuffers
 from everstep.engine.reductions.reduction_log import TensorReduction
@@ -35,7 +35,7 @@ log = logging.getLogger("everstep")
 class KnownBuffers:
     """All ranks of all groups call `agree` before the first training pass of each step."""
 
-    def __init__(self, engine: Engine, buffers: ModuleBuffers, sent: ModuleBuffers) -> None:
+    def __init__(self, engine: EngineApi, buffers: ModuleBuffers, sent: ModuleBuffers) -> None:
         """`sent` are those of the `buffers` that the end of each step sends."""
         self._engine = engine
         self._buffers = buffers
@@ -49,7 +49,7 @@ class KnownBuffers:
 
     def note_broadcast(self) -> None:
         # The buffers of a group that runs along are replaced piece by piece.
-        if not self._engine.participant.runs_along_now:
+        if not self._engine.runs_along:
             self._versions = list(map(version_of, self._unsent))
 
     def forget(self) -> None:
@@ -69,7 +69,7 @@ class KnownBuffers:
         all_may_spare, *checksums = self._least([int(may_spare), *extremes(earlier)], copies)
         if self._has_spared and not are_equal(*checksums):
             self._has_missed_a_write = True
-            if self._engine.participant.is_first_rank_present():
+            if self._engine.is_first_rank_present():
                 log.warning(_UNSEEN_WRITE)
         self._has_spared = bool(all_may_spare) and are_equal(*checksums)
         return self._has_spared
@@ -82,6 +82,6 @@ class KnownBuffers:
         least = torch.tensor(numbers, device="cpu")
         if copies is not None:
             least = copies.reduce(least, ReduceOp.MIN)
-        if not self._engine.participant.is_alone:
+        if not self._engine.is_alone:
             self._engine.reduce_optional(TensorReduction(least, ReduceOp.MIN, is_average=False))
         return least.tolist()

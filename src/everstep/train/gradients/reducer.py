@@ -22,7 +22,7 @@ from everstep.collectives.torch_private.modules import flat_parameters
 from everstep.collectives.torch_private.streams import current_stream
 from everstep.collectives.torch_private.tracing import is_within_transform, untraced
 from everstep.core.types import Quorum
-from everstep.engine.engine import Engine
+from everstep.engine.api import EngineApi, Voice
 from everstep.engine.ranks.copied_gradients import CopiedGradients, with_new_gradients
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.ranks.inner_parallelism import (
@@ -51,6 +51,18 @@ WARN_AFTER_PASSES = 100
 # If a group's ranks hold copies, a bucket takes three collectives where torch's DDP has one, and each
 # rank reduces only a slice of it with the other groups. So on GPUs it is this many times as large.
 BUCKET_GROWTH = 3
+PASSES_WITHOUT_STEP = (
+    "%d backward passes since the last step: until the next step nothing is committed, and no "
+    "group can join. Step an es.Optimizer, or call manager.should_commit() before you change the "
+    "weights. To accumulate gradients, use no_sync()"
+)
+# bfloat16 has 8 significant bits, so a sum of this many equal terms grows no further.
+BFLOAT16_TERMS_MAX = 256
+_SUMS_IN_BFLOAT16 = (
+    "the gradients of %d replica groups are added up in bfloat16, which may round the later terms "
+    "away and make the average too small. Give es.DistributedDataParallel "
+    "reduce_dtype=torch.float32, or make fewer and larger groups"
+)
 
 # The newest reducer of each module.
 _reducers: "weakref.WeakKeyDictionary[torch.nn.Module, weakref.ref[Reducer]]" = (
@@ -62,7 +74,7 @@ class Reducer:
     """Averages one module's gradients. Its `state_dict` records which parameters are trained."""
 
     def __init__(
-        self, engine: Engine, module: torch.nn.Module, name: str, *, init_sync: bool = True
+        self, engine: EngineApi, module: torch.nn.Module, name: str, *, init_sync: bool = True
     ) -> None:
         """`init_sync` matters only for a module that is wrapped after the first step has begun.
 
@@ -70,7 +82,7 @@ class Reducer:
         """
         self._name = name
         self._engine = engine
-        self._probes = engine.inquest.probes
+        self._probes = engine.probes
         self._module = module
         self._parameters = parameters_in_order(module)
         self._parameter_ids = frozenset(map(id, self._parameters))
@@ -98,11 +110,11 @@ class Reducer:
         self.differing: list[str] = []
         # A joiner may receive values for buffers and submodules that its script has not created
         # yet. These *late entries* wait here until the script creates them.
-        self.late_entries = engine.live_state.keep_late_entries(name, module)
+        self.late_entries = engine.keep_late_entries(name, module)
         # Normally True. A module that is wrapped with `init_sync` after the first step has begun
         # needs the first member's weights. The flag is then False until the module's first forward
         # pass broadcasts those weights.
-        self._are_weights_shared = not (init_sync and engine.participant.has_ever_begun)
+        self._are_weights_shared = not (init_sync and engine.has_joined)
         self._has_checked_sharding = False
 
         # Before the first pass, `_find_copies` finds out whether this group's ranks hold copies of
@@ -136,7 +148,7 @@ class Reducer:
         module = self._module
         # A restartable function that is called again may wrap the same module for a new Manager.
         earlier = _reducers[module]() if module in _reducers else None
-        if earlier is not None and not earlier._engine.participant.is_running:
+        if earlier is not None and not earlier._engine.is_running:
             earlier.remove_hooks()
         _reducers[module] = weakref.ref(self)
 
@@ -181,15 +193,15 @@ class Reducer:
     @untraced
     def before_forward(self) -> None:
         """Begin the step. A joiner must fetch the state now, before anything is computed."""
-        if self._engine.participant.has_ended:
+        if self._engine.has_ended:
             return
         self._check_sharding_once()
         if self.differing:
             # The job's weights did not fit the module. The script may have changed the module since
             # then, for example by pruning. So ask for another load. That load happens as the
             # step begins, and updates `differing`.
-            self._engine.live_state.load_again(self._name)
-        self._begin_step()
+            self._engine.load_again(self._name)
+        self._engine.forward_begins(self._stand_ins.set_aside)
         self._fill_in_and_report_differences()
         self._find_copies()
         if not self._are_weights_shared:
@@ -201,7 +213,7 @@ class Reducer:
         if self._copied_gradients is not None:
             self._copied_gradients.free_unused_rows()
         if self._module.training:
-            self._engine.loop.note_forward()
+            self._engine.note_forward(is_training=True)
             self.is_used = True
 
     def _check_sharding_once(self) -> None:
@@ -215,21 +227,6 @@ class Reducer:
                 "module first"
             )
 
-    def _begin_step(self) -> None:
-        """Begin the step, with the module's real parameters in place.
-
-        torch.func may have replaced the parameters with stand-ins (stand_ins.py). Beginning a step
-        may send, load or save the weights, so the stand-ins are set aside for that time, and so
-        they are for a rescue. But they stay in place if the step has begun already.
-        """
-        engine = self._engine
-        if not (engine.participant.is_between_steps or engine.rescuing.waits):
-            engine.loop.begin_step_for_forward()
-            return
-        with self._stand_ins.set_aside():
-            engine.loop.begin_step_for_forward()
-            engine.rescuing.give_way()
-
     def _fill_in_and_report_differences(self) -> None:
         """Fill in late entries that the script has created. Report keys that some groups lack."""
         keys_to_report = self.differing
@@ -237,7 +234,7 @@ class Reducer:
             self.late_entries.fill_in()
             # `lacking` lists the keys of the submodules that are still missing. A joiner may take
             # several steps to create them, so they are not reported while the joiner runs along.
-            if not self._engine.participant.runs_along_now and not keys_to_report:
+            if not self._engine.runs_along and not keys_to_report:
                 keys_to_report = self.late_entries.lacking
         if keys_to_report:
             self._engine.script_differs(
@@ -266,7 +263,7 @@ class Reducer:
         values = ModuleBuffers([*parameters_of(self._module), *buffers])
 
         def is_source(quorum: Quorum) -> bool:
-            return quorum.member_ids[0] == self._engine.participant.member()
+            return quorum.member_ids[0] == self._engine.member()
 
         self._engine.reduce(Broadcast(values.snapshot(), is_source, values.write))
         self._engine.complete_reductions()
@@ -275,7 +272,7 @@ class Reducer:
     def note_inputs(self, arguments: object) -> None:
         """Show the arguments of a training pass to the check for equal batches."""
         if _is_scripts_own_pass():
-            self._engine.same_batches.note_inputs(arguments)
+            self._engine.pass_watch.note_inputs(arguments)
 
     @untraced
     def before_wrapper_is_called(self) -> None:
@@ -313,7 +310,7 @@ class Reducer:
         if self._has_looked_for_copies and not are_copies_closed:
             return
         self._has_looked_for_copies = True
-        self._copies = self._engine.rank_layout.begin_training(self._name)
+        self._copies = self._engine.begin_training(self._name)
         self._copied_gradients = self._new_copied_gradients()
         is_on_gpu = any(parameter.is_cuda for parameter in self._parameters)
         growth = BUCKET_GROWTH if self._copies is not None and is_on_gpu else 1
@@ -322,7 +319,7 @@ class Reducer:
     def _new_copied_gradients(self) -> CopiedGradients | None:
         if self._copies is None:
             return None
-        return CopiedGradients(self._copies.siblings, self._reduce_between_groups, self._probes)
+        return CopiedGradients(self._copies.group_peers, self._reduce_between_groups, self._probes)
 
     # ---- what a joiner fetches
 
@@ -340,7 +337,7 @@ class Reducer:
         if changed:
             # Warn that the loaded flags have overruled the script's. "One of them" means this
             # script on one side, and the first group or the checkpoint on the other.
-            self._engine.advice.overruled(f"{changed} parameters are frozen in only one of them")
+            self._engine.warn_of_overruled(f"{changed} parameters are frozen in only one of them")
 
     # ---- what the engine calls
 
@@ -402,7 +399,7 @@ class Reducer:
 
         If reentrant activation checkpoints share a layer, its hook runs several times in one pass.
         """
-        if self._engine.participant.has_ended:
+        if self._engine.has_ended:
             return
         copied = self._copied_gradients
         if copied is not None and not copied.knows_of_views:
@@ -490,7 +487,7 @@ class Reducer:
             self._reduce_next(backward)
         self.passes += 1
         if self.passes == WARN_AFTER_PASSES:
-            self._engine.advice.undecided(self.passes)
+            self._engine.warn_once(PASSES_WITHOUT_STEP, self.passes, by=Voice.EACH_GROUP)
 
     def _reduce_next(self, backward: BackwardPass) -> None:
         for stream in backward.streams:
@@ -498,7 +495,7 @@ class Reducer:
                 current.wait_stream(stream)
         if backward.launched == 0:
             # Other groups may make fewer backward passes in this step, and must learn of this one.
-            self._engine.uneven_passes.pass_begins(self)
+            self._engine.pass_begins(self)
         bucket = backward.buckets[backward.launched]
         if self._copied_gradients is not None:
             # The first bucket is small, and the last is never gathered early.
@@ -508,10 +505,15 @@ class Reducer:
         backward.launched += 1
 
     def _reduce_between_groups(self, reduction: GradientReduction) -> None:
-        self._engine.same_batches.note_gradients(reduction.bucket.parameters)
+        self._engine.pass_watch.note_gradients(reduction.bucket.parameters)
         self._engine.reduce_of_backward(reduction)
         if reduction.bucket.what is not None and reduction.bucket.dtype is torch.bfloat16:
-            self._engine.advice.sums_in_bfloat16(self._engine.participant.num_participants())
+            warn_of_bfloat16(self._engine, self._engine.num_participants())
+
+
+def warn_of_bfloat16(engine: EngineApi, groups: int) -> None:
+    if groups > BFLOAT16_TERMS_MAX:
+        engine.warn_once(_SUMS_IN_BFLOAT16, groups)
 
 
 def _is_scripts_own_pass() -> bool:
@@ -534,7 +536,7 @@ class BeforeForward:
 
     def __init__(
         self,
-        engine: Callable[[], Engine | None] = lambda: None,
+        engine: Callable[[], EngineApi | None] = lambda: None,
         begin: Callable[[], None] | None = None,
         module: torch.nn.Module | None = None,
     ) -> None:
@@ -548,7 +550,7 @@ class BeforeForward:
         if not module.training:
             engine = self._engine()
             if engine is not None:
-                engine.loop.note_evaluation()
+                engine.note_forward(is_training=False)
         if module is not self._module:
             # `module` is a copy, deep or shallow, of the module that this hook was made for.
             return

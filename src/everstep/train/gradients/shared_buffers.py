@@ -36,7 +36,7 @@ import dataclasses
 import torch
 
 from everstep.collectives.torch_private.modules import is_persistent
-from everstep.engine.engine import Engine
+from everstep.engine.api import EngineApi
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.reductions.module_buffers import Broadcast, ModuleBuffers, Place, buffers_of
 from everstep.train.gradients.frozen_buffers import FrozenBuffers, version_of
@@ -105,7 +105,7 @@ class _Step:
 class SharedBuffers:
     """The buffers of one wrapped module. Its Reducer calls this at each pass and vote."""
 
-    def __init__(self, engine: Engine, module: torch.nn.Module) -> None:
+    def __init__(self, engine: EngineApi, module: torch.nn.Module) -> None:
         self._engine = engine
         self._module = module
         self.all = ModuleBuffers(buffers_of(module))
@@ -187,7 +187,7 @@ class SharedBuffers:
 
     @property
     def _is_training_pass(self) -> bool:
-        if self._engine.participant.has_ended:
+        if self._engine.has_ended:
             return False
         return self._module.training and torch.is_grad_enabled()
 
@@ -204,11 +204,11 @@ class SharedBuffers:
     def _can_send(self, copies: Copies | None) -> bool:
         if not self.are_shared:
             return False
-        holds_part_of_model = copies is None and self._engine.participant.ranks_per_group > 1
+        holds_part_of_model = copies is None and self._engine.settings().group.size > 1
         # The broadcast is an optional reduction. It works only while all groups make the same
         # number of forward passes. Once the numbers differ, or are likely to, `makes_optional` is
         # False.
-        return not holds_part_of_model and self._engine.participant.makes_optional
+        return not holds_part_of_model and self._engine.makes_optional
 
     def _save_for_rollback(self) -> torch.Tensor | None:
         """Save and return a snapshot at the step's first training pass. Else return None."""
@@ -226,8 +226,8 @@ class SharedBuffers:
 
     def _spares_broadcast(self, copies: Copies | None) -> bool:
         """Apply the kept values, and return whether that has left a broadcast nothing to do."""
-        participant = self._engine.participant
-        is_only_rank = copies is None and participant.is_alone
+        engine = self._engine
+        is_only_rank = copies is None and engine.is_alone
         if self._step.has_sent or not self.all.is_on_gpu or is_only_rank:
             return False
         kept = self._kept
@@ -235,7 +235,7 @@ class SharedBuffers:
         if kept is not None and kept.is_current and not self._follows_rollout:
             kept.apply()
             has_values = True
-        return self._known.agree(copies, has_sent_values=has_values) and participant.makes_optional
+        return self._known.agree(copies, has_sent_values=has_values) and engine.makes_optional
 
     def _send(self, own: torch.Tensor, copies: Copies | None) -> None:
         """Broadcast the buffers from rank 0 within this group, and then from the first group."""
@@ -246,17 +246,17 @@ class SharedBuffers:
         if copies is not None:
             this_groups_snapshot = _broadcast_from_rank_0(own, copies)
             received.append(this_groups_snapshot)
-        if not self._engine.participant.is_alone:
+        if not self._engine.is_alone:
             what = "the buffers for a forward pass"
             self._engine.reduce_optional(
                 Broadcast(
                     this_groups_snapshot,
-                    self._engine.participant.is_first_in,
+                    self._engine.is_first_in,
                     received.append,
                     what,
                 )
             )
-        if not self._engine.participant.makes_optional:
+        if not self._engine.makes_optional:
             # `reduce_optional` has just found that the groups make different numbers of forward
             # passes, and has dropped the broadcast.
             self._prepare_without_broadcast()
@@ -323,7 +323,7 @@ class SharedBuffers:
     def _send_to_keep(self, buffers: ModuleBuffers, copies: Copies | None) -> None:
         if not len(buffers) or not self.are_shared:
             return
-        is_alone = self._engine.participant.is_alone
+        is_alone = self._engine.is_alone
         if is_alone and copies is None:
             return
         own = buffers.snapshot()
@@ -338,9 +338,7 @@ class SharedBuffers:
         else:
             what = "the buffers at the end of the step"
             self._engine.reduce(
-                Broadcast(
-                    this_groups_snapshot, self._engine.participant.is_first_in, kept.receive, what
-                )
+                Broadcast(this_groups_snapshot, self._engine.is_first_in, kept.receive, what)
             )
 
     def step_decided(self, keeps_buffers: bool) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 
 import torch
 
-from everstep.engine.engine import Engine
+from everstep.engine.api import EngineApi
 from everstep.engine.state.registry import Part
 from everstep.train.optim.optimizer_state import load_exactly
 from everstep.train.optim.scheduler_states import FURTHER, SchedulerStates
@@ -13,7 +13,7 @@ from everstep.train.optim.sendable_settings import sendable_state_dict
 
 
 def register_optimizer(
-    engine: Engine,
+    engine: EngineApi,
     name: str,
     optimizer: torch.optim.Optimizer,
     *,
@@ -36,4 +36,5 @@ def register_optimizer(
         own = {key: value for key, value in state.items() if key != FURTHER}
         schedulers.load({FURTHER: state.get(FURTHER, {})}, lambda: load_exactly(optimizer, own))
 
-    engine.register(Part(name, save, load, optimizer, is_compared, look_for_more=schedulers.look))
+    part = Part(name, save, load, optimizer, is_compared, look_for_more=schedulers.look)
+    engine.register(part, loads_at_once=True)

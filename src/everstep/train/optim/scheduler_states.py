@@ -29,7 +29,7 @@ from everstep.collectives.torch_private.schedulers import (
     inner_schedulers,
     last_rates,
 )
-from everstep.engine.engine import Engine
+from everstep.engine.api import EngineApi
 from everstep.recovery.layout import check_travels
 from everstep.train.optim.edited_settings import flatten_setting
 from everstep.train.optim.optimizer_checks import required_arguments
@@ -155,7 +155,7 @@ class SchedulerStates:
     """Follows the schedulers of one optimizer, and saves and loads their states."""
 
     def __init__(
-        self, engine: Engine, updates: Callable[[], int], *optimizers: torch.optim.Optimizer
+        self, engine: EngineApi, updates: Callable[[], int], *optimizers: torch.optim.Optimizer
     ) -> None:
         """`updates` counts the updates that this process has made with the optimizer.
 
@@ -202,7 +202,7 @@ class SchedulerStates:
         # The last checkpoint is written after the function that has made a scheduler has returned.
         # That scheduler still belongs into the checkpoint.
         dropped = [it for it in self.followed if it.is_dropped and not it.required_name]
-        if dropped and self._engine.participant.is_running:
+        if dropped and self._engine.is_running:
             self._dropped = dropped
             self.followed = [it for it in self.followed if it not in dropped]
             self.changes += 1
@@ -289,7 +289,7 @@ class SchedulerStates:
             required=required,
             without_state=[],
             updates=self._updates(),
-            has_trained=self._engine.participant.batches_committed > 0,
+            has_trained=self._engine.counts.batches_committed > 0,
         )
         for followed in self.followed:
             if saved := self._claim(followed, loaded):

@@ -11,8 +11,9 @@ from torch import Tensor
 
 from everstep.collectives.torch_private.group_registry import set_ranks
 from everstep.collectives.torch_private.tracing import untraced
-from everstep.engine.engine import Engine
+from everstep.engine.api import EngineApi
 from everstep.engine.step.script_reductions import AllReduce, checked_reduce_op
+from everstep.engine.world import World
 from everstep.errors import ConfigError
 from everstep.train.members_group import MembersGroup, Work
 
@@ -20,9 +21,10 @@ from everstep.train.members_group import MembersGroup, Work
 class Subgroup(MembersGroup):
     """Has the ranks of this replica group. `job_ranks` are their numbers in the whole job."""
 
-    def __init__(self, engine: Engine, job_ranks: Sequence[int]) -> None:
-        self._own_rank, self._rank_count = engine.participant.group_place()
+    def __init__(self, engine: EngineApi, world: World, job_ranks: Sequence[int]) -> None:
+        self._own_rank, self._rank_count = engine.group_place()
         super().__init__(engine, self._own_rank, self._rank_count)
+        self._world = world
         set_ranks(self, job_ranks)
 
     def size(self) -> int:
@@ -42,8 +44,8 @@ class Subgroup(MembersGroup):
         if objection := self._objection_to(name):
             raise ConfigError(objection)
         reduce_op = checked_reduce_op(tensor, op)
-        siblings = self._engine.rank_layout.among_ranks
-        if siblings is not None:
-            reduced = siblings.reduce(tensor, reduce_op)
+        group_peers = self._world.among_ranks
+        if group_peers is not None:
+            reduced = group_peers.reduce(tensor, reduce_op)
             tensor.data.copy_(torch.div(reduced, self.size()) if op == "avg" else reduced)
         return Work([], [tensor])

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from everstep.collectives.torch_private.group_registry import describe_group
 from everstep.collectives.torch_private.tracing import untraced
-from everstep.engine.script_exit import was_asked_to_end
+from everstep.engine.api import EngineApi, Voice
 from everstep.engine.step.script_reductions import AllReduce
 from everstep.engine.world import World
 from everstep.errors import ConfigError
@@ -36,8 +36,7 @@ _NO_SCATTER = "dist.scatter() from rank %d, which is away, changes nothing, and 
 class WorldGroup(MembersGroup):
     """Has all ranks of the job, whether they are there or not."""
 
-    def __init__(self, world: World) -> None:
-        engine = world.engine
+    def __init__(self, engine: EngineApi, world: World) -> None:
         self._ranks = engine.job_ranks
         super().__init__(engine, self._ranks.rank, self._ranks.world_size)
         self._world = world
@@ -55,11 +54,11 @@ class WorldGroup(MembersGroup):
         """Finish the job. `destroy_process_group()` calls this."""
         # The call may stand in a `finally`. The process's exit then tells how the script has ended.
         if torch.distributed.group.WORLD is self and sys.exc_info()[1] is None:
-            self._engine.end(None, has_finished=not was_asked_to_end(self._engine))
+            self._engine.finish()
 
     def duplicate(self, backend: str) -> "WorldGroup":
         """Return another group of all ranks, which the script may destroy without ending the job."""
-        group = WorldGroup(self._world)
+        group = WorldGroup(self._engine, self._world)
         self._engine.at_end(describe_group(group, backend))
         return group
 
@@ -68,7 +67,7 @@ class WorldGroup(MembersGroup):
         return self._ranks.world_size // self._ranks.num_groups
 
     def subgroup(self, own_groups_ranks: Sequence[int], backend: str) -> Subgroup:
-        group = Subgroup(self._world.engine, own_groups_ranks)
+        group = Subgroup(self._engine, self._world, own_groups_ranks)
         self._engine.at_end(describe_group(group, backend))
         return group
 
@@ -100,7 +99,7 @@ class WorldGroup(MembersGroup):
         """Return the lowest rank that is there, which broadcasts in the place of `source`."""
         self._break_off_whole_call()
         lowest = self.lowest_rank()
-        self._world.explain_once(_STAND_IN, source, lowest)
+        self._engine.warn_once(_STAND_IN, source, lowest, by=Voice.FIRST_RANK_PRESENT)
         return lowest
 
     def lowest_rank(self) -> int:
@@ -116,7 +115,7 @@ class WorldGroup(MembersGroup):
 
     def miss_scatter(self, source: int) -> None:
         self._break_off_whole_call()
-        self._world.explain_once(_NO_SCATTER, source)
+        self._engine.warn_once(_NO_SCATTER, source, by=Voice.FIRST_RANK_PRESENT)
         self._engine.report_error(RuntimeError(f"rank {source}, which was to scatter, is away"))
 
     # ---- what the base class calls
@@ -134,7 +133,9 @@ class WorldGroup(MembersGroup):
         ranks = self._ranks
         reduced, groups = self._world.reduce(tensor, op, name)
         if groups < ranks.num_groups and name in _RULES:
-            self._world.explain_once(f"while ranks are away, dist.{name}() {_RULES[name]}")
+            self._engine.warn_once(
+                f"while ranks are away, dist.{name}() {_RULES[name]}", by=Voice.FIRST_RANK_PRESENT
+            )
             if op == "sum" and name in ("all_reduce", "reduce_scatter"):
                 reduced = _scaled(reduced, ranks.num_groups, groups)
         # torch's own collectives do not tell autograd of the change either.

@@ -100,6 +100,11 @@ ENDS = {
         False,
     ),
     "a requeued job has a typo": (Story(raises=always(TYPO), has_earlier_run=True), 93, True),
+    "whoever reads the checkpoint fails": (
+        Story(raises=always(OUTAGE), has_earlier_run=True, is_of_checkpoint=True),
+        1,
+        False,
+    ),
     "min_replicas needs a group with a typo": (
         Story(raises=outage(TYPO, 10 * TIMEOUT_S), sound=OTHERS, min_replicas=3),
         1,

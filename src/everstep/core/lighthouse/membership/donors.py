@@ -48,7 +48,10 @@ class Donors:
         holder = next(iter(self._state.connected_holders()), None)
         if holder is None or holder.heartbeat.loop is None:
             return answer
-        return msgspec.structs.replace(answer, loop=holder.heartbeat.loop)
+        lacks_groups = not self._state.can_train()
+        return msgspec.structs.replace(
+            answer, loop=holder.heartbeat.loop, lacks_groups=lacks_groups
+        )
 
     def _name_donor(self, request: AskDonor, now: float) -> Donor:
         donor = self._kept_donor(request, now)

@@ -1,7 +1,7 @@
 """Decides whether a failure is the batch's or the machine's, and when the job gives up.
 
-Every rank has a Casebook. All hear the same testimonies, and joiners fetch it with the job's state,
-so it is the same everywhere. The lighthouse has no part in this.
+Every rank has a SuspectBatches. All hear the same reports, and joiners fetch it with the job's
+state, so it is the same everywhere. The lighthouse has no part in this.
 
     a group fails with a batch      a case opens, and the batch goes to another group (B2)
     that group fails with it too    the batch is skipped (B3)
@@ -20,9 +20,9 @@ from everstep.core.batches.evidence import (
     NOT_FINITE,
     Batch,
     Fault,
+    RankReport,
     Remedy,
     Sample,
-    Testimony,
     Unreadable,
     batch_of,
     checksum_of,
@@ -61,7 +61,7 @@ class Skip(NamedTuple):
 
 
 @dataclasses.dataclass
-class Ruling:
+class Resolution:
     """What follows from one inquiry."""
 
     faults: list[Fault]
@@ -70,7 +70,7 @@ class Ruling:
     skips: list[Skip] = dataclasses.field(default_factory=list)
     # What is postponed or given up, of the streams' data that cannot be read.
     unreadable: list[Unreadable] = dataclasses.field(default_factory=list)
-    # All samples that nobody may draw for now. Those of earlier rulings that are missing here
+    # All samples that nobody may draw for now. Those of earlier resolutions that are missing here
     # return.
     set_aside: set[Sample] = dataclasses.field(default_factory=set)
     # These batches should go to other groups than the ones that have failed with them.
@@ -85,7 +85,7 @@ class Ruling:
         return [it for it in self.unreadable if it.remedy is not Remedy.POSTPONE]
 
 
-class Casebook(msgspec.Struct):
+class SuspectBatches(msgspec.Struct):
     cases: list[Case] = []
     # The oldest is first. Those of groups that have left stay, to show how common strikes are.
     strikes: list[Strike] = []
@@ -104,61 +104,61 @@ class Casebook(msgspec.Struct):
         self.aborts_in_a_row = 0
         self.sole_failures = 0
 
-    def for_new_history(self) -> "Casebook":
+    def for_new_history(self) -> "SuspectBatches":
         """Return what still holds for a job that resumes, perhaps on other machines."""
-        return Casebook(cases=self.cases, skips=self.skips)
+        return SuspectBatches(cases=self.cases, skips=self.skips)
 
     def hear(
         self,
-        testimonies: Sequence[Testimony],
+        rank_reports: Sequence[RankReport],
         members: Sequence[MemberId],
         step: int,
         *,
         keeps_order: bool = False,
-    ) -> Ruling:
-        """Return the ruling of an inquiry among the full members, after `step` committed steps.
+    ) -> Resolution:
+        """Return the resolution of an inquiry among the full members, after `step` committed steps.
 
         A job that `keeps_order` sets nothing aside, so even its last group tries a batch (B4).
         """
-        testimonies = self._admitted(testimonies, members)
-        ruling = Ruling(faults_in(testimonies), unreadable=_unreadable_in(testimonies))
-        for case in self._close_passed_cases(testimonies, ruling.faults):
+        rank_reports = self._admitted(rank_reports, members)
+        resolution = Resolution(faults_in(rank_reports), unreadable=_unreadable_in(rank_reports))
+        for case in self._close_passed_cases(rank_reports, resolution.faults):
             self.strikes.append(Strike(case.member, case.is_measured, step, len(members)))
         self._forget_strikes(step)
         # An abort and a death with the same samples may have two causes, so they are kept apart.
         self.cases = [
-            *self._try_cases(ruling, members, is_fatal=True),
-            *self._try_cases(ruling, members, is_fatal=False),
+            *self._try_cases(resolution, members, is_fatal=True),
+            *self._try_cases(resolution, members, is_fatal=False),
         ]
-        if any(each.is_blocked for each in testimonies):
-            self._skip_untried(ruling, members)
-        self._count_abort(ruling, testimonies)
-        self._count_skips(ruling, min((each.max_skips for each in testimonies), default=0))
-        ruling.left_out = self._bad_machines(members, step)
-        groups = len(members) - len(ruling.left_out)
+        if any(each.is_blocked for each in rank_reports):
+            self._skip_untried(resolution, members)
+        self._count_abort(resolution, rank_reports)
+        self._count_skips(resolution, min((each.max_skips for each in rank_reports), default=0))
+        resolution.left_out = self._bad_machines(members, step)
+        groups = len(members) - len(resolution.left_out)
         waiting = [] if keeps_order else self._cases_to_set_aside(groups)
-        ruling.set_aside = {sample for case in waiting for sample in samples_of(case.batch)}
-        ruling.trials = [case for case in self.cases if case not in waiting]
-        return ruling
+        resolution.set_aside = {sample for case in waiting for sample in samples_of(case.batch)}
+        resolution.trials = [case for case in self.cases if case not in waiting]
+        return resolution
 
     def _admitted(
-        self, testimonies: Sequence[Testimony], members: Sequence[MemberId]
-    ) -> list[Testimony]:
+        self, rank_reports: Sequence[RankReport], members: Sequence[MemberId]
+    ) -> list[RankReport]:
         present = checksum_of(members)
-        return [it if it.begun_among == present else without_hearsay(it) for it in testimonies]
+        return [it if it.begun_among == present else without_hearsay(it) for it in rank_reports]
 
     # ---- batches
 
     def _close_passed_cases(
-        self, testimonies: Sequence[Testimony], faults: list[Fault]
+        self, rank_reports: Sequence[RankReport], faults: list[Fault]
     ) -> list[Case]:
         """Close the cases whose batches have passed. Return those that count against a machine."""
         at_fault = {fault.member for fault in faults if not fault.is_fatal}
         failed = {sample for fault in faults for sample in fault.samples}
-        settled = {sample for each in testimonies for sample in samples_of(each.settled)}
+        settled = {sample for each in rank_reports for sample in samples_of(each.settled)}
         passed_on = {
             sample: each.member.replica_id
-            for each in testimonies
+            for each in rank_reports
             if each.member not in at_fault and not each.bad_pass
             for sample in each.samples - failed
         }
@@ -181,14 +181,14 @@ class Casebook(msgspec.Struct):
         return groups.isdisjoint({None, case.member.replica_id})
 
     def _try_cases(
-        self, ruling: Ruling, members: Sequence[MemberId], *, is_fatal: bool
+        self, resolution: Resolution, members: Sequence[MemberId], *, is_fatal: bool
     ) -> list[Case]:
         """Skip what has failed for the second time. Return the open cases of this kind."""
         cases = dict(enumerate(case for case in self.cases if case.is_fatal == is_fatal))
         number_of = {it: number for number, case in cases.items() for it in samples_of(case.batch)}
         skipped: set[Sample] = set()
-        proves_nothing = is_fatal and self._is_outage(ruling.faults, members)
-        for new_number, fault in enumerate(ruling.faults, start=len(cases)):
+        proves_nothing = is_fatal and self._is_outage(resolution.faults, members)
+        for new_number, fault in enumerate(resolution.faults, start=len(cases)):
             if fault.is_fatal != is_fatal or not fault.samples or skipped & fault.samples:
                 continue
             numbers = {number_of[it] for it in fault.samples if it in number_of} & cases.keys()
@@ -196,7 +196,7 @@ class Casebook(msgspec.Struct):
             proven = [case for case in earlier if self._is_second_failure(case, fault, members)]
             if proven and not proves_nothing:
                 samples = fault.samples & {it for case in proven for it in samples_of(case.batch)}
-                ruling.skips.append(Skip(samples, _why_skipped(proven[0], fault), is_fatal))
+                resolution.skips.append(Skip(samples, _why_skipped(proven[0], fault), is_fatal))
                 skipped |= samples
             else:
                 batch = batch_of(fault.samples)
@@ -225,7 +225,7 @@ class Casebook(msgspec.Struct):
         fatal = [case for case in self.cases if case.is_fatal]
         return fatal[groups // 2 :]
 
-    def _skip_untried(self, ruling: Ruling, members: Sequence[MemberId]) -> None:
+    def _skip_untried(self, resolution: Resolution, members: Sequence[MemberId]) -> None:
         if len(members) > 1:
             return
         for case in self._cases_to_set_aside(len(members)):
@@ -234,7 +234,7 @@ class Casebook(msgspec.Struct):
                 f"failed on group {case.member.replica_id} ({case.why}), and only the last group "
                 "was left to try it"
             )
-            ruling.skips.append(Skip(samples_of(case.batch), why, is_fatal=True))
+            resolution.skips.append(Skip(samples_of(case.batch), why, is_fatal=True))
 
     # ---- machines
 
@@ -268,44 +268,45 @@ class Casebook(msgspec.Struct):
 
     # ---- limits (B6)
 
-    def _count_abort(self, ruling: Ruling, testimonies: Sequence[Testimony]) -> None:
-        troubled = [each for each in testimonies if each.is_troubled]
+    def _count_abort(self, resolution: Resolution, rank_reports: Sequence[RankReport]) -> None:
+        troubled = [each for each in rank_reports if each.is_troubled]
         if not troubled:
             return
-        reasons = {fault.member: fault.why for fault in ruling.faults if not fault.is_fatal}
+        reasons = {fault.member: fault.why for fault in resolution.faults if not fault.is_fatal}
         if not reasons and any(each.has_overflowed for each in troubled):
             why = f"{NOT_FINITE}, and the script has left step() out"
-            reasons = {each.member: why for each in first_not_finite(testimonies)}
-        ruling.abort = _why_aborted(reasons) if reasons else troubled[0].why
+            reasons = {each.member: why for each in first_not_finite(rank_reports)}
+        resolution.abort = _why_aborted(reasons) if reasons else troubled[0].why
         sole_failer = next(iter(reasons)) if len(reasons) == 1 else None
         # A batch that is skipped explains the failures so far.
-        goes_on = sole_failer == self.sole_failer and not ruling.skips
+        goes_on = sole_failer == self.sole_failer and not resolution.skips
         self.sole_failures = self.sole_failures + 1 if goes_on else 1
         self.sole_failer = sole_failer
         # An outage has its own limit, which is a time (read_trial.py).
-        if reasons or not any(each.awaits_data for each in testimonies):
+        if reasons or not any(each.awaits_data for each in rank_reports):
             self.aborts_in_a_row += 1
         if self.aborts_in_a_row >= ABORTS_IN_A_ROW_MAX:
-            ruling.stop = (
-                f"{self.aborts_in_a_row} attempts in a row have aborted. The last: {ruling.abort}. "
+            resolution.stop = (
+                f"{self.aborts_in_a_row} attempts in a row have aborted. "
+                f"The last: {resolution.abort}. "
                 "If every batch fails, the weights may be bad: `everstep rollback STEP` goes back"
             )
 
-    def _count_skips(self, ruling: Ruling, max_skips: int) -> None:
-        if not (ruling.skips or ruling.given_up) or ruling.stop:
+    def _count_skips(self, resolution: Resolution, max_skips: int) -> None:
+        if not (resolution.skips or resolution.given_up) or resolution.stop:
             return
         if self.skips < max_skips:
             self.skips += 1
             return
-        ruling.stop = (
+        resolution.stop = (
             f"a batch is bad, and max_skips={max_skips} allows no further skip. Repair the data, "
             "or raise es.Manager(max_skips=...) or EVERSTEP_MAX_SKIPS"
         )
 
 
-def _unreadable_in(testimonies: Sequence[Testimony]) -> list[Unreadable]:
+def _unreadable_in(rank_reports: Sequence[RankReport]) -> list[Unreadable]:
     """Return one report for each place, which many ranks may have come to."""
-    reports = (it for each in testimonies for it in each.unreadable)
+    reports = (it for each in rank_reports for it in each.unreadable)
     return list({(it.sample[0], it.piece or it.sample): it for it in reports}.values())
 
 

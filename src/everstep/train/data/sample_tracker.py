@@ -1,6 +1,6 @@
 """A DistributedSampler's part in inquiries. It knows a sample by its position.
 
-The protocol `Dealer` in engine/suspects/sources.py describes the methods.
+The protocol `Tracker` in engine/suspects/sources.py describes the methods.
 """
 
 from collections.abc import Collection, Sequence
@@ -12,7 +12,7 @@ from everstep.train.data.sampler_progress import SamplerProgress
 from everstep.train.data.skipped import SkippedSamples
 
 
-class SampleDealer:
+class SampleTracker:
     # An epoch ends without what is set aside, and a later one makes up for it.
     is_blocked = False
 

@@ -1,4 +1,4 @@
-"""How the training thread of a rank talks to its siblings: the other ranks of its replica group.
+"""How the training thread of a rank talks to its group peers: the other ranks of its replica group.
 
 The leader (rank 0) hosts a store, through which the ranks gather small values. A process group for
 tensors is built only when it is needed, which is when the ranks hold copies of a module.
@@ -7,14 +7,13 @@ All ranks of a group enter a new quorum together. They do so in the Stepper's lo
 (stepper.py). Suppose that rank 0 waits for rank 1 in `gather`, while rank 1 waits in that loop for
 rank 0 to enter the quorum. That is a deadlock.
 
-So call `gather` and the collectives of `Siblings` only outside that loop, at points where a script
-could use collectives of its own: in a forward pass, in a backward pass, or after a step's vote, for
-example. rank_exchange.py is the exception, and says why it is safe.
+So call `gather` and the collectives of `GroupPeers` only outside that loop, at points where a
+script could use collectives of its own: in a forward pass, in a backward pass, or after a step's
+vote, for example. rank_exchange.py is the exception, and says why it is safe.
 """
 
 import contextlib
 import itertools
-import select
 from collections.abc import Callable, Iterator, Mapping
 from typing import Protocol
 
@@ -37,11 +36,9 @@ TIMEOUT_MIN_S = 1800.0
 # timeout, so it gets one that is never reached.
 TIMEOUT_WHEN_WATCHED_S = 7 * 86400.0
 _STORE_TIMEOUT_S = 10.0
-# While `gather` waits, it checks for a failure and calls `meanwhile` at this interval.
-_POLL_INTERVAL_MS = 50
 # After a failed collective, wait this long to be told which rank has ended.
 _CAUSE_TIMEOUT_S = 1.0
-_KEY_PREFIX = "siblings "
+_KEY_PREFIX = "group peers "
 
 _SCRIPTS_DIFFER = (
     "the ranks of this replica group hold copies of one model, and their scripts differ: this "
@@ -62,15 +59,15 @@ class OwnRank(Protocol):
     def check_within(self, timeout_s: float) -> None:
         """Do as `check`, but wait that long for such an error."""
 
-    def leaves_without_sibling(self) -> bool:
+    def leaves_without_group_peer(self) -> bool:
         """Return whether the group leaves the job, and one of its ranks' scripts has ended."""
 
     def waiting(self) -> contextlib.AbstractContextManager[None]:
         """Mark the training thread as waiting during a block."""
 
 
-class Siblings:
-    """The training thread's connection to its siblings. All ranks must make the same calls."""
+class GroupPeers:
+    """The training thread's connection to its group peers. All ranks must make the same calls."""
 
     def __init__(
         self,
@@ -91,7 +88,8 @@ class Siblings:
         self.size = own_rank.group_size
         self._own_rank = own_rank
         self._membership = Membership(
-            # A Membership needs a quorum id. A constant will do, since the siblings never change.
+            # A Membership needs a quorum id. A constant will do, since the group peers never
+            # change.
             quorum_id=QuorumId(epoch=0, seq=1),
             rank=self.rank,
             size=self.size,
@@ -116,17 +114,19 @@ class Siblings:
         as after an eviction. The other ranks must then end their wait by raising in `meanwhile`.
         """
         key = f"{_KEY_PREFIX}{name or next(self._gather_numbers)}"
-        with self._translating_errors(), self._marked_as_waiting():
-            client = self.connect(_KEY_PREFIX)
-            with contextlib.closing(client):
-                # Send this rank's value. The store replies when it has the values of all ranks.
-                client.bring(key, self.rank, self.size, value, _STORE_TIMEOUT_S)
-                poll = select.poll()
-                poll.register(client.fileno(), select.POLLIN)
-                while not poll.poll(_POLL_INTERVAL_MS):
-                    self._own_rank.check()
-                    meanwhile()
-                return client.take(key, self.size, _STORE_TIMEOUT_S)
+
+        def check() -> None:
+            self._own_rank.check()
+            meanwhile()
+
+        with (
+            self._translating_errors(),
+            self._marked_as_waiting(),
+            contextlib.closing(self.connect(_KEY_PREFIX)) as client,
+        ):
+            return client.gather_patiently(
+                key, self.rank, self.size, value, _STORE_TIMEOUT_S, check
+            )
 
     def check_same_place(self, what: str) -> None:
         """Raise ConfigError on all ranks if one is in a collective, and not about to do `what`.
@@ -181,11 +181,11 @@ class Siblings:
         self._group.close()
 
     def _raise_if_waiting_in_vain(self) -> None:
-        """Raise if the group has failed, or if it leaves the job and a sibling has ended."""
+        """Raise if the group has failed, or if it leaves the job and a group peer has ended."""
         self._own_rank.check()
         # Leaving the job is not enough. The scripts may still evaluate after their last step,
         # and a rank that gave up here would leave the others waiting in their next collective.
-        if self._own_rank.leaves_without_sibling():
+        if self._own_rank.leaves_without_group_peer():
             raise GroupDrained
 
     @contextlib.contextmanager

@@ -1,9 +1,9 @@
-"""Holds this rank's inquiries: gives its testimony, and carries out the ruling.
+"""Holds this rank's inquiries: gives its report, and carries out the resolution.
 
 All members must agree on whether an attempt has an inquiry, so that follows only from what they
 all know. One is due after an abort, after a step in a new quorum, while a case is open, and while
-a group waits for its data. It is held before the attempt draws a batch or reduces anything. A healthy
-step has none.
+a group waits for its data. It is held before the attempt draws a batch or reduces anything. A
+healthy step has none.
 """
 
 from collections.abc import Callable
@@ -11,45 +11,33 @@ from typing import NamedTuple
 
 import msgspec
 
-from everstep.core.batches.casebook import Casebook, Ruling
 from everstep.core.batches.evidence import (
     Death,
-    Objection,
+    RankReport,
     Sample,
-    Testimony,
     batch_of,
     checksum_of,
     samples_of,
 )
+from everstep.core.batches.suspect_batches import Resolution, SuspectBatches
 from everstep.core.types import MemberId, QuorumId
+from everstep.engine.loop.step_so_far import Complaint
 from everstep.engine.member.runtime import MemberRuntime
-from everstep.engine.reductions.step_result import StepResult
+from everstep.engine.reductions.step_result import EndedAttempt, StepResult
 from everstep.engine.state.live_state import LiveState
-from everstep.engine.step.stepper import EndedAttempt, Stepper
+from everstep.engine.step.stepper import Stepper
 from everstep.engine.suspects.exchange import await_all, hear_all
 from everstep.engine.suspects.probes import AttemptProbes, Probes
-from everstep.engine.suspects.ruling_log import RulingLog
-from everstep.engine.suspects.sources import Dealer, Dealers, StreamDealer
+from everstep.engine.suspects.resolution_log import ResolutionLog
+from everstep.engine.suspects.sources import StreamTracker, Tracker, Trackers
 from everstep.errors import CannotTrain, EverstepError, SuspectMachine, sendable_text
 from everstep.monitor.lost_peer import line_for_lost_peer
-
-
-class Complaint(NamedTuple):
-    """Why this rank votes no."""
-
-    objection: Objection
-    why: str
-    # The index of the batch that the script was busy with, if that is certain.
-    blamed: tuple[int, ...] = ()
-
-
-NO_COMPLAINT = Complaint(Objection.NONE, "")
 
 
 class _Shared(msgspec.Struct):
     """What is the same on all ranks, and a part of the job's state."""
 
-    casebook: Casebook = msgspec.field(default_factory=Casebook)
+    suspect_batches: SuspectBatches = msgspec.field(default_factory=SuspectBatches, name="casebook")
     is_due: bool = False
     # The quorum that has made the last reduction of the latest step.
     quorum_id: QuorumId | None = None
@@ -57,56 +45,56 @@ class _Shared(msgspec.Struct):
 
 
 class _Order(NamedTuple):
-    """The ruling of the current attempt, and the sources that have carried it out."""
+    """The resolution of the current attempt, and the sources that have carried it out."""
 
-    ruling: Ruling
+    resolution: Resolution
     step: int
     members: tuple[MemberId, ...]
     done: set[str]
 
 
-class Inquest:
+class Diagnosis:
     """Lives as long as the Engine. Only the training thread and autograd's use it, one at a time."""
 
     def __init__(self, live_state: LiveState, max_skips: int, is_main: Callable[[], bool]) -> None:
         self._live_state = live_state
         self._max_skips = max_skips
         self.probes = Probes()
-        self._dealers = Dealers()
-        self._log = RulingLog(self._dealers, is_main)
+        self._trackers = Trackers()
+        self._log = ResolutionLog(self._trackers, is_main)
         self._shared = _Shared()
         # Whether `hold` has something to do.
         self.has_work = False
         self._order: _Order | None = None
         # This rank's account of the latest attempt, and what that dealt to members who are gone.
-        self._testimony: Testimony | None = None
+        self._rank_report: RankReport | None = None
         self._dealt_to_absent: dict[str, set[Sample]] = {}
 
-    def add_source(self, name: str, dealer: Dealer) -> None:
-        self._dealers.by_name[name] = dealer
-        self._dealers.streams.pop(name, None)
+    def add_source(self, name: str, tracker: Tracker) -> None:
+        self._trackers.by_name[name] = tracker
+        self._trackers.streams.pop(name, None)
         # A joiner's script may make a source after the inquiry, with a state from before it.
         self.has_work |= self._order is not None
 
-    def add_stream(self, name: str, dealer: StreamDealer) -> None:
-        self.add_source(name, dealer)
-        self._dealers.streams[name] = dealer
+    def add_stream(self, name: str, tracker: StreamTracker) -> None:
+        self.add_source(name, tracker)
+        self._trackers.streams[name] = tracker
 
     def call(self) -> None:
         """Have the next attempt hold an inquiry. All members call this after the same step."""
         if not self._shared.is_due:
-            self._testimony = None
+            self._rank_report = None
             self._dealt_to_absent = {}
         self.has_work = self._shared.is_due = True
 
     def manager_starts(self) -> None:
-        self._replace(_Shared(self._shared.casebook.for_new_history()))
+        self._replace(_Shared(self._shared.suspect_batches.for_new_history()))
 
     def _replace(self, shared: _Shared) -> None:
         self._shared = shared
         self.has_work = shared.is_due
         self._order = None
-        self._testimony = None
+        self._rank_report = None
         self._dealt_to_absent = {}
 
     # ---- the end of an attempt
@@ -121,18 +109,18 @@ class Inquest:
         """Note what an inquiry will need. Call this before the sources move on."""
         shared = self._shared
         if decision.committed:
-            shared.casebook.step_committed()
+            shared.suspect_batches.step_committed()
         is_usual = decision.committed and attempt.reduced_in == shared.quorum_id
         shared.quorum_id = attempt.reduced_in
-        self.has_work = shared.is_due = not is_usual or bool(shared.casebook.cases)
+        self.has_work = shared.is_due = not is_usual or bool(shared.suspect_batches.cases)
         self._order = None
         if not shared.is_due:
             return
-        self._dealt_to_absent = self._dealers.dealt_to_others(attempt.reduced_by)
-        held = self._dealers.held(only_reduced=True)
+        self._dealt_to_absent = self._trackers.dealt_to_others(attempt.reduced_by)
+        held = self._trackers.held(only_reduced=True)
         bad_pass = 0 if decision.committed else probes.first_bad_pass()
         blamed = probes.bad_batch(len(held)) if bad_pass else ()
-        self._testimony = Testimony(
+        self._rank_report = RankReport(
             member=attempt.begun.member,
             max_skips=self._max_skips,
             begun_among=checksum_of(attempt.begun.members),
@@ -154,15 +142,15 @@ class Inquest:
             or line_for_lost_peer(error)
         ):
             return False
-        samples = self._dealers.unreadable()
+        samples = self._trackers.unreadable()
         has_read_failed = samples is not None
         if samples is None:
-            held = self._dealers.held(only_reduced=False)
+            held = self._trackers.held(only_reduced=False)
             busy_with = [held[index] for index in blamed if index < len(held)] or held
             samples = {it for batch in busy_with for it in samples_of(batch)}
         why = sendable_text(f"{type(error).__name__}: {error}")
         if samples:
-            runtime.log.warning("this rank ends with %s: %s", self._dealers.describe(samples), why)
+            runtime.log.warning("this rank ends with %s: %s", self._trackers.describe(samples), why)
         runtime.note_own_death(Death(runtime.view().member, why, batch_of(samples)))
         return has_read_failed or bool(samples)
 
@@ -176,59 +164,62 @@ class Inquest:
             self._shared.is_due = False
             self._hear(runtime, stepper)
         if (order := self._order) is not None:
-            for name in self._dealers.by_name.keys() - order.done:
-                self._dealers.carry_out(name, order.ruling, order.step, order.members)
+            for name in self._trackers.by_name.keys() - order.done:
+                self._trackers.carry_out(name, order.resolution, order.step, order.members)
                 order.done.add(name)
 
     def _hear(self, runtime: MemberRuntime, stepper: Stepper) -> None:
         begun = stepper.current_beginning()
         step = begun.attempt_id.step + 1
-        casebook = self._shared.casebook
-        suspects = casebook.suspects
-        own = self._testify(runtime, begun.member, suspects)
+        suspect_batches = self._shared.suspect_batches
+        suspects = suspect_batches.suspects
+        own = self._make_report(runtime, begun.member, suspects)
         hearing = hear_all(own, suspects, runtime, stepper)
         if hearing is None:
             return
-        keeps_order = any(dealer.keeps_order for dealer in self._dealers.by_name.values())
-        ruling = casebook.hear(
-            hearing.testimonies, hearing.members, begun.attempt_id.step, keeps_order=keeps_order
+        keeps_order = any(tracker.keeps_order for tracker in self._trackers.by_name.values())
+        resolution = suspect_batches.hear(
+            hearing.rank_reports, hearing.members, begun.attempt_id.step, keeps_order=keeps_order
         )
-        self._log.note(ruling, step, runtime)
-        runtime.status.note_troubles(skips=casebook.skips)
-        if ruling.stop or ruling.left_out:
+        self._log.note(resolution, step, runtime)
+        runtime.status.note_troubles(skips=suspect_batches.skips)
+        if resolution.stop or resolution.left_out:
             await_all(stepper)
-        if ruling.stop:
-            why = self._log.why_stopped(ruling, step)
+        if resolution.stop:
+            why = self._log.why_stopped(resolution, step)
             if runtime.group_rank == 0:
                 runtime.log.error("%s", why)
             raise CannotTrain(why)
-        if begun.member in ruling.left_out:
+        if begun.member in resolution.left_out:
             runtime.steps_file.disown_steps(begun.attempt_id.step)
             raise SuspectMachine(
-                f"this group is left out: {ruling.left_out[begun.member]}. Test its GPUs and its memory"
+                f"this group is left out: {resolution.left_out[begun.member]}. "
+                "Test its GPUs and its memory"
             )
-        self.probes.is_trial = any(case.is_measured for case in ruling.trials)
-        staying = tuple(member for member in hearing.members if member not in ruling.left_out)
-        self._order = _Order(ruling, step, staying, done=set())
+        self.probes.is_trial = any(case.is_measured for case in resolution.trials)
+        staying = tuple(member for member in hearing.members if member not in resolution.left_out)
+        self._order = _Order(resolution, step, staying, done=set())
 
-    def _testify(self, runtime: MemberRuntime, me: MemberId, suspects: set[Sample]) -> Testimony:
-        dealers = self._dealers
+    def _make_report(
+        self, runtime: MemberRuntime, me: MemberId, suspects: set[Sample]
+    ) -> RankReport:
+        trackers = self._trackers
         deaths = []
         for death in runtime.take_deaths(self._dealt_to_absent):
             if death.batch is None:
                 held = self._dealt_to_absent.get(str(death.member), set())
             else:
                 held = samples_of(death.batch)
-            deaths.append(msgspec.structs.replace(death, batch=batch_of(dealers.pending(held))))
+            deaths.append(msgspec.structs.replace(death, batch=batch_of(trackers.pending(held))))
         return msgspec.structs.replace(
-            self._testimony or Testimony(member=me, max_skips=self._max_skips),
+            self._rank_report or RankReport(member=me, max_skips=self._max_skips),
             deaths=tuple(deaths),
-            settled=batch_of(suspects - dealers.pending(suspects)),
-            is_blocked=any(dealer.is_blocked for dealer in dealers.by_name.values()),
+            settled=batch_of(suspects - trackers.pending(suspects)),
+            is_blocked=any(tracker.is_blocked for tracker in trackers.by_name.values()),
             unreadable=tuple(
-                report for name, it in dealers.streams.items() for report in it.reports(name)
+                report for name, it in trackers.streams.items() for report in it.reports(name)
             ),
-            awaits_data=any(stream.awaits_data for stream in dealers.streams.values()),
+            awaits_data=any(stream.awaits_data for stream in trackers.streams.values()),
         )
 
     # ---- what a joiner fetches, and a checkpoint holds
@@ -242,5 +233,5 @@ class Inquest:
         shared = msgspec.json.decode(state, type=_Shared) if state else _Shared(is_due=True)
         self._log.skipped = shared.skipped
         if self._live_state.is_from_checkpoint:
-            shared = _Shared(shared.casebook.for_new_history(), is_due=True)
+            shared = _Shared(shared.suspect_batches.for_new_history(), is_due=True)
         self._replace(shared)

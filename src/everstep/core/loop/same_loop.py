@@ -5,8 +5,9 @@ finished, such as a warm-up. So loops are known by their `stop` and their `name`
 depends on the script's checkpoint.
 """
 
-from everstep.engine.loop.place import Place, Range
-from everstep.errors import ConfigError, GroupFailed
+from typing import NamedTuple
+
+from everstep.core.loop.position import Position, Range
 
 _NAME_THEM = 'Give each loop a name, as in manager.epochs(start, stop, name="warm-up")'
 _UNKNOWN = (
@@ -25,12 +26,19 @@ _LEFT_OUT = (
 )
 
 
-def index_among(own: Range, job: Place, passed: int, *, may_be_edited: bool) -> int:
+class Refusal(NamedTuple):
+    """Why the script's loop may be another than it seems."""
+
+    why: str
+    # Another attempt can succeed, since the job may be just about to begin this loop.
+    may_pass: bool = False
+
+
+def index_among(own: Range, job: Position, passed: int, *, may_be_edited: bool) -> int | Refusal:
     """Return the index of the script's loop in `job.ranges`, of which it has `passed` some.
 
-    The result is their number for a loop that the job has yet to begin. Raises ConfigError or
-    GroupFailed if the loop may be another than it seems. `may_be_edited` says that `job` is from a
-    checkpoint, which another version of the script may have written.
+    The result is their number for a loop that the job has yet to begin. `may_be_edited` says that
+    `job` is from a checkpoint, which another version of the script may have written.
     """
     ahead = range(passed, len(job.ranges))
     if not ahead or not job.ranges[passed].unit:
@@ -39,10 +47,10 @@ def index_among(own: Range, job: Place, passed: int, *, may_be_edited: bool) -> 
     words = {"own": _describe(own), "job": _describe(job.ranges[-1])}
     fitting = [index for index in ahead if _fits(own, job.ranges[index])]
     if len(fitting) > 1 and own.start != job.ranges[fitting[0]].start:
-        raise ConfigError(_SEVERAL.format(**words))
-    if not job.is_manned:
+        return Refusal(_SEVERAL.format(**words))
+    if not job.is_live:
         if may_be_edited and fitting and fitting[0] != passed and not own.name:
-            raise ConfigError(_LEFT_OUT.format(own=_describe(own), job=_describe(expected)))
+            return Refusal(_LEFT_OUT.format(own=_describe(own), job=_describe(expected)))
         # The user may have changed the loop's length since.
         return fitting[0] if fitting else passed
     if fitting:
@@ -52,8 +60,7 @@ def index_among(own: Range, job: Place, passed: int, *, may_be_edited: bool) -> 
     is_within_both = own.start < expected.stop and job.number < min(own.stop, expected.stop)
     if len(ahead) == 1 and is_alike and is_within_both:
         return passed
-    # The job may be just about to begin this loop, so another attempt can succeed.
-    raise GroupFailed(_UNKNOWN.format(**words))
+    return Refusal(_UNKNOWN.format(**words), may_pass=True)
 
 
 def _fits(own: Range, other: Range) -> bool:

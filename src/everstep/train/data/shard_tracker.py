@@ -3,7 +3,7 @@
 A shard can only be read in order. So to try a batch elsewhere, two groups exchange their shards,
 and to set a batch aside is to set its shard aside.
 
-The protocol `StreamDealer` in engine/suspects/sources.py describes the methods.
+The protocol `StreamTracker` in engine/suspects/sources.py describes the methods.
 """
 
 import itertools
@@ -34,7 +34,7 @@ class Reading(NamedTuple):
     is_waiting: bool
 
 
-class ShardDealer:
+class ShardTracker:
     keeps_order = False
 
     def __init__(

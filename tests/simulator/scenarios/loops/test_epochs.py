@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from everstep.core.lighthouse.lighthouse import DrainGroup, LighthouseMachine
+from everstep.core.loop.machine import LoopMachine
 from everstep.core.member.proposals import JOINER_WAIT_STEPS_MAX
 from everstep.core.member.replica import Replica
 from everstep.core.messages import Activity
@@ -13,6 +14,7 @@ from tests.simulator.budgets import Climate, Faults
 from tests.simulator.checkers import Violation
 from tests.simulator.network import Delays
 from tests.simulator.process import Process
+from tests.simulator.scenarios.loops.test_loop_machine import AdmitsAtAnyStep
 from tests.simulator.world import World
 
 STEP_S = 15.0
@@ -63,7 +65,9 @@ class Saves(Process):
 class Job:
     """Three groups, which have made ten steps."""
 
-    def __init__(self, replica=Patient, *, epoch=HOUR_IN_STEPS, runs_along=False, **config):
+    def __init__(
+        self, replica=Patient, *, epoch=HOUR_IN_STEPS, runs_along=False, loop=LoopMachine, **config
+    ):
         def lighthouse(drawn, *args, **more):
             given = dataclasses.replace(drawn, **{"min_replicas": 1, **config})
             return LighthouseMachine(given, *args, **more)
@@ -82,6 +86,7 @@ class Job:
         )
         world.proactive_recovery = True
         world.script.has_epochs = True
+        world.script.loop_type = loop
         world.lighthouse.start()
         for group in ("g0", "g1", "g2"):
             world.start_process(group)
@@ -133,6 +138,13 @@ def test_a_joiner_is_held_for_an_hour_and_enters_at_the_top():
 
 def test_with_the_limit_of_iterations_it_would_enter_within_the_epoch():
     job = Job(HoldsOnlyForAWhile)
+    job.replace_g2()
+    with pytest.raises(Violation, match="T4d"):
+        job.step_of_entry()
+
+
+def test_a_loop_machine_that_admits_at_any_step_is_caught():
+    job = Job(loop=AdmitsAtAnyStep)
     job.replace_g2()
     with pytest.raises(Violation, match="T4d"):
         job.step_of_entry()

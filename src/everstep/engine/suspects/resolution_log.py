@@ -1,59 +1,59 @@
-"""Puts the rulings of inquiries into sentences, for the log and the job's status."""
+"""Puts the resolutions of inquiries into sentences, for the log and the job's status."""
 
 from collections.abc import Callable
 
-from everstep.core.batches.casebook import Ruling
 from everstep.core.batches.evidence import Remedy, Sample, Unreadable
+from everstep.core.batches.suspect_batches import Resolution
 from everstep.engine.member.runtime import MemberRuntime
-from everstep.engine.suspects.sources import Dealers
+from everstep.engine.suspects.sources import Trackers
 
 # A thousand groups may fail in one step.
 FAULTS_LOGGED_MAX = 3
 SKIPS_SHOWN_MAX = 3
 
 
-class RulingLog:
-    """Only the main rank logs, since all ranks come to the same rulings."""
+class ResolutionLog:
+    """Only the main rank logs, since all ranks come to the same resolutions."""
 
-    def __init__(self, dealers: Dealers, is_main: Callable[[], bool]) -> None:
-        self._describe = dealers.describe
+    def __init__(self, trackers: Trackers, is_main: Callable[[], bool]) -> None:
+        self._describe = trackers.describe
         self._is_main = is_main
         # A sentence on each of the job's latest skips. Joiners fetch these with the state.
         self.skipped: list[str] = []
         self._set_aside: set[Sample] = set()
 
-    def note(self, ruling: Ruling, step: int, runtime: MemberRuntime) -> None:
+    def note(self, resolution: Resolution, step: int, runtime: MemberRuntime) -> None:
         """`step` is the number of the step that is being attempted."""
         lines = []
-        for fault in ruling.faults[:FAULTS_LOGGED_MAX]:
+        for fault in resolution.faults[:FAULTS_LOGGED_MAX]:
             # A death is examined in a later step than the one in which it has happened.
             when = "" if fault.is_fatal else f"step {step}: "
             who = f"{when}group {fault.member.replica_id}"
             held = f" with {self._describe(fault.samples)}" if fault.samples else ""
             ending = "is left behind" if fault.is_left_behind else "has died"
             lines.append(f"{who} {ending if fault.is_fatal else 'has failed'}{held}: {fault.why}")
-        if not ruling.stop:
+        if not resolution.stop:
             skipped = [
                 f"skipped at step {step}: {self._describe(it.samples)}, which {it.why}"
-                for it in ruling.skips
+                for it in resolution.skips
             ]
-            skipped += [f"skipped at step {step}: {self._loss(it)}" for it in ruling.given_up]
+            skipped += [f"skipped at step {step}: {self._loss(it)}" for it in resolution.given_up]
             self.skipped = [*self.skipped, *skipped][-SKIPS_SHOWN_MAX:]
             lines += skipped
-            postponed = [it for it in ruling.unreadable if it.remedy is Remedy.POSTPONE]
+            postponed = [it for it in resolution.unreadable if it.remedy is Remedy.POSTPONE]
             lines += [f"postponed: {self._loss(it)}" for it in postponed[:FAULTS_LOGGED_MAX]]
-        if new := ruling.set_aside - self._set_aside:
+        if new := resolution.set_aside - self._set_aside:
             lines.append(f"postponed until another group is back: {self._describe(new)}")
-        self._set_aside = ruling.set_aside
+        self._set_aside = resolution.set_aside
         lines += [
-            f"group {it.replica_id} is left out: {why}" for it, why in ruling.left_out.items()
+            f"group {it.replica_id} is left out: {why}" for it, why in resolution.left_out.items()
         ]
         if self._is_main():
             for line in lines:
                 runtime.log.warning("%s", line)
-        if ruling.abort:
-            runtime.status.note_troubles(last_abort=(step, ruling.abort))
-        set_aside = self._describe(ruling.set_aside) if ruling.set_aside else ""
+        if resolution.abort:
+            runtime.status.note_troubles(last_abort=(step, resolution.abort))
+        set_aside = self._describe(resolution.set_aside) if resolution.set_aside else ""
         runtime.status.note_troubles(skipped=tuple(self.skipped), set_aside=set_aside)
 
     def _loss(self, report: Unreadable) -> str:
@@ -62,12 +62,13 @@ class RulingLog:
             what += " and the rest of that shard"
         return f"{what}, which cannot be read although other data can ({report.why})"
 
-    def why_stopped(self, ruling: Ruling, step: int) -> str:
+    def why_stopped(self, resolution: Resolution, step: int) -> str:
         named = [
-            f". The batch: {self._describe(it.samples)}, which {it.why}" for it in ruling.skips[:1]
+            f". The batch: {self._describe(it.samples)}, which {it.why}"
+            for it in resolution.skips[:1]
         ]
-        named += [f". The data: {self._loss(it)}" for it in ruling.given_up[:1]]
-        return f"the job cannot make step {step}: {ruling.stop}{''.join(named)}"
+        named += [f". The data: {self._loss(it)}" for it in resolution.given_up[:1]]
+        return f"the job cannot make step {step}: {resolution.stop}{''.join(named)}"
 
     def script_ends(self, runtime: MemberRuntime) -> None:
         if self._set_aside and self._is_main():

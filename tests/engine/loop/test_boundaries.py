@@ -1,4 +1,4 @@
-"""Everstep's loops know their tops, and tell each other apart."""
+"""Everstep's loops know their boundaries, and tell each other apart."""
 
 import random
 import subprocess
@@ -8,8 +8,8 @@ import pytest
 import torch
 
 import everstep as es
-from everstep.engine.loop.place import Place, Range, Tops
-from everstep.engine.loop.same_loop import index_among
+from everstep.core.loop.position import Position, Range
+from everstep.core.loop.same_loop import index_among
 from tests.kit.groups import Crash, run_groups
 from tests.kit.loop import assert_same_weights, make_step, wrap
 from tests.kit.returns import with_a_return
@@ -18,14 +18,14 @@ from tests.kit.returns import with_a_return
 def updates_as_ppo_does(run, seed):
     net = torch.nn.Linear(4, 1)
     model, optimizer = wrap(run.manager, net)
-    tops = []
+    starts = []
     for step in run.manager.steps(1 << 40):
         if step >= run.end:
             break
-        tops.append(step)
+        starts.append(step)
         for _ in range(random.Random(f"{seed} {step}").randint(3, 12)):
             run.note(make_step(model, optimizer, run.batch(2, 4)))
-    return tops, net.state_dict()
+    return starts, net.state_dict()
 
 
 @pytest.mark.parametrize("join", ["wait", "run_along"])
@@ -123,12 +123,8 @@ def epochs(start, stop, name=""):
     ],
 )
 def test_a_loop_is_known_by_its_stop_or_name_or_else_refused(own, ranges, number, expected):
-    job = Place(Tops.RANGE, ranges, number)
-    if isinstance(expected, int):
-        assert index_among(own, job, 0, may_be_edited=False) == expected
-    else:
-        with pytest.raises(es.EverstepError, match=expected):
-            index_among(own, job, 0, may_be_edited=False)
+    found = index_among(own, Position("range", number, ranges=ranges), 0, may_be_edited=False)
+    assert found == expected if isinstance(expected, int) else expected in found.why
 
 
 def test_a_checkpoint_fits_a_loop_that_the_user_has_made_longer(tmp_path):

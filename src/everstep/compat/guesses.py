@@ -1,0 +1,74 @@
+"""Brings in guessed_loop/ once a script needs it, and keeps the guesses' state until then."""
+
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from everstep.core.loop.kinds import NO_LOOP
+from everstep.engine.engine import Engine
+from everstep.engine.loop.listeners import Listener, Order
+from everstep.engine.script_loop import Call, Line
+
+# The guesses have these keys in the engine's part of the state. A resume uses only the first.
+_KEYS = ("turns", "entrances", "loop_top", "rhythm")
+
+
+class Guess(Protocol):
+    """What guessed_loop/ adds to the listeners."""
+
+    def take_over(self, state: dict[str, Any]) -> None:
+        """Load what earlier processes have learned of the script's loop."""
+
+
+class Guesses(Listener):
+    """Each Manager has one."""
+
+    order = Order.LOOP
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._saved: dict[str, Any] = {}
+        self._script_calls: Callable[[Call, Line | None], None] | None = None
+        self._guesses: list[Guess] = []
+        self._has_rhythm = False
+
+    def listen(self) -> None:
+        self._engine.listeners.add(self)
+        self._engine.loop.guess_with(self._guess)
+
+    def _guess(self, call: Call, line: Line | None) -> None:
+        if self._script_calls is None:
+            from everstep.compat.guessed_loop.guesser import Guesser
+
+            guesser = Guesser(self._engine.loop, self._engine.participant, self._engine.registry)
+            self._add(guesser)
+            self._engine.listeners.add(guesser)
+            self._script_calls = guesser.script_calls
+        self._script_calls(call, line)
+
+    def before_vote(self, turn: str) -> None:
+        engine = self._engine
+        if self._has_rhythm or len(engine.registry.wrapped_optimizers) < 2:
+            return
+        kind = engine.loop.machine.kind
+        if kind is not NO_LOOP and not kind.is_range:
+            from everstep.compat.guessed_loop.rhythm import Rhythm
+
+            self._has_rhythm = True
+            rhythm = Rhythm(engine.loop.machine, engine.registry)
+            self._add(rhythm)
+            engine.listeners.add(rhythm)
+            rhythm.before_vote(turn)
+
+    def _add(self, guess: Guess) -> None:
+        guess.take_over(self._saved)
+        self._guesses.append(guess)
+
+    def state_dict(self) -> dict[str, object]:
+        # The guesses that have joined come later among the listeners, so their entries win.
+        return self._saved
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        keys = _KEYS[:1] if self._engine.live_state.is_from_checkpoint else _KEYS
+        self._saved = {key: state[key] for key in keys if key in state}
+        for guess in self._guesses:
+            guess.take_over(self._saved)

@@ -1,0 +1,50 @@
+"""Declares what differs among the loops that report their iterations to the machine."""
+
+import dataclasses
+from typing import NamedTuple
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class LoopKind:
+    """One way to iterate. An epoch and its batches are two kinds of the same `family`."""
+
+    # Checkpoints store this name.
+    family: str
+    # If loops are nested, only the family with the highest precedence has boundaries.
+    precedence: int
+    # An iteration may take hours, so a stop does not wait for its end.
+    is_epoch: bool = False
+    # The loop counts as `range` does, so its count is a part of the job's state. Its scripts were
+    # written for torch's DDP, where all ranks make the same passes and reduce after each step. So
+    # their reductions wait for the vote on the next step, and need none of their own.
+    is_range: bool = False
+    # The start of an iteration may be reported several times, as a loader with workers does.
+    repeats_starts: bool = False
+
+
+# The script has none of our loops, and its boundaries are guessed.
+NO_LOOP = LoopKind("", 0)
+# `sampler.epochs()`, and the first batch of each step from a sampler, a ShardedLoader or a trainer.
+SAMPLER_EPOCHS = LoopKind("draws", 1, is_epoch=True, repeats_starts=True)
+DRAWS = LoopKind("draws", 1, repeats_starts=True)
+# `manager.steps()` in a `with es.Manager()` block, which yields the job's step.
+STEPS = LoopKind("steps", 2)
+# `manager.epochs()`, `manager.enumerate()`, and `manager.steps()` in a converted script.
+RANGE_EPOCHS = LoopKind("range", 3, is_epoch=True, is_range=True)
+RANGE_BATCHES = LoopKind("range", 3, is_range=True)
+RANGE_STEPS = LoopKind("range", 3, is_range=True)
+
+
+class Start(NamedTuple):
+    """An iterator's report that it is about to yield."""
+
+    kind: LoopKind
+    # The step or the epoch. A batch has the number of its epoch.
+    number: int = 0
+    # A batch is in this loop of its epoch, counted from 1, and has this index there.
+    call: int = 0
+    batch: int = 0
+    # The name of the sampler whose `epochs()` counts `number`, if one does.
+    sampler: str = ""
+    # This is the first iteration of its loop in this process.
+    is_first: bool = False

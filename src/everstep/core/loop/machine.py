@@ -1,0 +1,505 @@
+"""Follows one script through its loop, and says what each place means for the job.
+
+It alone decides three things: where a group may enter, which position a checkpoint has, and where a
+resume begins. phases.py has its transitions. An ordinary iteration reports these events:
+
+    iteration_starts, boundary_passed    the iterator is about to yield
+    forward_begins                       a wrapped module runs with gradients
+    reduction_begins, reduction_ends     `backward()`, or a collective of the script's
+    vote_begins, decided                 `optimizer.step()`
+
+A joiner's script starts at a boundary, so it must get the state that the members have at theirs.
+But joiners are let in by a vote, and at the vote in `optimizer.step()` nobody knows what the script
+does next. So that vote puts joiners off, and an *entry vote* at the next boundary lets them in
+(rule T4d of docs/protocol.md). It commits nothing, and is held only if all members have asked for
+it in the step's header, or after an epoch.
+"""
+
+import dataclasses
+from typing import NamedTuple
+
+import msgspec
+
+from everstep.core.loop.kinds import NO_LOOP, RANGE_BATCHES, RANGE_EPOCHS, LoopKind, Start
+from everstep.core.loop.phases import (
+    APART,
+    BEFORE_POSITION,
+    OFF_POSITION,
+    TRANSITIONS,
+    Action,
+    Event,
+    Phase,
+)
+from everstep.core.loop.position import LoaderState, Offset, Position, Range
+from everstep.core.loop.turns import ANY_OPTIMIZER, ONLY_REDUCTIONS
+
+# A group that is left out rejoins after this many steps at the latest. Its script may repeat a step
+# until that commits, and would never reach a boundary.
+LEFT_OUT_STEPS_MAX = 512
+
+
+class VoteTerms(NamedTuple):
+    """What a vote that is cast now does with a proposal. The fields are as in Ballot."""
+
+    ends_iteration: bool
+    holds_joiners: bool
+    holds_end: bool = False
+
+
+class Belief(NamedTuple):
+    """What a guesser believes of the script's place (compat/guessed_loop/)."""
+
+    # A new process would begin with the step that comes next.
+    ends_iteration: bool = True
+    # These two matter only without a loop of ours.
+    needs_entry_vote: bool = False
+    may_rejoin: bool = True
+
+
+@dataclasses.dataclass
+class SinceVote:
+    """What the script has done since the last vote."""
+
+    has_forward: bool = False
+    has_gradients: bool = False
+    # The script has reduced a tensor of its own.
+    has_reduction: bool = False
+
+
+class LoopMachine:
+    """The shell calls the events, and then performs `take_actions()`. It only reads the fields."""
+
+    def __init__(self) -> None:
+        self.phase = Phase.RUNNING
+        # This is the position of the state that the process holds.
+        self.position = Position()
+        # This is how far the script has come since its own boundary. It is the same object as
+        # `position.offset`, unless the script is off that position.
+        self.offset = self.position.offset
+        self.since_vote = SinceVote()
+        self.is_entry_vote_due = False
+        # An epoch's batches have ended, and the script runs its own lines before the next epoch.
+        self.is_between_epochs = False
+        # A replay has ended elsewhere than at its position, so some lines have not run exactly
+        # once.
+        self.has_left_course = False
+        # This many iterations in a row have stepped, and have left gradients for the next one.
+        self.missed_boundaries = 0
+
+        # The loop that has the boundaries. It is that of the latest start, or the one just opened.
+        self.kind = NO_LOOP
+        self._open_loops: list[LoopKind] = []
+        self._families_without_boundaries: set[str] = set()
+        self._belief = Belief()
+
+        # An optimizer has stepped since the latest start, so the next one may be a boundary.
+        self._has_stepped = True
+        # The script's iterations go on after their step, as with a reduction for its log.
+        self._has_work_after_step = False
+        self._is_step_at_vote = False
+        self._steps_while_left_out = 0
+        self._actions: list[Action] = []
+
+    # ---- what is decided
+
+    @property
+    def takes_part(self) -> bool:
+        """Whether the script's reductions and votes go to the other groups."""
+        return self.phase not in APART
+
+    @property
+    def may_begin_step(self) -> bool:
+        return self.phase not in APART and self.phase is not Phase.DEFERRING
+
+    @property
+    def is_before_position(self) -> bool:
+        """Whether the script has yet to reach the boundary of the state that it has loaded."""
+        return self.phase in BEFORE_POSITION
+
+    @property
+    def is_replay(self) -> bool:
+        """Whether the script runs lines whose effect its state has already."""
+        return self.phase in (Phase.SEEKING, Phase.SEEKING_ALONE, Phase.REPLAYING)
+
+    @property
+    def discards_step(self) -> bool:
+        """Whether the state has the script's next step already."""
+        if self.phase is Phase.REPLAYING:
+            return self.offset.steps < self.position.offset.steps
+        return self.is_replay
+
+    @property
+    def is_resumable(self) -> bool:
+        """Whether a resume would find this place. Only our loops can replay an epoch's end."""
+        return not self.is_between_epochs or bool(self.position.family)
+
+    @property
+    def needs_entry_vote(self) -> bool:
+        """Whether only an entry vote lets joiners in."""
+        return self.kind is not NO_LOOP or self._belief.needs_entry_vote
+
+    @property
+    def may_end_iteration(self) -> bool:
+        """Whether the script's own code at an iteration's end may follow the latest step."""
+        return self.needs_entry_vote or self._belief.ends_iteration
+
+    def vote_terms(self, *, has_checkpoints: bool) -> VoteTerms:
+        if self.kind is NO_LOOP:
+            return VoteTerms(self._belief.ends_iteration, holds_joiners=False)
+        if self.phase is Phase.AT_BOUNDARY and self._belief.ends_iteration:
+            return VoteTerms(ends_iteration=True, holds_joiners=False)
+        # A stop waits for the next boundary, so that the resume need not replay a step (T4e). It
+        # does not wait in a validation's votes, which may take longer than its notice.
+        is_boundary_near = self._is_step_at_vote and not self.kind.is_epoch
+        holds_end = has_checkpoints and self._has_work_after_step and is_boundary_near
+        return VoteTerms(ends_iteration=False, holds_joiners=True, holds_end=holds_end)
+
+    def number_to_replay(self, kind: LoopKind, sampler: str = "") -> int | None:
+        """Return the step or epoch with which this loop must resume, if it has one to replay."""
+        position = self.position
+        is_this_loop = (position.family, position.sampler) == (kind.family, sampler)
+        has_replay = self.is_before_position and position.needs_replay
+        return position.number if is_this_loop and has_replay else None
+
+    def take_actions(self) -> list[Action]:
+        actions, self._actions = self._actions, []
+        return actions
+
+    def _fire(self, event: Event) -> None:
+        transition = TRANSITIONS[self.phase].get(event)
+        if transition is None:
+            return
+        was_off_position = self.phase in OFF_POSITION
+        self.phase = transition.to
+        self._actions += transition.actions
+        if self.phase in OFF_POSITION:
+            self.offset = Offset()
+        elif was_off_position:
+            self.offset = self.position.offset
+            self.position.is_live = True
+
+    # ---- loops open and close
+
+    def loop_opens(self, kind: LoopKind) -> None:
+        self._open_loops.append(kind)
+        self._choose_loop()
+
+    def loop_closes(self, kind: LoopKind) -> None:
+        """Note that the iterator is gone, for whatever reason. The position stays."""
+        self._open_loops.remove(kind)
+        self._choose_loop()
+
+    def loop_has_no_boundaries(self) -> None:
+        """Note that the script's iterations do not begin where its loop says they do."""
+        self._families_without_boundaries.add(self.kind.family)
+        self._choose_loop()
+
+    def _choose_loop(self) -> None:
+        kind = max(self._open_loops, key=lambda it: it.precedence, default=NO_LOOP)
+        if kind.family in self._families_without_boundaries:
+            kind = NO_LOOP
+        if kind.family == self.kind.family:
+            return
+        self.kind = kind
+        self.is_entry_vote_due = False
+        self.missed_boundaries = 0
+        self._belief = Belief()
+        self._has_work_after_step = False
+        self._has_stepped |= not self.since_vote.has_forward
+
+    def setup_begins(self) -> None:
+        """Let no step begin before the script's first range loop does."""
+        self._fire(Event.SETUP_BEGINS)
+
+    def first_range_begins(self, own: Range) -> None:
+        """Note the position with which this group would begin the job."""
+        if not self.position.ranges:
+            self._move_to_start_of([own])
+
+    def prepares(self) -> None:
+        """Note that the script enters its loop, and that its group joins only later."""
+        self._fire(Event.PREPARES)
+
+    def joins(self) -> None:
+        self._fire(Event.JOINS)
+
+    def range_begins(self, own: Range, index: int, *, may_be_edited: bool) -> None:
+        """Note that the script has come to the range loop of this index in `position.ranges`."""
+        ranges = self.position.ranges
+        self._has_stepped = True
+        self._has_work_after_step = False
+        if index == len(ranges):
+            self._move_to_start_of([*ranges, own])
+            return
+        if may_be_edited or not ranges[index].unit:
+            ranges[index] = msgspec.structs.replace(own, start=ranges[index].start)
+        if index < len(ranges) - 1:
+            self._fire(Event.BEHIND_OTHERS)
+
+    def _move_to_start_of(self, ranges: list[Range]) -> None:
+        self._fire(Event.OFF_COURSE)
+        self._move_to(Position(RANGE_EPOCHS.family, ranges[-1].start, ranges=ranges))
+
+    def _move_to(self, position: Position) -> None:
+        self.position = position
+        self.offset = position.offset
+
+    # ---- an iteration starts
+
+    def iteration_starts(self, start: Start) -> bool:
+        """Return whether this is a boundary. If it is, `boundary_passed` must follow."""
+        self.is_between_epochs = False
+        kind = start.kind
+        if kind.family != self.kind.family or self.phase is Phase.PREPARING:
+            return False
+        self.kind = kind
+        if self.is_before_position:
+            self.locate(start)
+            return False
+        is_boundary = self.is_boundary(start)
+        if self._follows_step(start):
+            self.missed_boundaries = 0 if is_boundary else self.missed_boundaries + 1
+        self._has_stepped = False
+        if not is_boundary:
+            if not kind.repeats_starts:
+                self.offset.batches += 1
+                self.offset.reductions = 0
+            return False
+        self._leave_replay()
+        self._fire(Event.BOUNDARY)
+        self._move_to_boundary(start)
+        # An epoch can afford a vote, which spares a joiner the wait for another one.
+        self.is_entry_vote_due |= kind is RANGE_EPOCHS and not start.is_first
+        return True
+
+    def is_boundary(self, start: Start) -> bool:
+        """Return whether this start of the loop in charge is a boundary."""
+        if self.is_before_position:
+            return False
+        if start.kind is RANGE_EPOCHS:
+            return True
+        return self._follows_step(start) and not self.since_vote.has_gradients
+
+    def _follows_step(self, start: Start) -> bool:
+        # The step before a loader's first batch belongs to another loop. This one may be a
+        # validation, for which the script has swapped in other weights.
+        is_first_batch = start.is_first and start.kind is RANGE_BATCHES
+        return self._has_stepped and not is_first_batch and not self.discards_step
+
+    def _move_to_boundary(self, start: Start) -> None:
+        earlier = self.position
+        self._move_to(
+            Position(
+                start.kind.family,
+                start.number,
+                start.call,
+                start.batch,
+                start.sampler,
+                earlier.ranges,
+                is_after_batches=False,
+                loader_states=earlier.loader_states if start.call else {},
+            )
+        )
+
+    def boundary_passed(self) -> None:
+        self.is_entry_vote_due = False
+        self._has_stepped = False
+        self._fire(Event.BOUNDARY_PASSED)
+
+    def locate(self, start: Start) -> None:
+        """Compare the script's place with the position of a state that it has loaded."""
+        position = self.position
+        if not self.is_before_position or start.kind.family != position.family:
+            return
+        self._has_stepped = False
+        own = (start.number, start.call, start.batch)
+        jobs = (position.number, position.call, position.batch)
+        # Other loops have no count of their own. They begin wherever the job is.
+        is_comparable = start.kind.is_range or start.sampler == position.sampler != ""
+        if is_comparable and own < jobs:
+            self._fire(Event.BEHIND_OTHERS if position.is_live else Event.BEHIND_CHECKPOINT)
+        elif is_comparable and start.number > position.number:
+            self._fire(Event.OFF_COURSE)
+            self._move_to_boundary(start)
+        else:
+            self._fire(Event.AT_START_OF_REPLAY if position.needs_replay else Event.ARRIVED)
+
+    def keep_values(self, values: bytes) -> None:
+        """Store the script's counters with this boundary, for a replay from it."""
+        self.position.values_at_boundary = values
+
+    def keep_loader_states(self, states: dict[str, LoaderState]) -> None:
+        self.position.loader_states.update(states)
+
+    # ---- within an iteration
+
+    def step_begins(self, *, is_within_backward: bool) -> None:
+        """Note a place where a step may begin."""
+        self._fire(Event.STEP_BEGINS)
+        if not self.position.is_amid_step and not is_within_backward:
+            self.may_restore()
+
+    def forward_begins(self) -> None:
+        if self.phase in (Phase.SETUP, Phase.DEFERRING):
+            return
+        self.since_vote.has_forward = True
+        if self.phase not in OFF_POSITION:
+            self.position.is_amid_step = True
+
+    def before_reduction(self) -> None:
+        """Note that the script is about to reduce or vote."""
+        if self.offset.steps and not self.kind.is_epoch and self.phase is not Phase.AT_BOUNDARY:
+            self._has_work_after_step = True
+        if self.phase is Phase.RUNNING:
+            self.position.is_amid_step = True
+
+    def reduction_begins(self, *, is_of_gradients: bool) -> None:
+        if is_of_gradients:
+            self.since_vote.has_gradients = True
+        else:
+            self.since_vote.has_reduction = True
+
+    def reduction_ends(self) -> None:
+        self.offset.reductions += 1
+        if self.phase not in OFF_POSITION:
+            self.position.is_amid_step = self.since_vote.has_forward
+
+    def may_restore(self) -> None:
+        """Note a place where objects may be loaded. A replay ends here if it has come far enough."""
+        if self.phase is Phase.REPLAYING and self.offset >= self.position.offset:
+            self._fire(Event.ARRIVED)
+
+    def _leave_replay(self) -> None:
+        """End a replay, since the script goes on to something that the state does not have."""
+        if self.phase is not Phase.REPLAYING:
+            return
+        if self.discards_step:
+            # With steps left to replay, what the script has done since the last one is new too.
+            event = Event.OFF_COURSE
+        elif self.offset < self.position.offset or self.position.is_amid_step:
+            event = Event.PASSED_BY
+        else:
+            event = Event.ARRIVED
+        self.has_left_course |= event is not Event.ARRIVED
+        self._fire(event)
+
+    # ---- a vote
+
+    def vote_begins(self, turn: str) -> None:
+        """Note that a step is about to be decided. `turn` says whose it is (turns.py)."""
+        self._is_step_at_vote = turn != ONLY_REDUCTIONS
+        if not self._is_step_at_vote or self.discards_step:
+            return
+        self._leave_replay()
+        if self.phase is Phase.LOADED:
+            self._fire(Event.OFF_COURSE)
+
+    def decided(self, turn: str, *, is_committed: bool, is_entry_vote_due: bool) -> None:
+        had_forward = self.since_vote.has_forward
+        self.since_vote = SinceVote()
+        self.is_entry_vote_due = is_entry_vote_due
+        self.is_between_epochs &= not is_committed
+        if self.phase is Phase.LEFT_OUT:
+            self._steps_while_left_out += 1
+            if self._steps_while_left_out > LEFT_OUT_STEPS_MAX:
+                self.may_rejoin()
+        is_own_position = self.phase not in OFF_POSITION
+        if self.kind is NO_LOOP and is_own_position:
+            self.position.family = NO_LOOP.family
+        if is_own_position:
+            self.position.is_amid_step &= had_forward
+        if turn == ONLY_REDUCTIONS or self.phase is Phase.AT_BOUNDARY:
+            return
+        # The vote on a step that the script has skipped may come in the middle of the next one.
+        self._has_stepped = turn != ANY_OPTIMIZER
+        self.offset.steps += 1
+        self.offset.batches = 0
+        self.offset.reductions = 0
+        if is_own_position:
+            self.position.is_amid_step = False
+
+    # ---- the group's place in the job
+
+    def left_out(self) -> None:
+        """Note that the group has lost the job's state, and must not get it before a boundary."""
+        if self.phase is not Phase.LEFT_OUT:
+            self._steps_while_left_out = 0
+        self._fire(Event.LEFT_OUT)
+
+    def left_out_between_steps(self) -> None:
+        if self.kind is not NO_LOOP or not self._belief.may_rejoin:
+            self.left_out()
+
+    def may_rejoin(self) -> None:
+        self._fire(Event.MAY_REJOIN)
+
+    def state_loaded(self, position: Position, *, is_within_step: bool) -> None:
+        """Take over the position of a state. Only a group that catches up loads within a step."""
+        # A group that takes the state over has been let in, so the others have held that vote.
+        self.is_entry_vote_due = False
+        # The state of a script without a range loop does not move this one's.
+        if self.kind.is_range and not position.ranges:
+            return
+        self._fire(Event.OFF_COURSE)
+        self._move_to(position)
+        if position.family and not is_within_step:
+            self._fire(Event.STATE_LOADED)
+        else:
+            position.is_live = True
+
+    def session_begins(self) -> None:
+        """Forget where an earlier session of the Manager was cut short."""
+        self.is_entry_vote_due = False
+        self._fire(Event.STEP_BEGINS)
+        self._fire(Event.BOUNDARY_PASSED)
+
+    # ---- what a guesser reports
+
+    def believe(self, belief: Belief) -> None:
+        self._belief = belief
+
+    def defer(self) -> None:
+        """Note that no step should begin before the call that the guesser expects next."""
+        self._fire(Event.DEFERS)
+
+    # ---- the end of an epoch, a loop or the script
+
+    def batches_end(self) -> None:
+        """Note that the loop over an epoch's batches has run out."""
+        self.is_between_epochs = True
+        if self.position.is_after_batches is False:
+            self._leave_replay()
+        if self.phase not in OFF_POSITION:
+            self.position.is_after_batches = True
+        is_within_epochs = any(kind.is_epoch for kind in self._open_loops)
+        if self.kind.repeats_starts and not is_within_epochs:
+            self._leave_boundaries()
+
+    def loop_ends(self, kind: LoopKind) -> None:
+        """Note that a loop without a count of its own has run out, or has been left for good."""
+        self.is_between_epochs = False
+        if self.kind.family in (kind.family, NO_LOOP.family):
+            self._leave_replay()
+            self._leave_boundaries()
+
+    def range_ends(self, number: int) -> None:
+        """Note that the script's range loop has ended. A resume would go on with `number`."""
+        self.is_between_epochs = False
+        self._leave_replay()
+        self._fire(Event.ARRIVED)
+        self._move_to_boundary(Start(RANGE_EPOCHS, number))
+
+    def range_is_left(self) -> None:
+        """Note that no boundary is near any more, however the script has left its range loop."""
+        self.kind = RANGE_EPOCHS
+
+    def script_ends(self, *, is_interrupted: bool) -> None:
+        """Settle the position of the last checkpoint."""
+        if self.phase in OFF_POSITION:
+            self._fire(Event.ARRIVED)
+        elif not is_interrupted and not self.kind.is_range:
+            self.loop_ends(self.kind)
+
+    def _leave_boundaries(self) -> None:
+        if self.phase not in OFF_POSITION:
+            self._move_to(Position())

@@ -1,0 +1,149 @@
+"""The phases of a script's loop, and the one table of their transitions.
+
+An undisturbed script goes from RUNNING to AT_BOUNDARY and back, once for each step. The other
+phases are for a script that is not where the job is:
+
+- A group that is left out of the quorum must get the job's state again, and may do so only at a
+  boundary. Until then it is LEFT_OUT: its script goes on, but nothing is reduced or voted on.
+- A group that has just got a state is LOADED. When its loop reports where the script is, the state's
+  position may be further on: at a batch within this epoch, in a later epoch, or in a later loop.
+  The script is then SEEKING. If running groups wait at that position, it is SEEKING_ALONE.
+- A checkpoint may be from within an iteration. From the boundary on, the script is then REPLAYING.
+
+No step commits while a script seeks or replays. But its own lines cannot be held back: they update
+an average, raise a counter, or step a scheduler, and the state has those effects already. So the
+registered objects are copied when the script sets off, and restored when it arrives.
+"""
+
+import enum
+from typing import NamedTuple
+
+
+class Phase(enum.Enum):
+    """How the script's place in its loop relates to the job's."""
+
+    # A converted script has yet to reach its first loop.
+    SETUP = enum.auto()
+    # The script is within its loop, and reads its loader forward before its group joins.
+    PREPARING = enum.auto()
+    RUNNING = enum.auto()
+    # The script is within the call that reports a boundary. Groups may enter now.
+    AT_BOUNDARY = enum.auto()
+    # The state is due to be sent or fetched, and a guessed boundary is just ahead.
+    DEFERRING = enum.auto()
+    LEFT_OUT = enum.auto()
+    LOADED = enum.auto()
+    SEEKING = enum.auto()
+    SEEKING_ALONE = enum.auto()
+    REPLAYING = enum.auto()
+
+
+class Event(enum.Enum):
+    SETUP_BEGINS = enum.auto()
+    PREPARES = enum.auto()
+    JOINS = enum.auto()
+    BOUNDARY = enum.auto()
+    BOUNDARY_PASSED = enum.auto()
+    DEFERS = enum.auto()
+    STEP_BEGINS = enum.auto()
+    LEFT_OUT = enum.auto()
+    MAY_REJOIN = enum.auto()
+    STATE_LOADED = enum.auto()
+    # These five compare the script's place with the position of the state that it has loaded.
+    BEHIND_CHECKPOINT = enum.auto()
+    BEHIND_OTHERS = enum.auto()
+    AT_START_OF_REPLAY = enum.auto()
+    ARRIVED = enum.auto()
+    # The script has taken another course than the one that led to that position.
+    OFF_COURSE = enum.auto()
+    # It has made the position's steps, and has left their iteration without coming to the position.
+    PASSED_BY = enum.auto()
+
+
+class Action(enum.Enum):
+    """What the shell does at a transition. The first four concern the registered objects."""
+
+    COPY = enum.auto()
+    RESTORE = enum.auto()
+    # Give the counters their values at the boundary, so that the script takes the same course.
+    REWIND = enum.auto()
+    DROP_COPY = enum.auto()
+    # Say that the lines between the script's place and the position are left out.
+    WARN = enum.auto()
+
+
+class Transition(NamedTuple):
+    to: Phase
+    actions: tuple[Action, ...] = ()
+
+
+_RUNS = Transition(Phase.RUNNING)
+_ARRIVES = Transition(Phase.RUNNING, (Action.RESTORE, Action.DROP_COPY))
+_GIVES_UP = Transition(Phase.RUNNING, (Action.DROP_COPY,))
+_LOSES_STATE = Transition(Phase.LEFT_OUT, (Action.DROP_COPY,))
+_REPLAYS = Transition(Phase.REPLAYING, (Action.RESTORE, Action.REWIND))
+
+# An event that is not listed for a phase leaves that phase as it is.
+TRANSITIONS: dict[Phase, dict[Event, Transition]] = {
+    Phase.SETUP: {
+        Event.PREPARES: Transition(Phase.PREPARING),
+        Event.JOINS: _RUNS,
+    },
+    Phase.PREPARING: {
+        Event.JOINS: _RUNS,
+    },
+    Phase.RUNNING: {
+        Event.SETUP_BEGINS: Transition(Phase.SETUP),
+        Event.PREPARES: Transition(Phase.PREPARING),
+        Event.BOUNDARY: Transition(Phase.AT_BOUNDARY),
+        Event.DEFERS: Transition(Phase.DEFERRING),
+        Event.LEFT_OUT: Transition(Phase.LEFT_OUT),
+        Event.STATE_LOADED: Transition(Phase.LOADED),
+    },
+    Phase.AT_BOUNDARY: {
+        Event.BOUNDARY_PASSED: _RUNS,
+        Event.STATE_LOADED: Transition(Phase.LOADED),
+    },
+    Phase.DEFERRING: {
+        Event.BOUNDARY: Transition(Phase.AT_BOUNDARY),
+        Event.STEP_BEGINS: _RUNS,
+        Event.LEFT_OUT: Transition(Phase.LEFT_OUT),
+    },
+    Phase.LEFT_OUT: {
+        Event.BOUNDARY: Transition(Phase.AT_BOUNDARY),
+        Event.MAY_REJOIN: _RUNS,
+    },
+    Phase.LOADED: {
+        Event.BEHIND_CHECKPOINT: Transition(Phase.SEEKING, (Action.COPY,)),
+        Event.BEHIND_OTHERS: Transition(Phase.SEEKING_ALONE, (Action.COPY,)),
+        Event.AT_START_OF_REPLAY: Transition(Phase.REPLAYING, (Action.COPY, Action.REWIND)),
+        Event.ARRIVED: _RUNS,
+        Event.OFF_COURSE: _RUNS,
+        Event.LEFT_OUT: Transition(Phase.LEFT_OUT),
+    },
+    Phase.SEEKING: {
+        Event.AT_START_OF_REPLAY: _REPLAYS,
+        Event.ARRIVED: _ARRIVES,
+        Event.OFF_COURSE: _GIVES_UP,
+        Event.LEFT_OUT: _LOSES_STATE,
+    },
+    Phase.SEEKING_ALONE: {
+        Event.BEHIND_CHECKPOINT: Transition(Phase.SEEKING),
+        Event.AT_START_OF_REPLAY: _REPLAYS,
+        Event.ARRIVED: _ARRIVES,
+        Event.OFF_COURSE: _GIVES_UP,
+    },
+    Phase.REPLAYING: {
+        Event.PASSED_BY: Transition(Phase.RUNNING, (*_ARRIVES.actions, Action.WARN)),
+        Event.ARRIVED: _ARRIVES,
+        Event.OFF_COURSE: _GIVES_UP,
+        Event.LEFT_OUT: _LOSES_STATE,
+    },
+}
+
+# In these phases nothing is reduced with other groups, no step begins, and no vote is held.
+APART = frozenset({Phase.SETUP, Phase.PREPARING, Phase.LEFT_OUT, Phase.SEEKING_ALONE})
+# In these the script has yet to reach the boundary of the state's position.
+BEFORE_POSITION = frozenset({Phase.LOADED, Phase.SEEKING, Phase.SEEKING_ALONE})
+# In these the position is not the script's own, so nothing that the script does moves it.
+OFF_POSITION = BEFORE_POSITION | {Phase.PREPARING, Phase.REPLAYING}

@@ -1,0 +1,63 @@
+"""Chooses whether groups catch up while the others train, or the others wait for each joiner."""
+
+from everstep.engine.divergence.comparison import Comparison
+from everstep.engine.loop.listeners import Listener
+from everstep.engine.participant import Participant
+from everstep.engine.state.live_state import LiveState
+from everstep.settings.config import JoinMode
+
+
+class JoinChoice(Listener):
+    """The choice may change until the group joins. Only then is the code for catching up loaded."""
+
+    def __init__(
+        self,
+        participant: Participant,
+        live_state: LiveState,
+        comparison: Comparison,
+        mode: JoinMode,
+    ) -> None:
+        self._participant = participant
+        self._live_state = live_state
+        self._comparison = comparison
+        self._mode = mode
+
+    def prefer_running_along(self) -> None:
+        """Let groups run along, unless a mode is chosen: the script is known to be fit for it."""
+        if self._mode is JoinMode.UNCHOSEN:
+            self._mode = JoinMode.RUN_ALONG
+            if self._participant.is_running and self._participant.has_ever_begun:
+                self._participant.session.stepper.along.allow_after_joining()
+
+    def forbid_running_along(self) -> None:
+        """Make the members wait for each joiner. Call this before the first step."""
+        self._mode = JoinMode.WAIT
+
+    @property
+    def _may_run_along(self) -> bool:
+        return self._participant.session.can_run_along and self._mode is not JoinMode.WAIT
+
+    def session_begins(self) -> None:
+        if self._may_run_along:
+            # If the job is running already, the first forward pass fetches the job's weights.
+            self._participant.session.recovery.first_weights.watch_forward_passes()
+
+    def before_step_begins(self) -> None:
+        if self._participant.has_ever_begun:
+            return
+        if self._may_run_along:
+            self._allow_learners()
+        for optimizer in self._live_state.registry.wrapped_optimizers.values():
+            optimizer.prepare()
+
+    def _allow_learners(self) -> None:
+        from everstep.engine.joining.catching_up import CatchUp
+        from everstep.engine.step.running_along import RunningAlong
+
+        session = self._participant.session
+        runtime, recovery = session.runtime, session.recovery
+        catch_up = CatchUp(
+            runtime, self._live_state, self._comparison, recovery.fetches, recovery.first_weights
+        )
+        recovery.held.learn_with(catch_up)
+        session.stepper.use_for_learners(RunningAlong(runtime, recovery, catch_up, self._mode))

@@ -1,0 +1,120 @@
+"""Copies the script's registered objects, to take back what it does on its way to a position.
+
+The loop's machine says when (core/loop/phases.py). What only a committed step changes needs no
+copy: the wrapped modules, the trained parameters, the optimizers' moments and the samplers. The
+other tensors are copied into host memory, since the GPU may have no room for them.
+"""
+
+import copy
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import torch
+
+from everstep.collectives.torch_private.tensors import writes_unnoticed
+from everstep.engine.state.live_state import LiveState
+from everstep.engine.state.registry import Part
+from everstep.engine.state.wrapped_modules import WrappedModules
+from everstep.errors import ConfigError
+from everstep.recovery.packing import pack, unpack
+
+# An object with more numbers than this is no counter, and decides nothing about the script's
+# course.
+COUNTER_ELEMENTS_MAX = 1024
+
+
+class _Copy(NamedTuple):
+    # This is None if the script had yet to register the part.
+    part: Part | None
+    # The plain values in this state are copies, and its tensors are the script's own.
+    state: object
+    # Each of those tensors that may change, and its value.
+    values: list[tuple[torch.Tensor, torch.Tensor]]
+
+
+class ObjectCopies:
+    """Lives as long as the Engine, and holds copies only while its script is on such a way."""
+
+    def __init__(self, live_state: LiveState, modules: WrappedModules) -> None:
+        self._live_state = live_state
+        self._registry = live_state.registry
+        self._modules = modules
+        self._copies: dict[str, _Copy] = {}
+
+    def take(self) -> None:
+        parts = self._registry.parts
+        trained = {
+            parameter.untyped_storage()
+            for optimizer in self._registry.optimizers.values()
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+            if type(parameter) is torch.nn.Parameter
+        }
+        for name in filter(self._may_change, {**parts, **self._live_state.recovered}):
+            part = parts.get(name)
+            state = self._live_state.recovered[name] if part is None else dict(part.save())
+            is_optimizer = name in self._registry.wrapped_optimizers
+            values = [
+                (tensor, tensor.detach().to("cpu", copy=True))
+                for tensor in _tensors_in(state)
+                if not (is_optimizer and tensor.numel() > 1) and not _is_among(tensor, trained)
+            ]
+            self._copies[name] = _Copy(part, _with_same_tensors(state), values)
+
+    def restore(self) -> None:
+        """Load the copies. The script may be between a forward pass and its backward pass."""
+        for name, (part, state, values) in self._copies.items():
+            # A part that has been replaced since has got its state from the job.
+            if part is not None and self._registry.parts[name] is not part:
+                continue
+            with writes_unnoticed(list(_tensors_in(state))):
+                for tensor, value in values:
+                    tensor.detach().copy_(value)
+                # The script may keep what it is given, and change it.
+                self._live_state.load_parts({name: _with_same_tensors(state)}, [name])
+
+    def drop(self) -> None:
+        self._copies = {}
+
+    def pack_counters(self) -> bytes:
+        """Return the state of the script's counters and other small objects."""
+        values = {}
+        for name, part in self._registry.parts.items():
+            is_large = isinstance(part.owner, torch.nn.Module | torch.optim.Optimizer)
+            if not is_large and self._may_change(name):
+                state = dict(part.save())
+                if sum(tensor.numel() for tensor in _tensors_in(state)) <= COUNTER_ELEMENTS_MAX:
+                    values[name] = state
+        try:
+            return pack(values) if values else b""
+        except ConfigError:
+            # `LiveState.check` reports a value that cannot be saved, with its name.
+            return b""
+
+    def load_counters(self, packed: bytes) -> None:
+        if packed:
+            values = unpack(packed)
+            self._live_state.load_parts(values, values)
+
+    def _may_change(self, name: str) -> bool:
+        """Return whether the script's own lines may change this part."""
+        others = {"everstep", "world", *self._modules.names, *self._live_state.positions.sources}
+        return name not in others and name.rpartition(".")[0] not in others
+
+
+def _is_among(tensor: torch.Tensor, storages: set[torch.UntypedStorage]) -> bool:
+    is_plain = type(tensor) is torch.Tensor and tensor.layout is torch.strided
+    return is_plain and tensor.untyped_storage() in storages
+
+
+def _with_same_tensors(state: object) -> object:
+    tensors: dict[int, Any] = {id(tensor): tensor for tensor in _tensors_in(state)}
+    return copy.deepcopy(state, tensors)
+
+
+def _tensors_in(state: object) -> Iterator[torch.Tensor]:
+    if isinstance(state, torch.Tensor):
+        yield state
+    elif isinstance(state, dict | list | tuple):
+        for each in state.values() if isinstance(state, dict) else state:
+            yield from _tensors_in(each)

@@ -1,0 +1,54 @@
+"""What the script has said about the step at hand."""
+
+from typing import NamedTuple
+
+from everstep.core.batches.evidence import Objection
+
+
+class Complaint(NamedTuple):
+    """Why this rank votes no."""
+
+    objection: Objection
+    why: str
+    # The index of the batch that the script was busy with, if that is certain.
+    blamed: tuple[int, ...] = ()
+
+
+NO_COMPLAINT = Complaint(Objection.NONE, "")
+
+
+class StepSoFar:
+    """Lives as long as the Engine, and is cleared at each vote."""
+
+    def __init__(self) -> None:
+        self.clear()
+
+    def clear(self) -> None:
+        # What this group sends from now on counts for nothing, although its batches count as used.
+        self.is_weightless = False
+        # The first error that the script has reported. This group then votes no.
+        self.error: Exception | None = None
+        self.complaint = NO_COMPLAINT
+        # How many batches `sampler.steps()` has handed out in this step, and whether more follow.
+        self.batches_handed_out = 0
+        self.has_more_batches = False
+
+    def hand_out_batch(self, number: int, *, are_more_to_come: bool) -> None:
+        """Note the number of a batch within its step. While more come, `backward()` accumulates."""
+        self.batches_handed_out = number
+        self.has_more_batches = are_more_to_come
+
+    def count_for_nothing(self) -> None:
+        self.is_weightless = True
+
+    def report_error(self, error: Exception, objection: Objection) -> None:
+        """Any thread may call this, and the first error counts."""
+        if self.error is None:
+            self.error = error
+            why = f"{type(error).__name__}: {error}"
+            self.complaint = Complaint(objection, why, self.current_batch)
+
+    @property
+    def current_batch(self) -> tuple[int, ...]:
+        """The index of the batch that the script is busy with. After the last it may mean all."""
+        return (self.batches_handed_out - 1,) if self.has_more_batches else ()

@@ -1,0 +1,48 @@
+"""Keeps groups from waiting in silence for a boundary that never comes.
+
+Two habits take the boundaries from a loop of ours: a script draws its batches ahead, or it leaves
+gradients over for the next iteration. Earlier releases let groups in by guessing, so the guesser
+takes such a loop over. A converted script has never had one, and gets a warning.
+"""
+
+from everstep.core.loop.machine import LoopMachine
+from everstep.core.member.proposals import JOINER_WAIT_STEPS_MAX
+from everstep.engine.loop.listeners import DecidedStep, Listener, Order
+from everstep.engine.participant import Participant
+from everstep.engine.reductions.sample_sources import SampleSources
+
+# One iteration may leave gradients over by chance, as the last one of an epoch does.
+MISSED_MAX = 2
+
+_HAS_NO_BOUNDARIES = (
+    "each iteration of this loop begins with gradients left over from the one before, so a group "
+    "that returns cannot join there. Call optimizer.step() after the iteration's last backward()"
+)
+
+
+class MissingBoundaries(Listener):
+    order = Order.LOOP
+
+    def __init__(self, loop: LoopMachine, participant: Participant, samples: SampleSources) -> None:
+        self._loop = loop
+        self._participant = participant
+        self._samples = samples
+        self._commits_since_boundary = 0
+        self._has_warned = False
+
+    def at_boundary(self) -> None:
+        self._commits_since_boundary = 0
+
+    def step_decided(self, step: DecidedStep) -> None:
+        loop = self._loop
+        has_missed = loop.missed_boundaries >= MISSED_MAX
+        if loop.kind.repeats_starts and step.result.committed:
+            # A second step with new batches has drawn them before the first one's vote.
+            self._commits_since_boundary += 1
+            most = 1 if self._samples.have_drawn else JOINER_WAIT_STEPS_MAX
+            has_missed |= self._commits_since_boundary > most
+        if has_missed and not loop.kind.is_range:
+            loop.loop_has_no_boundaries()
+        elif has_missed and not self._has_warned and self._participant.is_main():
+            self._has_warned = True
+            self._participant.session.runtime.log.warning(_HAS_NO_BOUNDARIES)

@@ -1,0 +1,64 @@
+"""A step's part in joins for a process whose members wait for each joiner.
+
+A learner enters a quorum only if all its members allow that (rule P1 of docs/protocol.md). So such
+a process never meets one. running_along.py overrides these methods for any other.
+"""
+
+from typing import NoReturn
+
+from everstep.collectives.votes import ProcessGroupWithVotes
+from everstep.core.member.attempts import Beginning, Outcome
+from everstep.core.member.learners import CatchUpStage, Setback
+from everstep.core.types import Quorum
+from everstep.engine.joining.recovering import Recovery
+from everstep.engine.member.runtime import MemberRuntime
+from everstep.settings.config import JoinMode
+
+
+class NoLearners:
+    """Only the training thread calls it. RunningAlong explains the methods."""
+
+    def __init__(self, runtime: MemberRuntime, recovery: Recovery) -> None:
+        self._runtime = runtime
+        self._recovery = recovery
+        self.mode = JoinMode.WAIT
+        self.has_differed = False
+
+    @property
+    def is_learner(self) -> bool:
+        return False
+
+    @property
+    def is_inexact(self) -> bool:
+        return False
+
+    def prepare_to_join(self) -> bool:
+        # A script may make a forward pass before its first step, and a hook may fetch the job's
+        # weights for such a pass. From here on the hook is not needed.
+        self._recovery.first_weights.stop_watching()
+        return False
+
+    def allow_after_joining(self) -> None: ...
+
+    def has_learners(self, quorum: Quorum) -> bool:  # noqa: ARG002
+        return False
+
+    def without_learners(self, quorum: Quorum) -> tuple[ProcessGroupWithVotes, Quorum]:
+        return self._runtime.process_group, quorum
+
+    def step_begun(self, begun: Beginning) -> None:
+        self._recovery.server.step_begun(begun)
+
+    def before_vote(self, quorum: Quorum) -> CatchUpStage:  # noqa: ARG002
+        return CatchUpStage.FULL
+
+    def step_ended(self, outcome: Outcome) -> None:
+        self._recovery.server.step_ended(is_state_requested=outcome.is_asked)
+
+    def step_aside(self, detail: str, setback: Setback = Setback.ELSEWHERE) -> None:
+        raise NotImplementedError
+
+    def blame(self, operation: str) -> NoReturn:
+        raise NotImplementedError
+
+    def close(self) -> None: ...

@@ -1,0 +1,88 @@
+"""Gives the warnings that follow from a script's steps. None of them changes the training."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from everstep.core.loop.turns import ONLY_REDUCTIONS
+from everstep.core.types import MemberId
+from everstep.engine.advice import Advice
+from everstep.engine.loop.listeners import DecidedStep, Listener, Order
+from everstep.engine.loop.own_count import OwnCount
+from everstep.engine.participant import Participant
+from everstep.engine.reductions.same_batches import SameBatches
+from everstep.engine.state.live_state import LiveState
+from everstep.engine.unregistered_state import UnregisteredState
+
+_POSITION_UNKNOWN = (
+    "this script begins at step %d, and reads its data by itself. Unless it chooses its batches by "
+    "the job's step, its loader starts over and repeats samples. To keep the position, write `for "
+    "step, batch in manager.enumerate(loader):`, or use es.DistributedSampler or es.ShardedLoader "
+    "(`everstep help data`)"
+)
+
+
+class StepWarnings(Listener):
+    """Lives as long as the Engine."""
+
+    order = Order.REPORTS
+
+    def __init__(self, participant: Participant, live_state: LiveState, advice: Advice) -> None:
+        self._participant = participant
+        self._live_state = live_state
+        self._advice = advice
+        self.own_count = OwnCount()
+        self.same_batches = SameBatches(self._warn_of_same_batches)
+        self._unregistered = UnregisteredState(live_state, participant)
+        live_state.on_checked = self._unregistered.search
+        # The script's loader has a position that a restarted process lacks, and nobody has said so.
+        self._may_warn_of_position = True
+
+    def loader_follows_job(self) -> None:
+        """Note that a restarted process reads its data from where the job is."""
+        self._may_warn_of_position = False
+
+    def before_vote(self, turn: str) -> None:
+        participant = self._participant
+        if self._may_warn_of_position and turn != ONLY_REDUCTIONS:
+            self._may_warn_of_position = False
+            self._warn_of_position()
+        if not self.own_count.is_done:
+            self.own_count.step_made(participant.known_step(), participant.session.runtime)
+
+    def _warn_of_position(self) -> None:
+        session = self._participant.session
+        positions = self._live_state.positions
+        step = self._participant.known_step()
+        # A script that has resumed at this step by itself has had the chance to set its loaders.
+        is_ahead = step > max(session.recovery.held.scripts_step, positions.step)
+        if is_ahead and not positions.sources and session.runtime.group_rank == 0:
+            session.runtime.log.warning(_POSITION_UNKNOWN, step)
+
+    def step_decided(self, step: DecidedStep) -> None:
+        participant = self._participant
+        session = participant.session
+        result = step.result
+        if result.committed:
+            session.runtime.log_if_joined(result.step, result.contributions)
+            if participant.commits >= self._unregistered.due_at:
+                self._unregistered.look()
+        self._advice.step_decided(
+            result, has_script_reduction=step.has_script_reduction, join=session.stepper.along.mode
+        )
+        self.same_batches.step_decided(result, participant.member)
+
+    def _warn_of_same_batches(self, alike: Sequence[MemberId], groups: int) -> None:
+        if self._participant.session.runtime.group_rank == 0:
+            self._advice.same_batches([member.replica_id for member in alike], groups)
+
+    def state_dict(self) -> dict[str, object]:
+        return {
+            "has_named_running_along": self._advice.has_named_running_along,
+            "named_unregistered": self._unregistered.named,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        # Each history gives these warnings once.
+        if not self._live_state.is_from_checkpoint:
+            self._advice.has_named_running_along = state.get("has_named_running_along", False)
+            self._unregistered.named = list(state.get("named_unregistered", ()))

@@ -1,0 +1,50 @@
+"""Hears of each step, and hands what it tells of bad batches and machines to those who judge."""
+
+from collections.abc import Callable
+from typing import Any
+
+from everstep.engine.divergence.comparison import Comparison
+from everstep.engine.loop.listeners import DecidedStep, Listener
+from everstep.engine.member.runtime import MemberRuntime
+from everstep.engine.suspects.diagnosis import Diagnosis
+from everstep.engine.suspects.divergence_watch import DivergenceWatch
+
+
+class Suspicion(Listener):
+    """Lives as long as the Engine."""
+
+    def __init__(
+        self,
+        diagnosis: Diagnosis,
+        comparison: Comparison,
+        runtime: Callable[[], MemberRuntime],
+        is_main: Callable[[], bool],
+    ) -> None:
+        self._diagnosis = diagnosis
+        self._comparison = comparison
+        self._runtime = runtime
+        self._is_main = is_main
+        self._divergence: DivergenceWatch | None = None
+
+    def session_begins(self) -> None:
+        self._diagnosis.manager_starts()
+        self._divergence = DivergenceWatch(self._runtime(), self._comparison, self._is_main)
+
+    def step_decided(self, step: DecidedStep) -> None:
+        probes = self._diagnosis.probes.end_attempt()
+        result = step.result
+        if step.attempt is None or self._divergence is None:
+            return
+        self._diagnosis.step_decided(result, step.attempt, step.complaint, probes)
+        if result.committed and not result.ran_along:
+            self._divergence.step_committed(result.step, probes)
+
+    def script_ends(self, error: BaseException | None) -> None:
+        if error is None and self._divergence is not None:
+            self._divergence.judge_latest_step()
+
+    def state_dict(self) -> dict[str, object]:
+        return {"inquest": self._diagnosis.state()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._diagnosis.load_state(state.get("inquest"))

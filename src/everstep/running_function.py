@@ -1,0 +1,33 @@
+"""Tells a Manager of the restartable function within which it runs, if there is one (inprocess/)."""
+
+from collections.abc import Callable
+from typing import Protocol
+
+
+class RunningFunction(Protocol):
+    """This is the `Interrupter` of inprocess/interrupt.py."""
+
+    early_end_callbacks: list[Callable[[BaseException], object]]
+
+    def fail(self, why: str) -> bool: ...
+
+
+# This has one item while a restartable function is in use, and else none.
+RUNNING: list[RunningFunction] = []
+
+
+def fail_function(why: str) -> bool:
+    """End this process's restartable function, so that it is called again.
+
+    Return False if none is running. Any thread may call this.
+    """
+    return any(function.fail(why) for function in RUNNING)
+
+
+def at_early_end(end: Callable[[BaseException], object]) -> None:
+    """Have `end` called if the running restartable function ends without a result.
+
+    Only the main thread may call this.
+    """
+    for function in RUNNING:
+        function.early_end_callbacks.append(end)

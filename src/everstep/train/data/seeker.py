@@ -1,0 +1,167 @@
+"""Brings a script's loader to a given batch, for a ShardedLoader and for `manager.enumerate()`.
+
+There are three ways. The first that is at hand is used:
+
+1. Load a *bookmark*, which is a `state_dict()` that an earlier reader has taken.
+2. Have a DataLoader over a map-style dataset load only the remaining indices.
+3. Read from the beginning, and drop the batches.
+
+A state may be incomplete: a shuffled stream of the `datasets` library leaves its buffer out. So a
+bookmark also has a checksum of the batch that came next, and the seeker compares that.
+"""
+
+import itertools
+import logging
+from collections import UserDict
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
+
+import xxhash
+
+from everstep.engine.loop.loader_batches import loader_like
+from everstep.errors import ConfigError
+from everstep.recovery.packing import pack, unpack
+
+_READS_AGAIN = (
+    "a loader did not continue at the saved position after load_state_dict(), so it is read again "
+    "from its beginning"
+)
+_IS_RANDOM = (
+    "a loader gives other batches than it did before, as with an augmentation that is not seeded. "
+    "So its position after load_state_dict() cannot be checked"
+)
+
+log = logging.getLogger("everstep")
+
+
+class Bookmark(NamedTuple):
+    """The state of a loader after this many reads. A checksum of 0 is unknown."""
+
+    position: int
+    # This is the packed `state_dict()`.
+    state: bytes
+    next_checksum: int = 0
+    # This is the checksum of the first read. Only a loader that repeats it can be checked at all.
+    first_checksum: int = 0
+
+
+class Seeker:
+    """Reads one pass through a loader. Each read has `batches_per_read` batches."""
+
+    def __init__(
+        self, loader: Any, *, reopen: Callable[[], Any] | None = None, batches_per_read: int = 1
+    ) -> None:
+        """`reopen` makes a new loader. Without it, this one is rewound by its own first state."""
+        self.loader = loader
+        self._reopen = reopen
+        self._batches_per_read = batches_per_read
+        self._batches: Iterator[Any] | None = None
+        # This many reads were made or skipped.
+        self.position = 0
+        # This is the newest bookmark that was taken or has passed its check.
+        self.bookmark: Bookmark | None = None
+        self._first_checksum = 0
+        self._first_state = b""
+
+    def read(self, *, takes_bookmark: bool = False) -> list[Any]:
+        """Return the next batches. They are fewer than asked for only at the loader's end."""
+        if self._batches is None:
+            self._batches = iter(self.loader)
+        state = pack(self.loader.state_dict()) if takes_bookmark else None
+        batches = list(itertools.islice(self._batches, self._batches_per_read))
+        if self.position == 0 and self._reopen is None and is_stateful(self.loader):
+            self._first_checksum = checksum_of(batches)
+        if state is not None:
+            next_checksum = checksum_of(batches)
+            self.bookmark = Bookmark(self.position, state, next_checksum, self._first_checksum)
+        if batches:
+            self.position += 1
+        else:
+            # Some loaders misbehave if `next` is called after their end.
+            self._batches = iter(())
+        return batches
+
+    def begin(self) -> list[Any]:
+        """Make the first read in such a way that the loader can be rewound, if it has a state."""
+        if is_stateful(self.loader):
+            self._first_state = pack(self.loader.state_dict())
+        return self.read()
+
+    def skip_to(self, position: int) -> None:
+        while self.position < position and self.read():
+            pass
+
+    def use_indices(self, indices: Iterable[Any], position: int) -> None:
+        """Read on from a copy of the DataLoader that loads these batches, one in each read."""
+        self._batches = iter(loader_like(self.loader, indices))
+        self._batches_per_read = 1
+        self.position = position
+
+    def go_to(self, bookmark: Bookmark) -> bool:
+        """Go to the bookmark, or to the beginning if its state is incomplete.
+
+        Return False if the loader can be brought to neither.
+        """
+        is_repeatable = self._reopen is not None or self._repeats(bookmark.first_checksum)
+        self._first_checksum = bookmark.first_checksum
+        if self._load(bookmark):
+            return True
+        if not is_repeatable:
+            log.warning(_IS_RANDOM)
+            return True
+        log.warning(_READS_AGAIN)
+        return self.rewind()
+
+    def has_complete_state(self) -> bool:
+        """Try a bookmark of this reader's own, after `begin`. What cannot be checked is complete."""
+        self.read(takes_bookmark=True)
+        bookmark = self.bookmark
+        assert bookmark is not None
+        if self._load(bookmark):
+            return True
+        # A loader that gives different batches after the same state has random contents.
+        once = checksum_of(self.read())
+        return not self._load(bookmark._replace(next_checksum=once))
+
+    def rewind(self) -> bool:
+        """Go back to the beginning. Return False if the loader does not begin as it has before."""
+        self.bookmark = None
+        if self._reopen is None:
+            return self._load(Bookmark(0, self._first_state, self._first_checksum))
+        self.loader = self._reopen()
+        self._batches = None
+        self.position = 0
+        return True
+
+    def _repeats(self, first_checksum: int) -> bool:
+        """Return whether the loader begins with the batch with which the earlier reader's did."""
+        if not self._first_state:
+            self.begin()
+        return first_checksum in (0, self._first_checksum)
+
+    def _load(self, bookmark: Bookmark) -> bool:
+        """Load the state, and return whether the loader then yields the expected batches."""
+        self._batches = None
+        self.loader.load_state_dict(unpack(bookmark.state))
+        batches = iter(self.loader)
+        ahead = list(itertools.islice(batches, self._batches_per_read))
+        self._batches = itertools.chain(ahead, batches)
+        self.position = bookmark.position
+        is_right = bookmark.next_checksum in (0, checksum_of(ahead))
+        if is_right and bookmark.position:
+            self.bookmark = bookmark
+        return is_right
+
+
+def is_stateful(loader: object) -> bool:
+    return hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")
+
+
+def checksum_of(batches: list[Any]) -> int:
+    """Return a hash of the batches, or 0 if they hold objects that `pack` cannot serialize."""
+    # A tokenizer's batch is a mapping of its own class.
+    batches = [dict(it) if isinstance(it, UserDict) else it for it in batches]
+    try:
+        return xxhash.xxh3_64_intdigest(pack(batches))
+    except ConfigError:
+        return 0

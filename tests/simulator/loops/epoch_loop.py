@@ -1,0 +1,30 @@
+"""Gives a rank of the virtual world the loop's machine, which says what its votes admit."""
+
+from everstep.core.loop.kinds import RANGE_STEPS, Start
+from everstep.core.loop.phases import Phase
+from everstep.core.loop.turns import FIRST_OPTIMIZER, ONLY_REDUCTIONS
+
+
+class EpochLoop:
+    """An iteration has several steps, and is followed by an entry vote."""
+
+    def __init__(self, script):
+        self._script = script
+        self._machine = script.loop_type()
+        self._machine.loop_opens(RANGE_STEPS)
+
+    @property
+    def _turn(self):
+        return ONLY_REDUCTIONS if self._machine.phase is Phase.AT_BOUNDARY else FIRST_OPTIMIZER
+
+    def vote_terms(self):
+        self._machine.before_reduction()
+        self._machine.vote_begins(self._turn)
+        return self._machine.vote_terms(has_checkpoints=self._script.stops_at_top)
+
+    def take_turn(self, *, is_boundary):
+        self._machine.decided(self._turn, is_committed=True, is_entry_vote_due=False)
+        if self._machine.phase is Phase.AT_BOUNDARY:
+            self._machine.boundary_passed()
+        if is_boundary:
+            self._machine.iteration_starts(Start(RANGE_STEPS))

@@ -1,0 +1,1 @@
+"""The loop's machine, alone and within the protocol."""
