@@ -291,7 +291,7 @@ class Manager(FormerMethods):
     def start_step(self) -> None:
         """Begin a step: join the job, fetch its state and wait for other groups, as needed.
 
-        The sampler, `zero_grad()` and the forward pass do this, too. If a step has begun already,
+        Our loops, the sampler and the forward pass do this, too. If a step has begun already,
         it returns at once. Called at the top of the loop, it marks where joining groups enter.
         """
         engine_of(self).start_step()
