@@ -15,7 +15,7 @@ def the_job_is_done_when_any_group_is():
     note = Completion.note_report
 
     def note_report(self, link, report, now):
-        report = msgspec.structs.replace(report, is_main=True, owes_last_lines=False)
+        report = msgspec.structs.replace(report, is_main=True, owes_iteration=False)
         return note(self, link, report, now)
 
     Completion.note_report = note_report

@@ -111,7 +111,11 @@ class Trial:
         has_succeeded = not any(codes)
         if has_succeeded and None not in codes:
             found += [f"exit code 0, but {it}" for it in self._flaws_of_export(folder)]
-        if self.kind != "lasting" and not has_succeeded:
+        if (
+            self.kind != "lasting"
+            and not has_succeeded
+            and not self._has_ended_without_rank_0(folder)
+        ):
             found.append(f"a passing fault needs a person: exit codes {codes}")
         if self.kind == "lasting" and 0 in codes:
             if self.is_within_callback:
@@ -120,6 +124,13 @@ class Trial:
             elif not self.is_within_loop:
                 found.append(f"a line always raises, and the exit codes are {codes}")
         return found + _flaws_of_checkpoints(folder)
+
+    def _has_ended_without_rank_0(self, folder):
+        """Whether the others have finished the loop while rank 0 was away, and kept the weights."""
+        is_in_rank_0s_group = self.rank < self.ranks
+        is_told = "the end of its last iteration" in (folder / "log").read_text()
+        kept = [path.name for path in folder.glob("everstep-final-*/step-*")]
+        return is_in_rank_0s_group and is_told and kept == [f"step-{self.steps}"]
 
     def _flaws_of_export(self, folder):
         if not (folder / "export.pt").exists() or not (folder / "export.json").exists():

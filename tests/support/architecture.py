@@ -234,7 +234,7 @@ WALL_CLOCK_FILES = frozenset(
             "engine/member/job_time",
             "commands/status",
         ),
-        *("train/checkpoints/ownership", "train/checkpoints/saving"),
+        *("train/checkpoints/final", "train/checkpoints/ownership", "train/checkpoints/saving"),
         # pthread_mutex_timedlock takes no other clock, and glibc 2.28 has no pthread_mutex_clocklock.
         "monitor/life_mutex",
         # The header Retry-After may have a date.
@@ -262,13 +262,14 @@ INTROSPECTION_ALLOWED: dict[str, dict[str, str]] = {
         "inprocess/restartable.py": "keeps the collection between two calls short",
         "train/optim/scheduler_search.py": "an optimizer does not know its schedulers",
     },
-    "source": {},
+    "source": {"engine/loop/breaks.py": "names the one instruction at which a loop was left"},
     "frames": {
         # These decide something.
         "collectives/torch_private/group_registry.py": "get_rank needs an answer of its own",
         "collectives/torch_private/loader_errors.py": "a DataLoader's errors have no class",
         "collectives/torch_private/script_stores.py": "finds the store that a call waits for",
         "compat/guessed_loop/iteration_starts.py": "tells a loop's condition from other calls",
+        "engine/loop/breaks.py": "a generator cannot tell a `break` from an exception",
         "inprocess/main_stack.py": "whether a call moves, and whether it may be interrupted",
         "launcher/unconverted.py": "torch has no hook for init_process_group",
         "train/optimizer.py": "tells the zero_grad() at the top of the loop from others",

@@ -110,8 +110,9 @@ def test_the_others_wait_for_a_group_that_dies_in_the_setup(start, tmp_path):
 
 
 @soak
-def test_a_job_that_ends_without_rank_0_keeps_its_weights(start, tmp_path):
-    job = start(SCRIPT, tmp_path, "--count=3", "--dies=0@2").wait()
+def test_a_job_that_ends_without_rank_0_fails_and_keeps_its_weights(start, tmp_path):
+    job = start(SCRIPT, tmp_path, "--count=3", "--dies=0@2")
+    assert job.agents[0].wait(DEADLINE_S) == 1, job.log
     (path,) = tmp_path.glob("everstep-final-*")
     # The advised command must not overwrite a file that the script may have saved.
     assert f"dcp_to_torch {path} {path}.pt" in job.log

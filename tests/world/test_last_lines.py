@@ -87,12 +87,79 @@ if manager.is_main:
     assert steps_in_final_state(tmp_path) == {5.0}
 
 
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_a_checkpointer_resumes_from_the_final_state_with_the_optimizer(
+    start, tmp_path, is_sharded
+):
+    source = f"""
+dist.init_process_group("gloo")
+if {is_sharded}:
+    from torch.distributed.fsdp import fully_shard
+    fully_shard(net, mesh=dist.init_device_mesh("cpu", (2,)))
+with es.Manager(min_replicas=2) as manager:
+    wrap(manager, net)
+    optimizer.param_groups[0]["momentum"] = 0.5
+    for path in sys.argv[1:]:
+        es.Checkpointer(manager, path)
+    for _ in manager.steps(2 + len(sys.argv[1:])):
+        step()
+weight = net.weight.full_tensor() if {is_sharded} else net.weight
+if manager.is_main:
+    torch.save(dict(weight=weight), "model.pt" if sys.argv[1:] else "missing/model.pt")
+dist.destroy_process_group()
+"""
+    path = script(tmp_path, FRAME + source)
+    job = start("--max-restarts=0", path, ranks=2, grouping="--replica-groups=auto")
+    assert 1 in codes_of(job), job.log
+    assert steps_in_final_state(tmp_path) == {1 + 1.5}
+    (final,) = tmp_path.glob("everstep-final-*")
+    start(path, final, ranks=2, grouping="--replica-groups=auto").wait()
+    assert steps_in("model.pt") == {1 + 1.5 + 1.75}
+
+
+@pytest.mark.parametrize(("rank", "code"), [(0, 1), (1, 0)])
+def test_a_rank_that_hangs_after_the_loop_holds_the_job_only_for_its_timeout(
+    start, tmp_path, rank, code
+):
+    source = f"""
+for _ in manager.steps(0, 5):
+    step()
+if dist.get_rank() == {rank}:
+    threading.Event().wait()
+if {rank} == 0:
+    dist.barrier()
+"""
+    job = start("--no-progress-timeout=1", script(tmp_path, FRAME + CONVERTED + source))
+    assert codes_of(job) == [code], job.log
+    assert "idle" in job.log
+    assert len(list(tmp_path.glob("everstep-final-*"))) == code
+
+
+def test_a_script_that_fails_between_two_loops_makes_each_step_once(start, tmp_path):
+    source = """
+for _ in manager.steps(0, 3):
+    step()
+if dist.get_rank() == 0 and is_first("raised"):
+    raise OSError("the storage has failed")
+dist.barrier()
+for _ in manager.steps(0, 40):
+    step()
+    threading.Event().wait(0 if manager.num_participants() == 2 else 1)
+if dist.get_rank() == 0:
+    torch.save(net.state_dict(), "model.pt")
+"""
+    start(script(tmp_path, FRAME + CONVERTED + source)).wait()
+    assert steps_in("model.pt") == {43.0}
+
+
 def test_the_last_lines_run_on_the_node_that_replaces_that_of_rank_0(start, tmp_path):
     source = """
 for _ in manager.steps(0, 5):
     step()
 if dist.get_rank() == 0:
     if is_first("exporting"):
+        # The export has been under way for a while, so its node has reported the loop's end.
+        threading.Event().wait(5)
         print(os.getppid(), file=open("agent", "w"), flush=True)
         threading.Event().wait()
     torch.save(net.state_dict(), "model.pt")
@@ -126,7 +193,6 @@ if dist.get_rank() == 0:
     job = start(script(tmp_path, FRAME + CONVERTED + source), groups=1).wait()
     assert steps_in("model.pt") == {5.0}
     assert "was away" not in job.log
-    assert not list(tmp_path.glob("everstep-final-*"))
 
 
 @pytest.mark.parametrize("slow_rank", [0, 1])

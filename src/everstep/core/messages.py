@@ -621,6 +621,9 @@ class JournalRecord(msgspec.Struct, frozen=True):
     is_rolled_back: bool = False
     # The job has committed a step, in this run or in an earlier one that did not complete it.
     has_stepped: bool = False
+    # The main rank has come to the end of its loop at this step, and has then finished its script.
+    main_left_loop_at: int | None = None
+    has_main_finished: bool = False
 
 
 class Tell(msgspec.Struct, frozen=True):

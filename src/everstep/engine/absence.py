@@ -1,12 +1,9 @@
-"""Says what it costs that ranks are away, and keeps the result of a job that ends without rank 0."""
+"""Says what it costs that ranks of a converted script are away."""
 
 import time
 from collections.abc import Set
-from pathlib import Path
 
 from everstep.engine.engine import Engine
-from everstep.engine.final_state import WHERE_IT_IS, save_on_disk
-from everstep.monitor import agent_notes
 
 # Once rank 0 has been away for this long, the job reports that it writes no checkpoints.
 UNSAVED_AFTER_S = 60.0
@@ -17,10 +14,6 @@ _NO_RANK_ZERO = "nobody does rank 0's work, such as logging and saving, until it
 _UNSAVED = (
     "rank 0 has been away for over a minute, and the script has no es.Checkpointer, so what rank 0 "
     "saves is not saved. Add es.Checkpointer(manager, DIRECTORY), which any group writes"
-)
-_FINAL_STATE = (
-    "rank 0 was away when the training ended, so the script may not have saved its result. "
-    + WHERE_IT_IS
 )
 
 
@@ -83,19 +76,6 @@ class Absence:
         return 0 not in self._present or (
             has_left_since and not session.runtime.view().is_departing
         )
-
-    def save_final_state(self) -> None:
-        engine = self._engine
-        session = engine.participant.session
-        registry = engine.registry
-        state = {name: it.state_dict() for name, it in registry.modules.items()}
-        state |= {name: it.state_dict() for name, it in registry.optimizers.items()}
-        path = Path(time.strftime("everstep-final-%Y%m%d-%H%M%S")).absolute()
-        with session.runtime.timekeeper.section("checkpoint"):
-            save_on_disk(state, path)
-        text = _FINAL_STATE.format(path=path)
-        if not agent_notes.leave_last_line(text):
-            session.runtime.log.warning("%s", text)
 
     def _warn(self, text: str, *values: object) -> None:
         participant = self._engine.participant

@@ -151,11 +151,13 @@ class EngineApi:
         self.set_checkpoints = engine.set_checkpoints
 
         self.within = engine.loop.within
+        self.follow_loop = engine.last_lines.follow
         self.iteration_starts = engine.loop.iteration_starts
         self.begin_work = engine.loop.begin_work
         self.start_step = engine.loop.start_step
         self.zero_grad = engine.loop.zero_grad
         self.end_open_step = engine.loop.end_open_step
+        self.end_iteration = engine.loop.end_iteration
         self.end_reductions = engine.loop.end_reductions
         self.batches_end = engine.loop.batches_end
         self.loop_runs_out = engine.loop.loop_runs_out

@@ -30,6 +30,7 @@ from everstep.core.types import MemberId
 from everstep.engine.advice import Advice
 from everstep.engine.batch_loop import BatchLoop
 from everstep.engine.divergence.comparison import Comparison
+from everstep.engine.final_state import FinalState
 from everstep.engine.join_choice import JoinChoice
 from everstep.engine.joining.recovering import Recovery
 from everstep.engine.joining.sliced_fetches import SlicedFetches
@@ -141,7 +142,8 @@ class Engine:
         self.join_choice = JoinChoice(participant, live_state, comparison, join_mode)
         self.saves = Saves(participant, live_state, comparison, self.listeners)
         self.diagnosis = Diagnosis(live_state, max_skips, participant.is_main)
-        self.last_lines = LastLines(participant, live_state, self.rank_layout, comparison)
+        final_state = FinalState(participant, live_state, self.rank_layout)
+        self.last_lines = LastLines(self._machine, participant, live_state, comparison, final_state)
         self.ranges = RangeLoop(
             self.loop, participant, live_state, self.last_lines, self._first_range_begins
         )
@@ -262,7 +264,7 @@ class Engine:
         try:
             batch = self.step_so_far.current_batch
             had_batch = self.diagnosis.script_ends(error, session.runtime, batch)
-            is_at_end = self.ranges.has_run_out or self.last_lines.has_run_out
+            is_at_end = self.ranges.has_run_out or self.last_lines.has_loop_ended
             if not is_at_end and (error is None or not is_failure(error)):
                 self._own_handler.script_ends_early()
             if error is None:
@@ -270,10 +272,7 @@ class Engine:
             self._machine.script_ends(is_interrupted=error is not None)
             self.loop.perform()
             self.last_lines.manager_ends(
-                error,
-                had_batch=had_batch,
-                was_within_step=self._machine.since_vote.has_forward,
-                follows_job=self.warnings.own_count.ends_with_job,
+                error, had_batch=had_batch, was_within_step=self._machine.since_vote.has_forward
             )
             if self.ranges.world is not None and isinstance(error, GroupDrained | None):
                 self.ranges.world.script_ends()

@@ -1,114 +1,172 @@
-"""The file in which an agent keeps one rank's final state, and its copy on the disk.
+"""Copies this rank's state into its agent's memory, where it outlives the process.
 
-The file has a header, the state's manifest, and the bytes of its tensors (recovery/manifest.py).
-The header comes last, so a file whose writer was killed counts as empty. It lives only as long as
-its agent, so no later release has to read it.
-
-`python -m everstep.engine.final_state FOLDER FILE...` writes the files of a group's ranks to the
-disk. The agent runs that, since it imports no torch (launcher/workers/final_states.py).
+If the job's work is not done in the end, the agent has the copy written as a checkpoint. It imports
+no torch, so it runs `python -m everstep.engine.final_state FOLDER FILE...` for that.
 """
 
-import itertools
-import os
-import struct
+import functools
+import logging
+import runpy
+import subprocess
 import sys
-import warnings
-from collections.abc import Callable, Mapping
-from pathlib import Path
+import tempfile
+import time
+from collections.abc import Callable
 
-import torch
+from everstep.engine.joining.held_state import KeptStart
+from everstep.engine.participant import Participant
+from everstep.engine.ranks.rank_layout import RankLayout
+from everstep.engine.state.kept_file import Box, Facts, KeptFile
+from everstep.engine.state.live_state import LiveState
+from everstep.errors import first_line
+from everstep.monitor import agent_notes, saves
+from everstep.net.memory_file import free_memory_bytes
+from everstep.recovery import Snapshot
+from everstep.recovery.layout import flatten
+from everstep.recovery.sharded import Meshes, is_sharded, offsets_of
+from everstep.settings.worker_environment import final_state_paths
 
-from everstep.recovery.manifest import DTYPES, Limits, ShardedNode, TensorNode, build, decode
-from everstep.recovery.snapshot import Snapshot, memory_of
+# The copy may take this share of the free host memory. The last lines may need some too.
+FREE_MEMORY_SHARE = 0.5
 
-# The header has the job's step, and the size of the manifest.
-_HEADER = struct.Struct("<QQ")
-# These parts of a state are Everstep's own.
-_OWN_PARTS = ("everstep", "world")
-
-WHERE_IT_IS = (
-    "The state_dict() of each model and optimizer is in {path}. To get one file, run: python -m "
-    "torch.distributed.checkpoint.format_utils dcp_to_torch {path} {path}.pt"
+_WRITER = "everstep.train.checkpoints.final"
+_NOT_KEPT = (
+    "the final state cannot be kept in host memory, so a failure after the loop would end the "
+    "job: %s"
 )
 
-
-def write(path: str, step: int, snapshot: Snapshot) -> None:
-    """Replace the file's content. Raises OSError."""
-    manifest = snapshot.manifest_bytes
-    starts = list(
-        itertools.accumulate(snapshot.manifest.region_bytes, initial=_HEADER.size + len(manifest))
-    )
-    with open(path, "wb") as file:
-        file.write(bytes(_HEADER.size) + manifest)
-        for index in range(snapshot.chunk_count):
-            places = snapshot.chunks.pieces(index)
-            for (region, low, _), piece in zip(places, snapshot.chunk(index), strict=True):
-                file.seek(starts[region] + low)
-                file.write(piece)
-        file.seek(0)
-        file.write(_HEADER.pack(step, len(manifest)))
+log = logging.getLogger("everstep")
 
 
-def step_in(path: str) -> int:
-    """Return the step of the state in the file, or 0 if it has none."""
-    with open(path, "rb") as file:
-        step: int = _HEADER.unpack(file.read(_HEADER.size).ljust(_HEADER.size, b"\0"))[0]
-    return step
+class FinalState:
+    """Lives as long as the Engine. Only the training thread calls it."""
 
+    def __init__(
+        self, participant: Participant, live_state: LiveState, rank_layout: RankLayout
+    ) -> None:
+        self._participant = participant
+        self._live_state = live_state
+        self._rank_layout = rank_layout
+        self._has_tried = False
+        self._is_kept = False
 
-def read(path: str, make_sharded: Callable[[ShardedNode, object], object]) -> dict[str, object]:
-    """Return the state in host memory. `make_sharded` makes a DTensor of its local part."""
-    with open(path, "rb") as file:
-        _, manifest_bytes = _HEADER.unpack(file.read(_HEADER.size))
-        manifest = decode(file.read(manifest_bytes), Limits())
-        regions = [torch.empty(n, dtype=torch.uint8, device="cpu") for n in manifest.region_bytes]
-        for region in regions:
-            file.readinto(memory_of(region))
+    @property
+    def has_agent(self) -> bool:
+        """Whether an agent keeps the copy, and would start the job again for its last lines."""
+        return final_state_paths() is not None
 
-    def make_tensor(node: TensorNode) -> torch.Tensor:
-        tensor = torch.empty(0, dtype=DTYPES[node.dtype], device="cpu")
-        storage = regions[node.region].untyped_storage()
-        return tensor.set_(storage, node.offset, node.shape, node.strides)
+    def keep(self, edits: dict[str, object]) -> bool:
+        """Copy the state, unless that was tried before. Return whether this call has done it.
 
-    return build(manifest, make_tensor, make_sharded)
+        `edits` go into the engine's own part.
+        """
+        paths = final_state_paths()
+        if paths is None or self._has_tried:
+            return False
+        self._has_tried = True
+        try:
+            self._write(_file_at(paths[0]), edits, _check_fits, is_first=paths[0] == paths[1])
+        except Exception as error:
+            # The script's own `state_dict` functions may raise anything, and its training is done.
+            _clear(paths[0])
+            self._participant.session.runtime.log.warning(_NOT_KEPT, first_line(error))
+        else:
+            self._is_kept = True
+        return self._is_kept
 
-
-def clear(path: str) -> None:
-    os.truncate(path, 0)
-
-
-def save_on_disk(state: Mapping[str, object], folder: Path) -> None:
-    """Write the state in the format of torch.distributed.checkpoint, from this process alone."""
-    # This import takes a second, and few jobs get here.
-    from torch.distributed.checkpoint.state_dict_saver import save
-
-    with warnings.catch_warnings():
-        # torch warns that it saves in a single process, which is what is meant.
-        warnings.simplefilter("ignore")
-        save(dict(state), checkpoint_id=folder, no_dist=True)
-
-
-def main() -> None:
-    folder, *paths = sys.argv[1:]
-    is_sharded = False
-
-    def local_part(_: ShardedNode, local: object) -> object:
-        nonlocal is_sharded
-        is_sharded = True
-        return local
-
-    ended = f"the training has ended at step {max(map(step_in, paths))}."
-    for rank, path in enumerate(filter(step_in, paths)):
-        state = read(path, local_part)
-        state = {name: part for name, part in state.items() if name not in _OWN_PARTS}
-        if not is_sharded:
-            save_on_disk(state, Path(folder))
-            print(ended, WHERE_IT_IS.format(path=folder))  # noqa: T201
+    def rescue(self) -> None:
+        """See to it that the state outlives a job that ends before the script has saved it."""
+        self.keep({})
+        if self._is_kept or self._participant.group_place()[0] > 0:
             return
-        save_on_disk(state, Path(folder, f"{os.uname().nodename}-{rank}"))
-    if is_sharded:
-        print(f"{ended} Each rank's part of the state is in {folder}")  # noqa: T201
+        folder = time.strftime("everstep-final-%Y%m%d-%H%M%S")
+        with tempfile.NamedTemporaryFile(dir=".", prefix=".everstep-") as file:
+            self._write(KeptFile(file.name), {}, lambda _: None, is_first=True)
+            with saves.not_a_hang():
+                command = [sys.executable, "-m", _WRITER, folder, file.name]
+                done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True)
+        if not agent_notes.leave_last_line(done.stdout.strip()):
+            log.warning("%s", done.stdout.strip())
+
+    def drop(self) -> None:
+        """Free the copy, which this process or an earlier one may have made."""
+        self._has_tried = False
+        self._is_kept = False
+        if (paths := final_state_paths()) is not None:
+            _clear(paths[0])
+
+    def start_from_copy(self) -> KeptStart:
+        """Return how this rank begins a history with the copy of an earlier process."""
+        paths = final_state_paths()
+        assert paths is not None
+        own, first = map(_file_at, paths)
+        facts = own.facts()
+
+        def read() -> dict[str, object]:
+            make_sharded = Meshes(self._live_state.save()).build
+            state, _ = own.read(make_sharded)
+            if facts is not None and facts.rank >= facts.writers and own is not first:
+                return first.read(make_sharded)[0] | state
+            return state
+
+        return KeptStart(0 if facts is None else facts.step, read)
+
+    def _write(
+        self,
+        file: KeptFile,
+        edits: dict[str, object],
+        check_size: Callable[[int], None],
+        *,
+        is_first: bool,
+    ) -> None:
+        """`is_first` says that no other rank of this node writes what all ranks have alike."""
+        participant = self._participant
+        with participant.session.runtime.timekeeper.section("checkpoint"), saves.not_a_hang():
+            state = self._live_state.save()
+            engines_part = state["everstep"]
+            assert isinstance(engines_part, dict)
+            engines_part |= edits
+            rank, writers = participant.group_place()
+            if self._rank_layout.copies_of_all() is not None:
+                writers = 1
+                if not is_first:
+                    registry = self._live_state.registry
+                    copied = {*registry.modules, *registry.optimizers, *registry.wrapped_optimizers}
+                    state = {name: part for name, part in state.items() if name not in copied}
+            snapshot = Snapshot.lend(state)
+            check_size(snapshot.total_bytes * writers)
+            boxes = {
+                path: Box(tuple(tensor.shape), offsets_of(tensor))
+                for path, tensor in flatten(state)[1].items()
+                if is_sharded(tensor)
+            }
+            facts = Facts(
+                step=participant.known_step(),
+                history=participant.history(),
+                rank=rank,
+                writers=writers,
+                boxes=boxes,
+            )
+            file.write(facts, snapshot)
+
+
+# A file remembers which of its bytes this process uses, so all its Managers share the object.
+_file_at = functools.cache(KeptFile)
+
+
+def _check_fits(needed: int) -> None:
+    if needed > FREE_MEMORY_SHARE * (free := free_memory_bytes()):
+        raise MemoryError(f"it has {needed / 1e9:.1f} GB, and {free / 1e9:.1f} GB are free")
+
+
+def _clear(path: str) -> None:
+    try:
+        _file_at(path).clear()
+    except OSError as error:
+        # A worker in a container of its own may not see the agent's files.
+        log.debug("the agent's file for the final state is out of reach: %s", error)
 
 
 if __name__ == "__main__":
-    main()
+    # The agents of all releases know the writer by this module's name.
+    runpy.run_module(_WRITER, run_name="__main__")

@@ -1,49 +1,50 @@
-"""Tells the agent where the script's training ends, and keeps the final state for its last lines.
+"""Tells the agent where the script's training ends, and lets its last lines run a second time.
 
-A script goes on after its loop: it tests the model, and exports it. If those *last lines* fail, all
-groups start again (core/lighthouse/completion.py), and must then find the training done. So one
-group, the *keeper*, copies its state into its agent's memory when the training ends. That is not
-the main group, unless it is alone: the main group's node is the one whose loss would matter.
+A script goes on after its loop: it tests the model, and exports it. If the main rank does not
+finish those *last lines*, all groups start again (core/lighthouse/completion.py), and must then
+find the training done. So one group, the *keeper*, copies its state when the training ends
+(final_state.py). That is not the main group, unless it is alone: the main group's node is the one
+whose loss would matter.
 
-The copy is made where the script's first loop runs out, before the last lines can change the
-weights. A script with further loops, or with a `break`, is copied when its Manager ends.
+The copy is made where the script's first loop ends, before the last lines can change the weights.
+A script with further loops is copied when its Manager ends, if the weights are still the same then.
 
-When the lighthouse ends a job that has no Checkpointer, the group that leaves last makes such a
-copy too. Its agent writes that to the disk.
+The end of a loop does not prove that of the training, since another loop may follow. The end of the
+Manager does, and after that proof a rerun makes no step.
 """
 
+import copy
 import itertools
-import logging
+from collections.abc import Generator, Iterator
+from typing import Any, TypeVar
 
 from everstep.collectives.torch_private.loader_errors import is_from_data_loader
+from everstep.core.loop.kinds import NO_LOOP, LoopKind
+from everstep.core.loop.machine import LoopMachine
 from everstep.core.loop.position import Position
-from everstep.core.rendezvous.node_messages import FinalState
+from everstep.core.loop.turns import ONLY_REDUCTIONS
+from everstep.core.rendezvous.node_messages import StateSource
 from everstep.core.restarts.script_note import Rerun
-from everstep.engine import final_state
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.divergence.fingerprint import Fingerprint
+from everstep.engine.final_state import FinalState
 from everstep.engine.joining.held_state import KeptStart
+from everstep.engine.loop.breaks import is_left_on_purpose
 from everstep.engine.loop.listeners import DecidedStep, Listener
 from everstep.engine.participant import Participant
-from everstep.engine.ranks.rank_layout import RankLayout
 from everstep.engine.state.live_state import LiveState
-from everstep.errors import GroupDrained, first_line
+from everstep.errors import ConfigError, GroupDrained
 from everstep.monitor import agent_notes, saves
 from everstep.monitor.error_file import is_failure
-from everstep.net.memory_file import free_memory_bytes
-from everstep.recovery import Snapshot
-from everstep.recovery.sharded import Meshes
-from everstep.settings.worker_environment import final_state_paths, rerun_word
+from everstep.settings.worker_environment import proven_end, rerun_word
 
-# The copy may take this share of the free host memory. The last lines may need some too.
-FREE_MEMORY_SHARE = 0.5
-
-_NOT_KEPT = (
-    "the final state cannot be kept in host memory, so a failure after the loop would end the "
-    "job: %s"
+_STATE_IS_MISSING = (
+    "the last lines cannot run again: the training has ended at step {final}, and the script "
+    "resumes at step {step}"
 )
+_WOULD_TRAIN = "the last lines cannot run again: the training has ended, and the script would make another step"
 
-log = logging.getLogger("everstep")
+_T = TypeVar("_T")
 
 _managers_started = itertools.count(1)
 
@@ -53,57 +54,65 @@ class LastLines(Listener):
 
     def __init__(
         self,
+        machine: LoopMachine,
         participant: Participant,
         live_state: LiveState,
-        rank_layout: RankLayout,
         comparison: Comparison,
+        final_state: FinalState,
     ) -> None:
+        self._machine = machine
         self._participant = participant
         self._live_state = live_state
-        self._rank_layout = rank_layout
         self._comparison = comparison
-        # The agent's files for this rank and for the node's first one. None without such an agent.
-        self._paths: tuple[str, str] | None = None
+        self.final_state = final_state
         self.rerun = Rerun.NO
-        # A script that starts again meets its first Manager first, so only that one's state fits.
-        self._is_first_manager = False
+        # This counts the process's Managers from 1. A new process meets the first one first, so
+        # only that one's state fits a rerun.
+        self._manager_number = 0
+        self._may_step = True
+        # In a rerun, the step that this Manager's state must have.
+        self._final_step: int | None = None
         # The script has called `es.init_process_group()`, so its main rank is rank 0.
         self._has_world = False
-        # A trainer resumes by itself, and then trains no step too many.
+        # A trainer resumes by itself, and its Manager ends when its loop does.
         self.is_of_trainer = False
-        self._follows_job = False
         # A signal handler sets this.
         self.was_signalled = False
-        self._loops_ended = 0
-        # A loop has ended, and no step has committed since. The fields below describe that end.
-        self.is_after_loop = False
-        self.has_run_out = False
-        self._weights_after_loop: Fingerprint | None = None
-        self._place_after_loop: Position | None = None
-        self._final_state = FinalState.NONE
-        self._has_copied = False
-        # The lighthouse has ended the job, and the agent will write this group's copy to the disk.
-        self.is_kept_for_failed_job = False
+        # What the agent knows of the latest step: is this the main rank, and is it within a loop?
+        self._role: tuple[bool, bool] | None = None
 
-    @property
-    def can_rerun(self) -> bool:
-        """Whether an agent would start the job again if its last lines failed."""
-        return self._paths is not None
+        # The script's outermost loop, if that is one of ours.
+        self._loop: LoopKind | None = None
+        self._has_iterated = False
+        self._loops_ended = 0
+        # The names of the loops that the script has left early, and those of the run before this.
+        self._left: list[str] = []
+        self._left_earlier: list[str] = []
+        # The place at which that run has left a range loop.
+        self._left_at: dict[str, Any] | None = None
+        # A loop has ended, and no step has committed since.
+        self.has_loop_ended = False
+        # These two are from where the script was last seen to leave a loop, even by an exception.
+        self._weights_after_loop: Fingerprint | None = None
+        self._place_in_loop: Position | None = None
+        self._source = StateSource.NONE
 
     # ---- the start
 
     def session_begins(self) -> None:
-        self._paths = final_state_paths()
-        self._is_first_manager = next(_managers_started) == 1
-        if self._is_first_manager:
-            self.rerun = Rerun(rerun_word())
-        else:
-            self.training_goes_on()
+        self._manager_number = next(_managers_started)
+        managers, step = proven_end()
+        self._may_step = self._manager_number > managers
+        self._final_step = step if self._manager_number == managers else None
+        if self._manager_number > 1:
+            self._training_goes_on()
+            return
+        self.rerun = Rerun(rerun_word())
         held = self._participant.session.recovery.held
         if self.rerun is Rerun.WITH_FETCHED:
             held.kept = KeptStart(0, read=None)
-        elif self.rerun is Rerun.WITH_KEPT and self._paths is not None:
-            held.kept = KeptStart(final_state.step_in(self._paths[0]), self._read)
+        elif self.rerun is Rerun.WITH_KEPT and self.final_state.has_agent:
+            held.kept = self.final_state.start_from_copy()
 
     def belongs_to_trainer(self) -> None:
         self.is_of_trainer = True
@@ -118,70 +127,129 @@ class LastLines(Listener):
         is_numbered = name == str(self._participant.numbers.job_ranks().group_number)
         self._note(needs_group_zero=is_numbered, is_main=self._is_main())
 
-    def _read(self) -> dict[str, object]:
-        assert self._paths is not None
-        own, first = self._paths
-        make_sharded = Meshes(self._live_state.save()).build
-        state = final_state.read(own, make_sharded)
-        if own != first and self._rank_layout.copies_of_all() is not None:
-            return final_state.read(first, make_sharded) | state
-        return state
+    def state_dict(self) -> dict[str, object]:
+        if self.has_loop_ended:
+            # A script may leave its loop because its time is up, and then resumes there. So a
+            # checkpoint that a rerun writes must not say that the loop is over.
+            return {"place": self._left_at} if self._left_at else {}
+        if self._left_earlier or self._left_at:
+            return {"left_loops": self._left_earlier[:], "left_at": self._left_at}
+        return {}
 
-    # ---- the loop
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._left_earlier = list(state.get("left_loops", ()))
+        self._left_at = state.get("left_at")
+
+    # ---- the steps
 
     def epoch_begins(self, loop: int, epoch: int) -> None:
         self._note(has_joined=True, place=(loop, epoch))
 
-    def loop_runs_out(self) -> None:
-        """Note that a loop has come to its end."""
-        if not self._participant.is_running or self.has_run_out:
-            return
-        self.loop_is_left(None)
-        self.has_run_out = True
-        self._loops_ended += 1
-        if self._loops_ended == 1:
-            self._copy_if_keeper()
-        self._note_end(has_run_out=True)
+    def step_begun(self) -> None:
+        if self._final_step not in (None, step := self._participant.known_step()):
+            raise ConfigError(_STATE_IS_MISSING.format(final=self._final_step, step=step))
 
-    def loop_is_left(self, place: Position | None) -> None:
-        """Note the weights with which a range loop ends, by `break` or by an exception."""
-        if self.is_after_loop:
-            return
-        self.is_after_loop = True
-        self._place_after_loop = place
-        if self._paths is not None and self._is_keeper():
-            step = self._participant.known_step()
-            self._weights_after_loop = Fingerprint(self._comparison.parameters_in(step))
+    def before_vote(self, turn: str) -> None:
+        if not self._may_step and turn != ONLY_REDUCTIONS and not self._machine.discards_step:
+            raise ConfigError(_WOULD_TRAIN)
 
     def step_decided(self, step: DecidedStep) -> None:
-        if step.result.committed and self.is_after_loop:
-            self.training_goes_on()
+        if not step.result.committed:
+            return
+        if self._role is None or self._weights_after_loop is not None:
+            self._training_goes_on()
+        role = (self._is_main(), self._machine.kind is not NO_LOOP)
+        if role != self._role:
+            self._role = role
+            self._note(is_main=role[0], owes_iteration=role[1])
 
-    def training_goes_on(self) -> None:
+    def _training_goes_on(self) -> None:
         """Forget the end of the last loop, and free the copy that was made there."""
-        self.is_after_loop = False
-        self.has_run_out = False
+        self.has_loop_ended = False
+        self._participant.session.runtime.is_in_last_lines = False
+        self._role = None
+        self._left_earlier = []
         self._weights_after_loop = None
-        self._place_after_loop = None
-        self._final_state = FinalState.NONE
+        self._place_in_loop = None
+        self._left_at = None
+        self._source = StateSource.NONE
         self.rerun = Rerun.NO
-        self._has_copied = False
-        if self._paths is not None:
-            self._clear()
-        self._note(ended_at=None, has_run_out=False, final_state=FinalState.NONE)
+        self.final_state.drop()
+        self._note(ended_at=None, closed_managers=0, final_state=StateSource.NONE)
 
-    # ---- the end
+    # ---- the end of a loop
+
+    def follow(self, kind: LoopKind, name: str, items: Generator[_T, None, None]) -> Iterator[_T]:
+        """Yield the items of a loop with a count. `name` tells it from the script's other loops."""
+        if self._loop is not None:
+            yield from items
+            return
+        self._loop = kind
+        self._has_iterated = False
+        try:
+            for item in items:
+                # Only now has the loop loaded the job's state.
+                if name in self._left_earlier:
+                    self._left_earlier.remove(name)
+                    self._loop_is_left(name, is_on_purpose=True)
+                    return
+                self._has_iterated = True
+                yield item
+        except GeneratorExit:
+            self._loop_is_left(name, is_on_purpose=is_left_on_purpose())
+            raise
+        finally:
+            items.close()
+            self._loop = None
+
+    def batches_end(self) -> None:
+        # The script counts its epochs itself, so nobody knows which of its lines are within them.
+        if self._loop is None and self._role is not None:
+            self._role = (self._role[0], False)
+            self._note(owes_iteration=False)
+
+    def loop_runs_out(self, kind: LoopKind) -> None:
+        if self._participant.is_running and self._loop in (None, kind):
+            self._place_in_loop = None
+            self._note_weights()
+            self._loop_ends()
+
+    def _loop_is_left(self, name: str, *, is_on_purpose: bool) -> None:
+        if not self._participant.is_running:
+            return
+        position = self._machine.position
+        # A range loop's place says by itself that the loop is over.
+        self._left += [] if position.ranges else [name]
+        self._place_in_loop = copy.deepcopy(position)
+        self._note_weights()
+        view = self._participant.session.runtime.view()
+        # A script that handles SIGTERM itself leaves its loop, too.
+        has_notice = self._participant.has_member_got_notice(view) or saves.has_agent_signalled()
+        if is_on_purpose and not has_notice and not view.is_departing:
+            self._loop_ends()
+
+    def _note_weights(self) -> None:
+        is_needed = self.final_state.has_agent and self._is_keeper()
+        step = self._participant.known_step()
+        weights = self._comparison.parameters_in(step) if is_needed else []
+        self._weights_after_loop = Fingerprint(weights)
+
+    def _loop_ends(self) -> None:
+        self.has_loop_ended = True
+        self._participant.session.runtime.is_in_last_lines = self.final_state.has_agent
+        self._loops_ended += 1
+        if self._loops_ended == 1:
+            self._copy_if_keeper(has_all_loops=True)
+        # A group may have returned only after the last iteration.
+        has_missed_it = not self._has_iterated and self._role is None and self._has_job_trained()
+        self._note_end(owes_iteration=has_missed_it)
+
+    # ---- the end of the Manager
 
     def manager_ends(
-        self,
-        error: BaseException | None,
-        *,
-        had_batch: bool,
-        was_within_step: bool,
-        follows_job: bool,
+        self, error: BaseException | None, *, had_batch: bool, was_within_step: bool
     ) -> None:
         """Tell the agent how the training has ended. `error` is the script's exception, if any."""
-        self._follows_job = follows_job
         participant = self._participant
         view = participant.session.runtime.view()
         self._note(
@@ -196,42 +264,56 @@ class LastLines(Listener):
                 had_batch=had_batch or is_from_data_loader(error),
                 was_within_step=was_within_step,
             )
-            # An exception within a range loop leaves that loop too.
-            is_over = self.has_run_out
-        else:
-            is_over = not view.is_departing and not isinstance(error, GroupDrained)
-        if is_over and view.holds_state:
-            self._copy_if_keeper()
-            self._note_end()
-        elif self._would_lose_weights(error):
-            self.is_kept_for_failed_job = self._copy_once()
+            if self.has_loop_ended and view.holds_state:
+                self._copy_if_keeper(has_all_loops=False)
+                self._note_end()
+        elif view.holds_state and not view.is_departing and not isinstance(error, GroupDrained):
+            self._copy_if_keeper(has_all_loops=True)
+            is_through = {} if self.has_loop_ended else {"owes_iteration": False}
+            self._note_end(closed_managers=self._manager_number, **is_through)
+        elif self._would_lose_weights():
+            self.final_state.keep({})
         # The fingerprint would keep the model's memory from being freed.
         self._weights_after_loop = None
 
-    def _would_lose_weights(self, error: BaseException | None) -> bool:
+    def _would_lose_weights(self) -> bool:
         """Return whether the job fails, and this group would write its last checkpoint if it could."""
-        has_raised = error is not None and is_failure(error)
-        if has_raised or self._live_state.has_checkpointer or not agent_notes.does_job_fail():
+        if self._live_state.has_checkpointer or not agent_notes.does_job_fail():
             return False
         view = self._participant.session.runtime.view()
         is_first = self._participant.participating_rank() == 0
         has_trained = view.holds_state and self._participant.commits > 0
         return is_first and has_trained and not view.others_stay
 
+    def _copy_if_keeper(self, *, has_all_loops: bool) -> None:
+        """`has_all_loops` says that a rerun cannot take another loop for one that was left early."""
+        if self._source is StateSource.KEPT or not self._is_keeper():
+            return
+        edits: dict[str, object] = {}
+        if (place := self._place_in_loop) is not None:
+            edits["place"] = place.after_loop().state()
+            edits["left_at"] = place.state() if place.ranges else None
+        if self._left and has_all_loops:
+            edits["left_loops"] = self._left[:]
+        weights = self._weights_after_loop
+        is_as_after_loop = self.is_of_trainer if weights is None else weights.is_unchanged()
+        if self.final_state.keep(edits) and is_as_after_loop and self._manager_number == 1:
+            self._source = StateSource.KEPT
+
     def _note_end(self, **fields: object) -> None:
+        source = self._source
+        resumes = self._live_state.has_checkpointer or self.is_of_trainer
+        if source is StateSource.NONE and (resumes or not self._has_job_trained()):
+            source = StateSource.SAVED
         step = self._participant.known_step()
-        source = self._final_state
-        if source is FinalState.NONE and self._resumes_by_itself():
-            source = FinalState.SAVED
         self._note(
             has_joined=True, ended_at=step, is_main=self._is_main(), final_state=source, **fields
         )
 
-    def _resumes_by_itself(self) -> bool:
+    def _has_job_trained(self) -> bool:
+        """Return whether the job has made a step since it began or resumed."""
         lineage = self._participant.session.runtime.view().lineage
-        has_not_trained = lineage is not None and lineage.is_before_first_step
-        has_checkpoints = self._live_state.has_checkpointer and self._follows_job
-        return has_not_trained or has_checkpoints or self.is_of_trainer
+        return lineage is None or not lineage.is_before_first_step
 
     def _is_main(self) -> bool:
         if self._has_world:
@@ -239,63 +321,10 @@ class LastLines(Listener):
         return self._participant.is_main()
 
     def _is_keeper(self) -> bool:
-        """Return whether this is the second group of the last step, or its only one."""
+        """Return whether this is the first group of the last step after the main one, or alone."""
         members = self._participant.main_rank.last_members
-        if self._has_world:
-            # Rank 0's group comes last in the quorum once it has returned.
-            members = tuple(sorted(members, key=lambda member: member.replica_id != "0"))
-        return self._participant.member() in members[:2][-1:]
-
-    def _copy_if_keeper(self) -> None:
-        if self._paths is not None and self._is_keeper():
-            self._copy_once()
-
-    def _copy_once(self) -> bool:
-        """Copy the state to the agent, unless that was tried before. Return whether it is there."""
-        if self._paths is None or self._has_copied:
-            return False
-        self._has_copied = True
-        runtime = self._participant.session.runtime
-        weights = self._weights_after_loop
-        fits_last_lines = self._is_first_manager and weights is not None and weights.is_unchanged()
-        try:
-            with runtime.timekeeper.section("checkpoint"), saves.not_a_hang():
-                self._copy(*self._paths)
-        except Exception as error:
-            # The script's own `state_dict` functions may raise anything, and its training is done.
-            self._clear()
-            runtime.log.warning(_NOT_KEPT, first_line(error))
-            return False
-        if fits_last_lines:
-            self._final_state = FinalState.KEPT
-        return True
-
-    def _copy(self, own: str, first: str) -> None:
-        state = self._live_state.save()
-        if self._place_after_loop is not None:
-            engines_part = state["everstep"]
-            assert isinstance(engines_part, dict)
-            engines_part["place"] = self._place_after_loop.state()
-        writers = self._participant.ranks_per_group
-        if self._rank_layout.copies_of_all() is not None:
-            writers = 1
-            if own != first:
-                registry = self._live_state.registry
-                copied = {*registry.modules, *registry.optimizers, *registry.wrapped_optimizers}
-                state = {name: part for name, part in state.items() if name not in copied}
-        snapshot = Snapshot.lend(state)
-        needed = snapshot.total_bytes * writers
-        if needed > FREE_MEMORY_SHARE * (free := free_memory_bytes()):
-            raise MemoryError(f"it has {needed / 1e9:.1f} GB, and {free / 1e9:.1f} GB are free")
-        final_state.write(own, self._participant.known_step(), snapshot)
-
-    def _clear(self) -> None:
-        assert self._paths is not None
-        try:
-            final_state.clear(self._paths[0])
-        except OSError as error:
-            # A worker in a container of its own may not see the agent's files.
-            log.debug("the agent's file for the final state is out of reach: %s", error)
+        others = [it for it in members if it.replica_id != "0"] if self._has_world else members[1:]
+        return self._participant.member() in (others or members)[:1]
 
     def _note(self, **fields: object) -> None:
         self._participant.session.runtime.steps_file.note(**fields)

@@ -9,7 +9,6 @@ before its script can tell them.
 from everstep.core.member.replica_events import AskToLeave
 from everstep.engine.loop.listeners import DecidedStep, Listener, Order
 from everstep.engine.member.drain_on_sigterm import is_handled_by_script
-from everstep.engine.member.view import MemberView
 from everstep.engine.participant import Participant
 from everstep.monitor import agent_notes, saves
 
@@ -56,21 +55,20 @@ class OwnSigtermHandler(Listener):
             return
         self._has_passed_on = True
         runtime.send_heartbeat()
-        runtime.wait_until(self._has_member_got_notice, PASS_ON_TIMEOUT_S)
+        runtime.wait_until(self._participant.has_member_got_notice, PASS_ON_TIMEOUT_S)
 
     def script_ends_early(self) -> None:
         """Leave as a drained group does, if the script may have ended for a member's notice."""
         runtime = self._participant.session.runtime
         view = runtime.view()
-        if view.preempted is None or view.is_departing or not self._has_member_got_notice(view):
+        if (
+            view.preempted is None
+            or view.is_departing
+            or not self._participant.has_member_got_notice(view)
+        ):
             return
         runtime.feed(AskToLeave(grace_s=0.0))
         why = _ENDS_EARLY.format(group=view.preempted.replica_id)
         # An agent that has sent the signal itself knows why, and may be about to restart the group.
         if not saves.has_agent_signalled() and not agent_notes.note_unfinished(why):
             runtime.log.warning("%s", why)
-
-    def _has_member_got_notice(self, view: MemberView) -> bool:
-        """Return whether a group with a notice is still there, or has made the latest step."""
-        members = view.quorum.member_ids if view.quorum is not None else ()
-        return view.preempted in (*members, *self._participant.main_rank.last_members)

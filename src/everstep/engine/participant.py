@@ -16,6 +16,7 @@ from everstep.engine.member.job_ranks import OwnNumbers
 from everstep.engine.member.job_time import JobTimes
 from everstep.engine.member.main_rank import MainRank
 from everstep.engine.member.script_status import ScriptStatus
+from everstep.engine.member.view import MemberView
 from everstep.engine.member.whereabouts import Whereabouts
 from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.session import Session
@@ -258,6 +259,11 @@ class Participant:
         """Return the name of the job's history, or "" while this group does not hold its state."""
         lineage = self.session.runtime.view().lineage
         return "" if lineage is None else lineage.history
+
+    def has_member_got_notice(self, view: MemberView) -> bool:
+        """Return whether a group with a notice is still there, or has made the latest step."""
+        members = view.quorum.member_ids if view.quorum is not None else ()
+        return view.preempted in (*members, *self.main_rank.last_members)
 
     def has_been_drained(self) -> bool:
         """Return whether this group has left the quorum, as it was asked to."""

@@ -6,7 +6,7 @@ does, and its count is a part of the job's state.
 """
 
 import enum
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import Any, Protocol
 
 from everstep.core.loop.kinds import RANGE_EPOCHS, RANGE_STEPS, Start
@@ -159,6 +159,9 @@ class RangeLoop(Listener):
 
     def iterate(self, numbers: range, unit: Unit, name: str = "") -> Iterator[int]:
         """Yield the numbers from the job's current one on."""
+        return self._last_lines.follow(RANGE_EPOCHS, "", self._numbers(numbers, unit, name))
+
+    def _numbers(self, numbers: range, unit: Unit, name: str) -> Generator[int, None, None]:
         self._loops_begun += 1
         this_loop = self._loops_begun
         self._begin(Range(unit.value, name, numbers.start, numbers.stop))
@@ -397,13 +400,7 @@ class RangeLoop(Listener):
         self.has_run_out = is_at_end and not self._is_in_past_loop
         self.unit = None
         self._machine.range_is_left()
-        if not self._participant.is_running:
-            return
-        if not self._is_in_past_loop:
-            ranges = self._machine.position.ranges
-            end = Position(RANGE_EPOCHS.family, max(self.number, stop), ranges=ranges)
-            self._last_lines.loop_is_left(end)
-        if self.world is not None:
+        if self.world is not None and self._participant.is_running:
             self.world.loop_ends()
 
     def script_finishes(self) -> None:

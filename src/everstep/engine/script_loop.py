@@ -171,7 +171,7 @@ class ScriptLoop:
         # Note which schedulers the script has dropped, so that the last checkpoint lacks them.
         # Later that cannot be told, since a function that returns drops all of its schedulers.
         self._live_state.look_for_more()
-        self._tell(Listener.loop_runs_out)
+        self._tell(Listener.loop_runs_out, kind)
 
     @contextlib.contextmanager
     def loading(self) -> Iterator[None]:
@@ -317,6 +317,13 @@ class ScriptLoop:
         """
         if not self.machine.since_vote.has_gradients:
             self.end_open_step(is_between_iterations=is_between_iterations)
+
+    def end_iteration(self) -> None:
+        """End an iteration that stands for one step, so a boundary follows even a skipped one."""
+        is_skipped = self.machine.since_vote.has_gradients
+        self.end_open_step()
+        if is_skipped:
+            self.machine.iteration_was_skipped()
 
     def end_open_step(self, *, is_between_iterations: bool = False) -> None:
         """Vote no on a step that has reductions but no vote yet, so that a new step can begin.

@@ -31,7 +31,7 @@ UNVOTED_COLLECTIVES_MAX = 100
 UNVOTED_BYTES_MAX = 64 << 20
 # From this size on, each rank of a group reduces only a slice with the other groups.
 SLICED_FROM_BYTES = 64 << 10
-# After the loop, the other ranks only wait for rank 0 to finish. torchrun does not limit that.
+# After the loop, the other ranks only wait for rank 0 to finish. The job's clock limits that.
 TIMEOUT_AFTER_LOOP_S = 7 * 86400.0
 
 _SCRIPTS_START = "the job begins at %s %d, with the state that the script has"
@@ -58,7 +58,6 @@ class World:
         self._streams = RandomStreams(engine.participant.numbers.job_ranks().rank)
         # The digest of the setup of the group whose state this one has fetched, if it has.
         self._donors_digest = ""
-        self._has_loop_lacked_rank_zero = False
         # The number and the size of the script's collectives since the vote that began
         # `_counted_in`.
         self._counted_in = engine.loop.machine.since_vote
@@ -192,7 +191,6 @@ class World:
 
     def loop_ends(self) -> None:
         self._session.runtime.note_patience(TIMEOUT_AFTER_LOOP_S)
-        self._has_loop_lacked_rank_zero = self._absence.has_rank_zero_missed_last_step
 
     def step_committed(self) -> None:
         self._absence.step_committed()
@@ -205,19 +203,17 @@ class World:
             return
         is_first = engine.participant.is_main()
         is_unsaved = self._absence.has_rank_zero_missed_last_step
-        if engine.ranges.has_run_out and not view.is_departing:
+        final_state = engine.last_lines.final_state
+        if engine.ranges.has_run_out and not view.is_departing and not final_state.has_agent:
             # All groups come here. They hold the state until rank 0 has come too, or has died.
             own = engine.participant.numbers.job_ranks().rank
             with contextlib.suppress(GroupDrained):
                 lowest, _ = self.reduce(torch.tensor([own], device="cpu"), "min", "the end")
                 is_first = int(lowest) == own
                 is_unsaved |= int(lowest) > 0
-        if engine.last_lines.can_rerun and engine.ranges.has_run_out:
-            # The last lines will run again if need be. What rank 0 does within the loop will not.
-            is_unsaved = self._has_loop_lacked_rank_zero and engine.last_lines.rerun is Rerun.NO
-        is_unsaved = is_unsaved and not engine.last_lines.is_kept_for_failed_job
-        if is_first and is_unsaved and engine.participant.batches_committed:
-            self._absence.save_final_state()
+        has_trained = engine.participant.batches_committed and engine.last_lines.rerun is Rerun.NO
+        if is_first and is_unsaved and has_trained:
+            final_state.rescue()
 
     def _state_dict(self) -> dict[str, object]:
         return {"setup": self._setup.digest, "random": self._streams.state_dict()}

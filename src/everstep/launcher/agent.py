@@ -31,7 +31,7 @@ from pathlib import Path
 import msgspec
 
 from everstep.core.node_news import NodeNews, Order, OrderKind
-from everstep.core.rendezvous.node_messages import ExcludeNode, FailedAttempt, Incident, Verdict
+from everstep.core.rendezvous.node_messages import EndVerdict, ExcludeNode, FailedAttempt, Incident
 from everstep.core.restarts.budget import BudgetPolicy
 from everstep.core.restarts.group_state import GroupStage
 from everstep.core.restarts.restart_config import RestartConfig
@@ -65,6 +65,7 @@ from everstep.core.restarts.restart_events import (
     closing_reason,
 )
 from everstep.core.restarts.restart_policy import RestartMachine
+from everstep.core.restarts.script_note import Rerun
 from everstep.launcher.agent_signals import AgentSignals
 from everstep.launcher.config.machine import cpus_near_gpus, cuda_devices, torch_accelerator
 from everstep.launcher.config.settings import JobSettings
@@ -337,7 +338,7 @@ class Agent:
         """Poll for the things that send no event.
 
         - Workers that have a Checkpointer, or are writing a checkpoint.
-        - Workers that wait for job ranks, or have made their first step.
+        - Workers that wait for job ranks, have made their first step, or have left their loop.
         - In a plain world: a script's request for replica groups.
         - Under `--replica-groups auto`: the end of the job, and a change of this node's group
           assignment.
@@ -350,6 +351,8 @@ class Agent:
         for name, workers in list(self._workers.items()):
             if workers.is_saving():
                 self._perform(self._machine.receive(StillSaving(name), time.monotonic()))
+            if news := workers.news_of_scripts(time.monotonic()):
+                self._perform(self._machine.receive(news, time.monotonic()))
             is_running = (
                 name in self._rendezvous and self._machine.stage(name) is GroupStage.RUNNING
             )
@@ -469,7 +472,7 @@ class Agent:
     def _on_verdict(self, judged: EndJudged, now: float) -> None:
         workers = self._workers.get(judged.group)
         have_joined = workers is not None and workers.have_joined()
-        if judged.order.verdict is Verdict.COMPLETE and self._assignment_client is not None:
+        if judged.order.verdict is EndVerdict.COMPLETE and self._assignment_client is not None:
             self._comes_too_late()
         event = EndJudged(judged.group, judged.order, have_joined)
         self._perform(self._machine.receive(event, now))
@@ -542,8 +545,7 @@ class Agent:
                 case ReportEnd(report):
                     self._rendezvous[report.group].report_end(report)
                 case SaveFinalState(group):
-                    if where := self._node.final_states.save(group):
-                        log.warning("%s", where)
+                    self._node.final_states.save(group)
                 case CloseGroup(group, reason, exit_code):
                     self._rendezvous[group].close_soon(reason, exit_code)
                 case GroupEnded():
@@ -577,7 +579,7 @@ class Agent:
         rendezvous = self._rendezvous[group]
         if group in self._workers:
             self._workers[group].logs.finish()
-        self._final_report.forget_failures(group)
+        self._final_report.forget_failures(group, is_rerun=start.rerun is not Rerun.NO)
         self._followed_failures.note_start(time.monotonic())
         agent_notes.forget_unfinished(self._node.scratch)
         self._workers[group] = GroupWorkers(self._node, rendezvous, start, rendezvous.round)
@@ -655,7 +657,8 @@ class Agent:
         self._final_report.note_end(ended)
         if ended.is_job_complete and self._assignment_client is not None:
             self._assignment_client.close("the training is complete")
-        if code == CODE_OK and not why:
+        has_departed = group in self._workers and self._workers[group].have_departed()
+        if code == CODE_OK and not why and not has_departed:
             self._node.final_states.forget(group)
         # Only a drain that no signal caused is logged at INFO. Failures appear in the final report,
         # and whoever sent a signal already knows of the drain.

@@ -75,10 +75,15 @@ def process(pid: int) -> Process:
     return Process(pid, fields[_STATE], int(fields[_GROUP]), ticks / _TICKS_PER_S)
 
 
-def in_group(group: int) -> list[int]:
-    """Return the pids of a process group, the lowest first. That is usually the oldest."""
+def all_processes() -> list[Process]:
+    """Return this machine's processes, the lowest pid first. That is usually the oldest."""
     pids = sorted(int(name) for name in os.listdir("/proc") if name.isdecimal())
-    return [pid for pid in pids if process(pid).group == group]
+    return list(map(process, pids))
+
+
+def in_group(group: int) -> list[int]:
+    """Return the pids of a process group, the lowest first."""
+    return [it.pid for it in all_processes() if it.group == group]
 
 
 def _threads_blocking(pid: int, signal_number: int) -> frozenset[int]:

@@ -40,6 +40,12 @@ def local_of(tensor: torch.Tensor) -> torch.Tensor:
     return local.detach()
 
 
+def offsets_of(tensor: torch.Tensor) -> tuple[int, ...]:
+    """Return where this rank's part begins within a DTensor."""
+    (box,) = tensor.__create_chunk_list__()  # type: ignore[attr-defined]
+    return tuple(box.offsets)
+
+
 def sharded_node(tensor: torch.Tensor, part: int = 0) -> ShardedNode:
     """Describe a DTensor whose local part is tensor number `part` of the manifest."""
     return ShardedNode(_spread(tensor), tuple(tensor.shape), tuple(tensor.stride()), part)

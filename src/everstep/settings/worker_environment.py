@@ -20,9 +20,10 @@ RANK_IN_GROUP = "EVERSTEP_RANK_IN_GROUP"
 GROUP_SIZE = "EVERSTEP_GROUP_SIZE"
 # The agent sets this if it would start the worker again with job ranks, when it is asked to.
 OFFERS_JOB_RANKS = "EVERSTEP_OFFERS_JOB_RANKS"
-# These two are for the script's last lines (launcher/workers/final_states.py).
+# These three are for the script's last lines (launcher/workers/final_states.py).
 FINAL_STATE = "EVERSTEP_FINAL_STATE"
 RERUN = "EVERSTEP_RERUN"
+PROVEN_END = "EVERSTEP_PROVEN_END"
 # The names of torchrun's ranks, each with that of its size. Its "group" is a node.
 _SIZE_OF = {"RANK": "WORLD_SIZE", "GROUP_RANK": "GROUP_WORLD_SIZE", "ROLE_RANK": "ROLE_WORLD_SIZE"}
 
@@ -160,6 +161,12 @@ def final_state_paths() -> tuple[str, str] | None:
 def rerun_word() -> str:
     """Return the value of a `Rerun` (core/restarts/script_note.py)."""
     return os.environ.get(RERUN, "")
+
+
+def proven_end() -> tuple[int, int]:
+    """In a rerun, return how many of the script's Managers had ended, and the last one's step."""
+    managers, _, step = os.environ.get(PROVEN_END, "0:0").partition(":")
+    return int(managers), int(step)
 
 
 class Grouping(enum.Enum):

@@ -65,7 +65,7 @@ def in_steps(
         for first in batches:
             yield _one_step(engine, itertools.chain([first], batches), wants_more)
             # The step is still open if a GradScaler has skipped the update.
-            engine.end_open_step()
+            engine.end_iteration()
 
 
 def _one_step(

@@ -222,9 +222,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """
         check_count("epochs", count, 0, EPOCHS_MAX)
         with self._engine.within(SAMPLER_EPOCHS):
-            yield from self._epochs(count)
+            name = f"{self._name}.epochs({count})"
+            yield from self._engine.follow_loop(SAMPLER_EPOCHS, name, self._epochs(count))
 
-    def _epochs(self, count: int) -> Iterator[int]:
+    def _epochs(self, count: int) -> Generator[int, None, None]:
         engine = self._engine
         engine.declare(Trait.FOLLOWS_JOB)
         engine.begin_work()

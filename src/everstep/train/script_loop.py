@@ -2,7 +2,7 @@
 
 import logging
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Generic, TypeVar
 
 from everstep.core.loop.kinds import STEPS, Start
@@ -31,9 +31,9 @@ class Steps:
 
     def __iter__(self) -> Iterator[int]:
         with self._engine.within(STEPS):
-            yield from self._steps()
+            yield from self._engine.follow_loop(STEPS, f"steps({self._count})", self._steps())
 
-    def _steps(self) -> Iterator[int]:
+    def _steps(self) -> Generator[int, None, None]:
         if not self._engine.has_joined:
             self._engine.begin_work()
         step = self._start_iteration()

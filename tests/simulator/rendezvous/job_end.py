@@ -1,7 +1,8 @@
 """The end of a job (G15): the real lighthouse and restart machines, with a model of the workers.
 
-The story begins when the last step has committed. Group 0 has the main rank, which exports the
-model. Group 1 keeps the final state. Messages are delayed, and links and the lighthouse fail.
+The story begins when the last step has committed. Group 0 has the main rank, which saves in its last
+iteration, and then exports the model. Group 1 keeps the final state. Messages are delayed, and links
+and the lighthouse fail.
 """
 
 import functools
@@ -9,14 +10,16 @@ import heapq
 import itertools
 import random
 
+import msgspec
+
 from everstep.core.error_kinds import ErrorKind
 from everstep.core.lighthouse.lighthouse import LighthouseMachine, LinkMessage
 from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.messages import LinkClosed, SendToNodes
 from everstep.core.rendezvous.node_messages import (
     EndOrder,
-    FinalState,
     Incident,
+    StateSource,
     WorkersFailed,
     WorkersRunning,
 )
@@ -32,14 +35,18 @@ MAIN, KEEPER = "0", "1"
 ENDS_WITHIN_S = 4 * 3600.0
 HOW_IT_ENDS = {
     "finishes": {"code": 0},
+    "works for hours": {"code": 0},
+    "hangs": {},
     "killed": {"signal": 9},
+    "killed in the loop": {"signal": 9},
     "outage": {"code": 1, "has_raised": True, "error": ErrorKind.MAY_PASS},
     "typo": {"code": 1, "has_raised": True, "error": ErrorKind.PROGRAMMING},
+    "lacks a variable": {"code": 1, "has_raised": True, "error": ErrorKind.PROGRAMMING},
 }
 
 
 class Node:
-    """An agent with one group. The story is that of its first worker, and the others finish."""
+    """An agent with one group."""
 
     def __init__(self, job, group, is_replacement=False):
         self.job = job
@@ -90,6 +97,7 @@ class Node:
                 has_joined = bool(self._alive) and self.job.has_joined.get(self, False)
                 self.tell(events.EndJudged(self.group, message, has_joined))
             elif link == self.link and isinstance(message, Incident) and message.ends_with:
+                self.job.log.append(message.text)
                 self.tell(events.Closed.with_code(self.group, message.ends_with, message.text))
 
         self._carry("down", arrive)
@@ -111,20 +119,22 @@ class Node:
                 case events.JoinNext(group, restarts):
                     joined = events.Joined(group, restarts, is_end_judged=True)
                     self.job.after(0.1, lambda joined=joined: self.tell(joined))
+                case events.Report(text):
+                    self.job.log.append(text)
                 case events.StartWorkers():
                     self._start(action)
                 case events.StopWorkers():
                     for rank in range(self.job.workers):
                         # A worker that is still within its Manager handles the signal.
                         is_handled = rank and self.job.rng.random() < 0.5
-                        self._end_after(0.5, rank, {"code": 0} if is_handled else {"signal": 15})
+                        self._end_after(0.5, rank, "finishes" if is_handled else "killed")
                 case events.ReportEnd(report):
                     self._report = report
                     self._send(WorkersRunning((), report))
                 case events.ReportFailure():
                     names = ("group", "then", "attempt", "exit_code")
                     fields = {name: getattr(action, name) for name in names}
-                    self._send(WorkersFailed(what="", step=LAST_STEP, **fields))
+                    self._send(WorkersFailed(what="", cause=action.why, step=LAST_STEP, **fields))
                 case events.Exit(code):
                     self.code = code
                     self.job.check_exit(self)
@@ -136,61 +146,84 @@ class Node:
         self._alive = set(range(job.workers))
         is_first = self._has_trained and start.start_number == 1
         job.has_joined[self] = is_first or start.rerun is not Rerun.NO
+        if job.is_exported and start.rerun is not Rerun.NO:
+            raise Violation("G15 the main rank has finished, and runs again")
         if not job.has_joined[self]:
             # This worker loads for a while, and then finds no job to join.
-            self._note, self._steps = ScriptNote(is_too_late=True), 0
+            self._notes, self._steps = [ScriptNote(is_too_late=True)] * job.workers, 0
             for rank in range(job.workers):
-                self._end_after(600.0, rank, {"code": 0})
+                self._end_after(600.0, rank, "finishes")
             return
         self._steps = LAST_STEP * is_first
-        self._note = ScriptNote(
+        endings = [job.next_ending(self.group, rank) for rank in range(job.workers)]
+        is_in_loop = "killed in the loop" in endings
+        job.is_last_save_missing |= is_in_loop and self.group == MAIN
+        note = ScriptNote(
             has_joined=True,
-            ended_at=LAST_STEP,
-            has_run_out=True,
-            is_main=self.group == MAIN,
+            ended_at=None if is_in_loop else LAST_STEP,
+            owes_iteration=is_in_loop,
             needs_group_zero=True,
-            final_state=FinalState.KEPT if is_first and self.group == KEEPER else FinalState.NONE,
+            final_state=StateSource.KEPT if is_first and self.group == KEEPER else StateSource.NONE,
         )
-        for rank in range(job.workers):
-            how = HOW_IT_ENDS["finishes" if rank else job.next_ending(self.group)]
-            self._end_after(job.rng.uniform(5.0, 40.0), rank, how)
+        self._notes = [note] * job.workers
+        self._notes[0] = msgspec.structs.replace(note, is_main=self.group == MAIN)
+        job.after(0.2, functools.partial(self._look, start.start_number))
+        if start.rerun is Rerun.WITH_FETCHED and not job.nodes[KEEPER].has_state:
+            endings = ["hangs"] * job.workers
+        if "hangs" in endings:
+            job.after(45.0, functools.partial(self._look, start.start_number, are_idle=True))
+        for rank, ending in enumerate(endings):
+            seconds = 7200.0 if ending == "works for hours" else job.rng.uniform(5.0, 40.0)
+            if ending != "hangs":
+                self._end_after(seconds, rank, ending)
 
-    def _end_after(self, seconds, rank, how):
-        self.job.after(seconds, functools.partial(self._end, self._start_number, rank, how))
+    @property
+    def has_state(self):
+        return self._has_trained and not self.is_lost
 
-    def _end(self, start, rank, how):
+    def _look(self, start, are_idle=False):
+        notes = tuple(self._notes[rank] for rank in self._alive)
+        self.tell(events.ScriptsRun(self.group, start, notes, are_idle))
+
+    def _end_after(self, seconds, rank, ending):
+        self.job.after(seconds, functools.partial(self._end, self._start_number, rank, ending))
+
+    def _end(self, start, rank, ending):
         if start != self._start_number or rank not in self._alive or not self.is_there:
             return
         self._alive.remove(rank)
-        if rank == 0 and self._note.has_joined and how.get("code") == 0:
-            self.job.unfinished.discard(self.group)
-        elif how.get("has_raised"):
-            self.job.unfinished.add(self.group)
+        note, how = self._notes[rank], HOW_IT_ENDS[ending]
+        self.job.is_exported |= note.is_main and how.get("code") == 0
         if "error" in how:
-            error = events.ScriptError(kind=how["error"], type_and_line="line 9", note=self._note)
+            error = events.ScriptError(kind=how["error"], type_and_line=ending, note=note)
             how = how | {"error": error}
         gone = events.WorkerGone(
             group=self.group,
             start_number=start,
             local_rank=rank,
             steps=self._steps,
-            reached=LAST_STEP * self._note.has_joined,
-            note=self._note,
+            reached=LAST_STEP * note.has_joined,
+            detail=ending,
+            note=note,
             **how,
         )
         self.tell(gone)
 
 
 class JobEnd:
-    """`endings` says how each start of a group ends, by the group. The last word repeats."""
+    """`endings` says how each start of a group ends, by the group. The last word repeats.
+
+    That is the story of the group's first worker. The key of its second one is as in "0.1".
+    """
 
     def __init__(self, seed, endings, lighthouse_type=LighthouseMachine):
         self.rng = random.Random(seed)
-        self.workers = 1 + seed % 3
+        self.workers = max(1 + seed % 3, 2 * any("." in key for key in endings))
         self.now = 0.0
         self.numbers = itertools.count(1)
-        # The groups whose last lines have yet to run. Those of the main rank make the export.
-        self.unfinished = {MAIN}
+        self.is_exported = False
+        self.is_last_save_missing = False
+        self.log = []
         self.has_joined = {}
         self._endings = {group: list(words) for group, words in endings.items()}
         self._agenda = []
@@ -199,8 +232,8 @@ class JobEnd:
         self.restart_lighthouse()
         self.nodes = {group: Node(self, group) for group in "012"}
 
-    def next_ending(self, group):
-        words = self._endings.get(group, ["finishes"])
+    def next_ending(self, group, rank):
+        words = self._endings.get(f"{group}.{rank}" if rank else group, ["finishes"])
         return words.pop(0) if len(words) > 1 else words[0]
 
     def after(self, seconds, action):
@@ -210,15 +243,19 @@ class JobEnd:
         self._did(self._lighthouse.receive(event, self.now))
 
     def restart_lighthouse(self):
+        earlier = self._lighthouse._state if self.nodes else None
         # What was sent on a link with a lower number is lost.
         self.born = next(self.numbers)
         self._lighthouse = self._lighthouse_type(
             JobConfig(job_id="job", lighthouse=f"life{self.born}", history="h")
         )
         self._lighthouse.start(self.now)
-        # A real one finds the job's history in its journal, and does both by itself.
-        if self.nodes:
+        # A real one finds the job's history in its journal, and does all this by itself.
+        if earlier is not None:
             self._lighthouse._completion.expect_agents(self.now)
+            self._lighthouse._state.note_main_rank(
+                earlier.main_left_loop_at, has_finished=earlier.has_main_finished
+            )
         self._lighthouse._state.has_stepped = True
         for node in self.nodes.values():
             node.disconnect()
@@ -234,13 +271,11 @@ class JobEnd:
             self.after(back_after_s, replace)
 
     def check_exit(self, node):
-        if node.code == 0 and MAIN in self.unfinished:
-            raise Violation(f"G15 node {node.group} exits with 0, and there is no export")
-        if self.unfinished and all(node.code == 0 for node in self.nodes.values()):
-            raise Violation(f"G15 each node exits with 0, and {self.unfinished} has raised")
+        if node.code == 0 and (not self.is_exported or self.is_last_save_missing):
+            raise Violation(f"G15 node {node.group} exits with 0, and the work is not done")
 
     def run(self):
-        """Return the exit codes of the nodes that were not lost."""
+        """Return the exit codes of the nodes that were not lost, by their groups."""
         while any(node.is_there for node in self.nodes.values()):
             nodes = [node for node in self.nodes.values() if node.is_there]
             timers = [(node.machine.next_deadline(), node.tick) for node in nodes]
@@ -252,7 +287,7 @@ class JobEnd:
                 raise Violation("G15 the job does not end")
             self.now = max(self.now + 1e-9, at)
             action()
-        return {node.code for node in self.nodes.values() if not node.is_lost}
+        return [node.code for node in self.nodes.values() if not node.is_lost]
 
     def _do_next(self):
         heapq.heappop(self._agenda)[2]()

@@ -6,12 +6,16 @@ when its workers have, but sends an EndReport and waits. This is rule G15 of doc
 
 1. A report shows that the training is over, and no group is left that could train on. All agents
    are told so, and stop the workers that have come too late.
-2. When no agent is busy any more, the job is complete if the main rank has finished, and no group
-   has raised an exception after the training.
-3. Otherwise all groups start again with the final state, so that their loops are empty. If there is
-   no such state, or the job's clock has run out (job_clock.py), the job fails.
+2. When no agent is busy any more, the main rank alone decides the outcome:
 
-Nothing here is journalled. The agents repeat their reports on each new link.
+       it has not run its last iteration to the end    the job fails
+       it has finished                                 the job is complete
+       it has not                                      all groups start again with the final state
+
+   A rerun needs such a state, and the job's clock may refuse it (job_clock.py).
+3. If all agents are idle for `--no-progress-timeout`, nobody is waited for any longer.
+
+Only the main rank's progress is journalled. The agents repeat their reports on each new link.
 """
 
 from collections.abc import Iterable
@@ -23,22 +27,32 @@ from everstep.core.lighthouse.membership.job_end import JobEnd
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.worker_book import WorkerBook
-from everstep.core.messages import Effect, SendToNodes
-from everstep.core.rendezvous.node_messages import Ending, EndOrder, EndReport, FinalState, Verdict
+from everstep.core.messages import Activity, Effect, Heartbeat, SendToNodes
+from everstep.core.rendezvous.node_messages import (
+    Ending,
+    EndOrder,
+    EndReport,
+    EndVerdict,
+    StateSource,
+)
 from everstep.core.restarts.restart_events import CODE_FAILED
 
 # If a restarted script exits before it has joined, the others get this long to do the same. They
 # may all have found that nothing is left to do.
 OTHERS_EXIT_WITHIN_S = 60.0
 
-_FAILED_IN_LOOP = (
-    "the main rank has raised an exception within the script's loop, and the training has ended "
-    "before it was back"
+_FAILURES = (Ending.NONE, Ending.RAISED)
+
+_UNFINISHED = "the main rank has not finished its script"
+_LOST_IN_LOOP = (
+    "the training has ended, and the main rank has not reported the end of its last iteration. What "
+    "it does there, such as a save, may be missing (`everstep help after the loop`)"
 )
 _CANNOT_RERUN = (
-    "{why}, and the script's last lines cannot run again with the final state (`everstep help "
-    "after the loop`)"
+    f"{_UNFINISHED}, and the script's last lines cannot run again with the final state (`everstep "
+    "help after the loop`)"
 )
+_IDLE = f"{_UNFINISHED}, and all workers have been idle for {{:.0f}} s (--no-progress-timeout)"
 
 
 class Completion:
@@ -60,85 +74,128 @@ class Completion:
         self._end = end
         self._incidents = incidents
         self._reports: dict[int, EndReport] = {}
+        # The links whose reports may yet change, and those of them whose workers are not idle.
         self._busy: set[int] = set()
+        self._at_work: set[int] = set()
+        # The links whose scripts are past their loop, or in a rerun.
+        self._at_end: set[int] = set()
         # The links whose reports show that the training is over. Some may have closed.
         self._after_training: dict[int, EndReport] = {}
         # The links whose scripts have exited before they had joined, each with the time.
         self._never_joined: dict[int, float] = {}
         # The latest verdict that all agents have got about this history, if any.
-        self._verdict: Verdict | None = None
+        self._verdict: EndVerdict | None = None
         # A lost agent may be back by this time, and its report may change any verdict.
         self._patient_until = 0.0
-        # These groups have left the job with the state, and no agent will report on their scripts.
-        self._unwatched_finishers: set[str] = set()
+        # While all agents are idle at the job's end: since when, and for how long they may be.
+        self._idle_since: float | None = None
+        self._idle_max_s: float | None = None
+        # A member has left the job with the state, and no agent will report on its script.
+        self._has_unwatched_finisher = False
 
     def expect_agents(self, now: float) -> None:
         """Give agents time to connect again, after a link has closed or the lighthouse restarted."""
         self._patient_until = now + self._state.config.return_timeout_s
 
     def next_deadline(self) -> float | None:
-        if self._is_open:
-            return self._patient_until or None
         first = next(iter(self._never_joined.values()), None)
-        return None if first is None else first + OTHERS_EXIT_WITHIN_S
+        deadline = None if first is None else first + OTHERS_EXIT_WITHIN_S
+        if self._is_open:
+            deadline = self._patient_until or None
+        return min((it for it in (deadline, self._idle_until) if it is not None), default=None)
 
     @property
     def _is_open(self) -> bool:
         """Whether the training is over, and the job's outcome is yet to be decided."""
-        return self._verdict in (Verdict.TRAINING_IS_OVER, Verdict.WAIT)
+        return self._verdict in (EndVerdict.TRAINING_IS_OVER, EndVerdict.WAIT)
+
+    @property
+    def _idle_until(self) -> float | None:
+        if self._idle_since is None or self._idle_max_s is None:
+            return None
+        return self._idle_since + self._idle_max_s
 
     # ---- what is heard
 
     def note_report(self, link: int, report: EndReport, now: float) -> list[Effect]:
         is_new_link = link not in self._reports
         self._reports[link] = report
-        self._busy.discard(link)
-        if report.is_busy:
-            self._busy.add(link)
+        self._idle_max_s = report.no_progress_s or self._idle_max_s
+        is_after_training = report.is_after_training or report.ending is Ending.TOO_LATE
+        _mark(self._busy, link, is_in=report.is_busy)
+        _mark(self._at_work, link, is_in=report.is_busy and not report.is_idle)
+        is_at_end = is_after_training or report.is_rerun or report.loop_ended_at is not None
+        _mark(self._at_end, link, is_in=is_at_end)
         if is_new_link:
             self._book.given_up.pop(report.group, None)
         if report.ending is Ending.NEVER_JOINED and not report.is_busy:
             self._never_joined.setdefault(link, now)
         else:
             self._never_joined.pop(link, None)
-        is_after_training = report.is_after_training or report.ending is Ending.TOO_LATE
-        if is_after_training and self._verdict is Verdict.COMPLETE:
-            return _order(Verdict.COMPLETE, [link])
+        if is_after_training and self._verdict is EndVerdict.COMPLETE:
+            return _order(EndOrder(EndVerdict.COMPLETE), [link])
         if is_after_training:
             self._after_training[link] = report
         else:
             self._after_training.pop(link, None)
-        return _order(Verdict.TRAINING_IS_OVER, [link]) if is_new_link and self._is_open else []
+        out = self._note_main_rank(report) if report.is_main else []
+        if is_new_link and self._is_open:
+            out += _order(EndOrder(EndVerdict.TRAINING_IS_OVER), [link])
+        return out
+
+    def _note_main_rank(self, report: EndReport) -> list[Effect]:
+        # An agent of release 0.5 says only whether the training was over.
+        owes = report.owes_iteration
+        if owes or (owes is None and not report.is_after_training):
+            return []
+        step = max(report.step, report.loop_ended_at or 0)
+        if not step and report.loop_ended_at is None and not report.is_after_training:
+            return []
+        known = self._state.main_left_loop_at
+        has_finished = report.has_main_finished or report.ending is Ending.FINISHED
+        if known is None or (step, has_finished) > (known, self._state.has_main_finished):
+            return self._state.note_main_rank(step, has_finished=has_finished)
+        return []
 
     def link_closed(self, link: int, now: float) -> None:
         if (report := self._reports.pop(link, None)) is None:
             return
         if not report.is_last:
             self.expect_agents(now)
-        self._busy.discard(link)
+        for links in (self._busy, self._at_work, self._at_end):
+            links.discard(link)
         self._never_joined.pop(link, None)
         if not self._reports:
-            self._forget(self._verdict if self._verdict is Verdict.COMPLETE else None)
+            self._forget(self._verdict if self._verdict is EndVerdict.COMPLETE else None)
 
     def note_goodbye(self, peer: Peer) -> None:
         """Note that a member has left on purpose, with the state."""
         agents = map(self._book.agent_of.get, peer.hello.workers)
         if not any(agent in self._reports for agent in agents):
-            self._unwatched_finishers.add(peer.member.replica_id)
+            self._has_unwatched_finisher = True
 
-    def note_training(self, step: int) -> list[Effect]:
+    def note_training(self, beat: Heartbeat) -> list[Effect]:
         """Note that a member holds the state of this step. The reports of earlier ends are void."""
         out: list[Effect] = []
         if self._is_open:
             # The script has a second Manager.
-            out = _order(Verdict.GO_AHEAD, self._reports)
+            out = _order(EndOrder(EndVerdict.GO_AHEAD), self._reports)
             self._after_training.clear()
         self._verdict = None
+        left_loop_at = self._state.main_left_loop_at
+        if left_loop_at is not None and left_loop_at < beat.step:
+            out += self._state.note_main_rank(None)
         if self._after_training:
-            passed = [link for link, report in self._after_training.items() if report.step < step]
+            # A group that has failed after a loop stays away, unless the others wait for it.
+            is_awaited = beat.activity is Activity.WAITING and not self._state.can_train()
+            passed = [
+                link
+                for link, report in self._after_training.items()
+                if report.step < beat.step or (is_awaited and report.ending in _FAILURES)
+            ]
             for link in passed:
                 del self._after_training[link]
-            out += _order(Verdict.GO_AHEAD, filter(self._reports.__contains__, passed))
+            out += _order(EndOrder(EndVerdict.GO_AHEAD), filter(self._reports.__contains__, passed))
         return out
 
     # ---- what is decided
@@ -151,9 +208,18 @@ class Completion:
     def tick(self, now: float) -> list[Effect]:
         if self._patient_until and now >= self._patient_until:
             self._patient_until = 0.0
+        if self._at_work or not self._at_end or self._verdict is EndVerdict.COMPLETE:
+            self._idle_since = None
+        elif self._idle_since is None:
+            self._idle_since = now
+        elif self._idle_until is not None and now >= self._idle_until:
+            if self._state.has_main_finished:
+                return self._complete()
+            why = _IDLE.format(now - self._idle_since)
+            return self._fail(self._clock.after_first_failure(JobFailure(why, CODE_FAILED)))
         out: list[Effect] = []
         if self._after_training and not self._is_open and self._can_nobody_train_on():
-            out += self._tell_all(Verdict.TRAINING_IS_OVER)
+            out += self._tell_all(EndOrder(EndVerdict.TRAINING_IS_OVER))
         if not self._is_open:
             return self._judge_never_joined(now)
         return out if self._busy or self._patient_until else out + self._judge_last_lines(now)
@@ -170,57 +236,42 @@ class Completion:
         # A node that has given up or was drained has left, and its last report still counts.
         reports = [*(self._reports | self._after_training).values()]
         last_step = max((report.step for report in reports), default=0)
-        has_run_out = any(report.has_run_out for report in reports)
-        in_training = [
-            report
-            for report in reports
-            if report.ending is Ending.RAISED and not report.is_after_training
-        ]
-        raised = [report.group for report in reports if report.owes_last_lines]
-        if not has_run_out:
-            # Nobody knows where this loop ends, so whatever follows the last step counts.
-            raised += [report.group for report in in_training if report.step == last_step]
-        has_main_finished = bool(self._unwatched_finishers) or any(
-            report.is_main and report.ending is Ending.FINISHED for report in reports
-        )
-        if has_main_finished and not raised:
-            self._clock.begin_anew()
-            return self._tell_all(Verdict.COMPLETE) + self._state.forget_steps()
-        for report in in_training:
-            # A rerun skips the loop. It would hide that the main rank has failed at its work there.
-            is_in_last_iteration = has_run_out and report.step == last_step
-            is_irreplaceable = report.needs_group_zero and report.has_mistake
-            if report.is_main and (is_in_last_iteration or is_irreplaceable):
-                return self._fail(JobFailure(_FAILED_IN_LOOP, CODE_FAILED))
-        if raised:
-            return self._rerun(f"group {raised[0]} has failed after the training", raised, now)
-        return self._rerun("the main rank has not finished its script", raised, now)
+        if self._has_unwatched_finisher:
+            return self._complete()
+        left_loop_at = self._state.main_left_loop_at
+        if left_loop_at is None or left_loop_at < last_step:
+            return self._fail(JobFailure(_LOST_IN_LOOP, CODE_FAILED))
+        if self._state.has_main_finished:
+            return self._complete()
+        mains = [report.group for report in reports if report.is_main]
+        closed = max(report.closed_managers for report in reports if report.step == last_step)
+        return self._rerun(mains, closed, last_step, now)
 
-    def _rerun(self, why: str, raised: list[str], now: float) -> list[Effect]:
+    def _rerun(self, mains: list[str], closed_managers: int, step: int, now: float) -> list[Effect]:
         """Have all groups run the last lines again, or fail if they cannot."""
         reports = self._reports.values()
         needs_group_zero = any(report.needs_group_zero for report in reports)
-        needed = [*raised, *(it.group for it in self._after_training.values() if it.is_main)]
-        needed += [GROUP_ZERO] * needs_group_zero
+        needed = [*mains, *[GROUP_ZERO] * needs_group_zero]
         if given_up := next(filter(None, map(self._book.given_up.get, needed)), None):
-            why = f"{why}: {given_up.cause}; {given_up.then}"
-            return self._fail(JobFailure(why, given_up.exit_code))
+            why = f"{_UNFINISHED}: {given_up.cause}; {given_up.then}"
+            return self._fail(self._clock.after_first_failure(JobFailure(why, given_up.exit_code)))
         if not all(report.may_rerun for report in reports):
-            return self._fail(JobFailure(f"{why}; no restart", CODE_FAILED))
+            return self._fail(JobFailure(f"{_UNFINISHED}; no restart", CODE_FAILED))
         # Each node of a group keeps its own ranks' part.
-        keepers = {it.group for it in reports if it.final_state is FinalState.KEPT}
-        keepers -= {it.group for it in reports if it.final_state is not FinalState.KEPT}
-        if not keepers and not any(it.final_state is FinalState.SAVED for it in reports):
-            return self._fail(JobFailure(_CANNOT_RERUN.format(why=why), CODE_FAILED))
+        keepers = {it.group for it in reports if it.final_state is StateSource.KEPT}
+        keepers -= {it.group for it in reports if it.final_state is not StateSource.KEPT}
+        if not keepers and not any(it.final_state is StateSource.SAVED for it in reports):
+            return self._fail(JobFailure(_CANNOT_RERUN, CODE_FAILED))
         if needs_group_zero and not any(report.group == GROUP_ZERO for report in reports):
-            return [] if self._verdict is Verdict.WAIT else self._tell_all(Verdict.WAIT, why)
-        if failure := self._clock.judge_rerun(raised, now):
+            is_told = self._verdict is EndVerdict.WAIT
+            return [] if is_told else self._tell_all(EndOrder(EndVerdict.WAIT, _UNFINISHED))
+        if failure := self._clock.judge_rerun(mains, now):
             return self._fail(failure)
         out = self._end.end_job(now) if self._state.quorums.current is not None else []
         # The workers that start now do not come too late.
         self._book.job_ended((), now)
-        verdict = Verdict.RERUN_FROM_KEPT if keepers else Verdict.RERUN_FROM_SAVED
-        return out + self._tell_all(verdict, why)
+        verdict = EndVerdict.RERUN_FROM_KEPT if keepers else EndVerdict.RERUN_FROM_SAVED
+        return out + self._tell_all(EndOrder(verdict, _UNFINISHED, closed_managers, step))
 
     def _judge_never_joined(self, now: float) -> list[Effect]:
         """Tell the groups that have exited before they had joined whether that is a failure."""
@@ -231,33 +282,47 @@ class Completion:
         for link, since in list(self._never_joined.items()):
             is_replacement = self._reports[link].is_restart or self._book.has_run_trained
             if is_replacement and (is_job_running or now >= since + OTHERS_EXIT_WITHIN_S):
-                verdict = Verdict.UNFINISHED
+                verdict = EndVerdict.UNFINISHED
             elif not is_replacement or not self._busy:
-                verdict = Verdict.GO_AHEAD
+                verdict = EndVerdict.GO_AHEAD
             else:
                 continue
             del self._never_joined[link]
-            out += _order(verdict, [link])
+            out += _order(EndOrder(verdict), [link])
         return out
 
-    def _tell_all(self, verdict: Verdict, why: str = "") -> list[Effect]:
-        self._verdict = verdict
+    def _tell_all(self, order: EndOrder) -> list[Effect]:
+        self._verdict = order.verdict
         if not self._is_open:
-            self._forget(verdict)
-        return _order(verdict, self._reports, why)
+            self._forget(order.verdict)
+        return _order(order, self._reports)
+
+    def _complete(self) -> list[Effect]:
+        self._clock.begin_anew()
+        return self._tell_all(EndOrder(EndVerdict.COMPLETE)) + self._state.forget_steps()
 
     def _fail(self, failure: JobFailure) -> list[Effect]:
         self._forget(None)
         self._clock.begin_anew()
-        return self._incidents.end_job(failure.why, failure.exit_code, failure.culprit)
+        out = self._incidents.end_job(failure.why, failure.exit_code, failure.culprit)
+        return out + self._state.note_main_rank(None)
 
-    def _forget(self, verdict: Verdict | None) -> None:
+    def _forget(self, verdict: EndVerdict | None) -> None:
         self._verdict = verdict
         self._after_training.clear()
+        self._at_end.clear()
         self._never_joined.clear()
-        self._unwatched_finishers.clear()
+        self._idle_since = None
+        self._has_unwatched_finisher = False
 
 
-def _order(verdict: Verdict, links: Iterable[int], why: str = "") -> list[Effect]:
+def _mark(links: set[int], link: int, *, is_in: bool) -> None:
+    if is_in:
+        links.add(link)
+    else:
+        links.discard(link)
+
+
+def _order(order: EndOrder, links: Iterable[int]) -> list[Effect]:
     receivers = tuple(links)
-    return [SendToNodes(EndOrder(verdict, why), receivers)] if receivers else []
+    return [SendToNodes(order, receivers)] if receivers else []

@@ -41,6 +41,7 @@ GROUPS_MAX = 10_000
 
 _WOULD_FAIL_AGAIN = f"{ATTEMPTS} attempts in a row raised this, so it would fail again"
 _NOBODY_SAVES = f"{ATTEMPTS} attempts in a row raised this on the main rank, so nobody would save"
+_OTHER_ERROR = "a new process lacks what the first one had"
 _NO_FIRST_STEP = f"{ATTEMPTS} attempts in a row ended before the first step"
 
 
@@ -124,6 +125,8 @@ class JobClock:
         self._stands_still_since: float | None = None
         self._all_ready_since: float | None = None
         self._reruns = 0
+        # The failure for which the script's last lines run again, if an agent has reported one.
+        self._first_failure: WorkersFailed | None = None
 
     # ---- what is heard
 
@@ -171,11 +174,16 @@ class JobClock:
         self._stands_still_since = None
         self._all_ready_since = None
         self._reruns = 0
+        self._first_failure = None
 
     # ---- what is decided
 
     def judge(self, now: float) -> JobFailure | None:
         """Return why the job must end, or None while it may go on."""
+        failure = self._judge(now)
+        return failure and self.after_first_failure(failure)
+
+    def _judge(self, now: float) -> JobFailure | None:
         if self._of_main.repeats_mistake:
             reason = _NOBODY_SAVES if self._state.can_train() else _WOULD_FAIL_AGAIN
             return _ends_for(self._of_main, reason, CODE_DO_NOT_RESTART)
@@ -186,20 +194,39 @@ class JobClock:
             self._stands_still_since = now
         return self._judge_given_up() or self._judge_failing(now)
 
-    def judge_rerun(self, raised: Collection[str], now: float) -> JobFailure | None:
-        """Count another run of the script's last lines. These groups have raised in the last one."""
+    def judge_rerun(self, mains: Collection[str], now: float) -> JobFailure | None:
+        """Count another run of the last lines, which the main rank of these groups has not finished."""
         if self._stands_still_since is None:
             self._stands_still_since = now
+        of_mains = [self._failures[group] for group in mains if group in self._failures]
         self._reruns += 1
-        if not self._failures or self._reruns < ATTEMPTS:
+        if self._reruns == 1:
+            self._first_failure = _latest_of(of_mains).failed if of_mains else None
+        if self._reruns == 1 or not self._failures:
             return None
-        of_raised = [self._failures[group] for group in raised if group in self._failures]
-        latest = _latest_of(of_raised or self._failures.values())
-        if of_raised and all(series.is_certain for series in of_raised):
-            return _ends_for(latest, _WOULD_FAIL_AGAIN, CODE_DO_NOT_RESTART)
+        failure = self._judge_reruns(_latest_of(of_mains or self._failures.values()), now)
+        return failure and self.after_first_failure(failure)
+
+    def _judge_reruns(self, series: _Series, now: float) -> JobFailure | None:
+        if series.latest.error not in ("", _error_of(self._first_failure)):
+            return _ends_for(series, _OTHER_ERROR, CODE_FAILED)
+        if self._reruns < ATTEMPTS:
+            return None
+        if series.is_certain:
+            return _ends_for(series, _WOULD_FAIL_AGAIN, CODE_DO_NOT_RESTART)
         if not self._state.has_stepped:
-            return _ends_for(latest, _NO_FIRST_STEP, latest.latest.code_without_step)
-        return self._times_out(latest, now) if self._is_past_timeout(latest, now) else None
+            return _ends_for(series, _NO_FIRST_STEP, series.latest.code_without_step)
+        return self._times_out(series, now) if self._is_past_timeout(series, now) else None
+
+    def after_first_failure(self, failure: JobFailure) -> JobFailure:
+        """Keep a rerun's failure from hiding the one that has led to it."""
+        first, culprit = self._first_failure, failure.culprit
+        is_same = first is not None and culprit is not None and first.cause == culprit.cause
+        if not self._reruns or is_same or _error_of(first) == _error_of(culprit) != "":
+            return failure
+        what = "the main rank was lost" if first is None else _death_of(first)
+        why = f"{what} after the loop. When the last lines ran again, {failure.why}"
+        return JobFailure(why, CODE_FAILED, culprit)
 
     def _judge_given_up(self) -> JobFailure | None:
         """End a job whose start needs a group that is no longer restarted (rule G16)."""
@@ -295,5 +322,13 @@ def _latest_of(several: Collection[_Series]) -> _Series:
 def _ends_for(series: _Series, reason: str, exit_code: int) -> JobFailure:
     """Return the decision. Its text is the last line of every node's log, so it has the cause."""
     failed = msgspec.structs.replace(series.failed, then=f"no restart: {reason}")
+    return JobFailure(f"{_death_of(failed)}; {failed.then}", exit_code, failed)
+
+
+def _death_of(failed: WorkersFailed) -> str:
     who = f"group {failed.group}" if failed.group else "a worker"
-    return JobFailure(f"{who} died ({failed.cause}); {failed.then}", exit_code, failed)
+    return f"{who} died ({failed.cause})"
+
+
+def _error_of(failed: WorkersFailed | None) -> str:
+    return "" if failed is None or failed.attempt is None else failed.attempt.error

@@ -423,7 +423,7 @@ class LighthouseMachine:
             if beat.steps and not peer.has_said_goodbye:
                 self._workers.has_run_trained = True
                 out += self._clock.note_step(beat.step)
-                out += self._completion.note_training(beat.step)
+                out += self._completion.note_training(beat)
             out += self._stragglers.heard(peer.member, beat, state.quorums.current, now)
         elif shows_pace and peer.left_history == state.quorums.history:
             self._current_pace().heard_from_leaver(beat, now)

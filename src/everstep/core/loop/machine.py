@@ -418,6 +418,10 @@ class LoopMachine:
         if is_own_position:
             self.position.is_amid_step = False
 
+    def iteration_was_skipped(self) -> None:
+        """Note that the vote on a skipped step has come at the end of its own iteration."""
+        self._has_stepped = True
+
     # ---- the group's place in the job
 
     def left_out(self) -> None:

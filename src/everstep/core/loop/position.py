@@ -69,9 +69,17 @@ class Position(msgspec.Struct, rename=_STORED_NAMES):
         """Whether a script that begins at the boundary has lines to run whose effect is stored."""
         return not self.is_live and (self.is_amid_step or self.offset != Offset())
 
+    def after_loop(self) -> "Position":
+        """Return the position of a script that has left its loop for good."""
+        if not self.ranges:
+            return Position()
+        number = max(self.number, self.ranges[-1].stop)
+        return Position(RANGE_EPOCHS.family, number, ranges=self.ranges)
+
     def state(self) -> dict[str, Any]:
         state: dict[str, Any] = msgspec.to_builtins(self, builtin_types=(bytes,))
-        return state
+        # `torch.load` refuses empty bytes, and users open converted checkpoints with it.
+        return {name: value for name, value in state.items() if value != b""}
 
 
 def position_in(state: dict[str, Any], *, is_from_checkpoint: bool) -> Position:

@@ -266,14 +266,14 @@ class Ending(enum.IntEnum):
     TOO_LATE = 4
 
 
-class FinalState(enum.IntEnum):
+class StateSource(enum.IntEnum):
     """Where a group would get the final state from, if the script's last lines ran again."""
 
     # It cannot get that by itself.
     NONE = 0
-    # The group's agent keeps it (engine/last_lines.py).
+    # The group's agent keeps it (engine/final_state.py).
     KEPT = 1
-    # The script resumes from a checkpoint.
+    # The script resumes by itself. Only the attempt shows whether its checkpoint is the final one.
     SAVED = 2
 
 
@@ -289,22 +289,35 @@ class EndReport(msgspec.Struct, frozen=True, kw_only=True):
     # The job's step at that end, and whether the training was over by then.
     step: int = 0
     is_after_training: bool = False
-    # The script's loop has come to the end of its range, and was not left by `break`.
+    # Only the lighthouse of release 0.5 reads these three, and only its agents set the last two.
     has_run_out: bool = False
-    # The script has raised an exception after the training, and has not finished since.
     owes_last_lines: bool = False
-    # Its exception is a programming error, and no bad sample can have caused it.
     has_mistake: bool = False
     is_main: bool = False
     # The script keeps torchrun's ranks, so no other group does the work of group 0.
     needs_group_zero: bool = False
-    final_state: FinalState = FinalState.NONE
+    final_state: StateSource = StateSource.NONE
     is_restart: bool = False
     # The node's options allow its workers to start once more for the last lines.
     may_rerun: bool = True
+    # Release 0.5 sends none of the rest. The first three and `is_main` change while the workers
+    # run. The script's loop has ended at this step.
+    loop_ended_at: int | None = None
+    # The script has not run the iteration of the job's latest step to its end.
+    owes_iteration: bool | None = None
+    # The main rank has exited with 0 after the training, whatever the other ranks do.
+    has_main_finished: bool = False
+    # This many of the script's Managers have ended without an error, the last one at `step`.
+    closed_managers: int = 0
+    # The workers start only to run the script's last lines again.
+    is_rerun: bool = False
+    # No worker here does anything that could bring the job to its end.
+    is_idle: bool = False
+    # This is `--no-progress-timeout`.
+    no_progress_s: float | None = None
 
 
-class Verdict(enum.IntEnum):
+class EndVerdict(enum.IntEnum):
     """What the lighthouse makes of the EndReports."""
 
     # The training is over. Workers that have not joined it are stopped, and none start.
@@ -325,8 +338,11 @@ class Verdict(enum.IntEnum):
 class EndOrder(msgspec.Struct, frozen=True, tag="end_order"):
     """The answer to EndReports. It goes only to nodes that have sent one."""
 
-    verdict: Verdict
+    verdict: EndVerdict
     why: str = ""
+    # For a rerun, these two are as in EndReport. Those Managers must make no further step.
+    closed_managers: int = 0
+    step: int = 0
 
 
 class WorkersRunning(msgspec.Struct, frozen=True, tag="workers_running"):
@@ -413,6 +429,8 @@ class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_fail
     attempt: FailedAttempt | None = None
     # This machine was excluded for the same failure, which has followed its rank to this node.
     exonerated: str = ""
+    # The script was past its loop, so no training is lost.
+    is_after_loop: bool = False
 
 
 class Vouched(msgspec.Struct, frozen=True, tag="vouched"):

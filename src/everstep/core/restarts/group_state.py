@@ -36,6 +36,7 @@ from everstep.core.restarts.restart_events import (
     StopWorkers,
     WorkerGone,
 )
+from everstep.core.restarts.script_note import Rerun
 
 # Each report that a worker is saving gives the workers this long. The agent reports once a second.
 # After the last report, the time serves for the workers to end.
@@ -120,8 +121,6 @@ class GroupState(msgspec.Struct):
     has_put_off_kill: bool = False
     # The group may ask for the next rendezvous round from this instant on.
     pause_until: float = 0.0
-    # In WAITING, the group ends at this instant if the job still lacks a node for its last lines.
-    give_up_at: float | None = None
     # When the connection to the lighthouse was lost. It is None while the connection is open.
     link_lost_at: float | None = None
     # The group's rendezvous is closed, so there is no next rendezvous round.
@@ -173,9 +172,11 @@ class GroupState(msgspec.Struct):
     def note_progress(self, gone: WorkerGone, config: RestartConfig, now: float) -> None:
         """Take note of how far a worker that has ended had trained."""
         self.gone.append(gone)
+        # Workers that are stopped for a drain of their node may still finish their script.
+        was_stopped = self.stage is GroupStage.STOPPING and self.code != CODE_DRAINED
+        if not was_stopped:
+            self.last_lines.note_worker_gone(gone)
         if not self.alive:
-            # Workers that are stopped for a drain of their node may still finish their script.
-            was_stopped = self.stage is GroupStage.STOPPING and self.code != CODE_DRAINED
             self.last_lines.note_start_ended(self.gone, was_stopped=was_stopped)
         self.steps = max(self.steps, gone.steps or 0)
         self.reached = max(self.reached, gone.reached)
@@ -188,8 +189,8 @@ class GroupState(msgspec.Struct):
     def end_report(self, budget: BudgetPolicy, now: float) -> EndReport:
         """Return what the lighthouse should know of the end of the group's script."""
         last_lines = self.last_lines
-        # A group that owes its last lines runs them again only after its pause.
-        is_pausing = last_lines.report.owes_last_lines and now < self.pause_until
+        # The main rank runs its last lines again only after its pause.
+        is_pausing = last_lines.report.is_main and last_lines.is_held and now < self.pause_until
         if self.stage is GroupStage.JOINING:
             # A spare has yet to start, and may never.
             is_busy = self.start_number > 0 and not last_lines.is_training_over
@@ -197,6 +198,10 @@ class GroupState(msgspec.Struct):
             is_busy = is_pausing
         else:
             is_busy = self.stage not in (GroupStage.FINISHED, GroupStage.ENDED)
+        is_at_work = last_lines.are_workers_at_work
+        if self.stage is not GroupStage.RUNNING:
+            # A round may never come about. All other stages end by themselves.
+            is_at_work = self.stage is not GroupStage.JOINING
         return msgspec.structs.replace(
             last_lines.report,
             group=self.name,
@@ -204,6 +209,9 @@ class GroupState(msgspec.Struct):
             is_last=self.stage is GroupStage.ENDED,
             is_restart=self.start_number > 1,
             may_rerun=budget.allows_restarts,
+            is_rerun=last_lines.rerun is not Rerun.NO,
+            is_idle=not is_at_work,
+            no_progress_s=budget.no_progress_s,
         )
 
     # ---- stopping workers
@@ -272,7 +280,6 @@ class GroupState(msgspec.Struct):
     def end(self, outcome: Outcome) -> list[RestartAction]:
         self.stage = GroupStage.ENDED
         self.outcome = outcome
-        self.give_up_at = None
         self.kill_at = None
         self.abandon_at = None
         return [GroupEnded(self.name, *msgspec.structs.astuple(outcome))]
@@ -288,8 +295,7 @@ class GroupState(msgspec.Struct):
                 return self.pause_until
             case GroupStage.WAITING if self.reported is not None and self.reported.is_busy:
                 return self.pause_until
-        deadlines = (self.lighthouse_deadline(config), self.give_up_at)
-        return min((at for at in deadlines if at is not None), default=None)
+        return self.lighthouse_deadline(config)
 
     def lighthouse_deadline(self, config: RestartConfig) -> float | None:
         """Return the deadline for an unreachable lighthouse, if the group's workers are gone.

@@ -9,9 +9,15 @@ from collections.abc import Sequence
 
 import msgspec
 
-from everstep.core.rendezvous.node_messages import Ending, EndReport, FinalState, Verdict
-from everstep.core.restarts.restart_events import WorkerGone
-from everstep.core.restarts.script_note import Rerun
+from everstep.core.rendezvous.node_messages import (
+    Ending,
+    EndOrder,
+    EndReport,
+    EndVerdict,
+    StateSource,
+)
+from everstep.core.restarts.restart_events import ScriptsRun, WorkerGone
+from everstep.core.restarts.script_note import Rerun, ScriptNote
 
 
 def is_after_training(gone: WorkerGone) -> bool:
@@ -28,9 +34,40 @@ class LastLines:
     report: EndReport = dataclasses.field(default_factory=EndReport)
     # The lighthouse has said that the training is over, so no workers start until its verdict.
     is_training_over: bool = False
+    is_job_complete: bool = False
+    # The group has failed after its loop. Its other workers run on, and none start until a verdict.
+    is_held: bool = False
+    # The running workers have joined the job or take part in a rerun, and are not idle.
+    are_workers_at_work: bool = False
     rerun: Rerun = Rerun.NO
+    proven_end: tuple[int, int] = (0, 0)
     # The number of reruns so far.
     reruns: int = 0
+
+    def is_after_loop(self, gone: WorkerGone) -> bool:
+        """Return whether this worker has ended in its last lines, or on its way there in a rerun."""
+        is_in_rerun = self.rerun is not Rerun.NO and gone.note.has_joined and not gone.steps
+        return is_after_training(gone) or is_in_rerun
+
+    def note_start(self) -> None:
+        self.is_held = False
+        self.are_workers_at_work = self.rerun is not Rerun.NO
+        if self.has_never_joined:
+            self._change(ending=Ending.NONE)
+
+    def note_running(self, scripts: ScriptsRun) -> None:
+        """Pass on the end of a loop at once, since this node may be lost before its workers end."""
+        has_joined = any(note.has_joined for note in scripts.notes)
+        is_needed = has_joined or self.rerun is not Rerun.NO
+        self.are_workers_at_work = is_needed and not scripts.are_idle
+        if has_joined:
+            self._change(**_place_of(scripts.notes))
+
+    def note_worker_gone(self, gone: WorkerGone) -> None:
+        """Note the end of a worker that was not told to stop."""
+        has_finished = gone.is_clean and self.is_after_loop(gone) and not gone.has_departed
+        if has_finished and gone.note.is_main and not gone.note.is_too_late:
+            self._change(has_main_finished=True, **_place_of([gone.note]))
 
     def note_start_ended(self, workers: Sequence[WorkerGone], *, was_stopped: bool) -> None:
         """Note how the latest start has ended, now that all its workers on this node are gone."""
@@ -40,11 +77,11 @@ class LastLines:
             self._note_never_joined(workers, is_clean=is_clean)
             return
         if any(gone.steps for gone in workers):
-            # The job has trained, so what was kept or owed is of an earlier end.
-            self.report = EndReport()
+            # The job has trained, so what was kept is of an earlier end.
             self.rerun = Rerun.NO
+            self.proven_end = (0, 0)
             self.reruns = 0
-        is_after = any(map(is_after_training, workers)) or self.rerun is not Rerun.NO
+        is_after = any(map(self.is_after_loop, workers))
         ending = Ending.NONE
         if any(note.is_too_late for note in notes):
             ending = Ending.TOO_LATE
@@ -52,20 +89,21 @@ class LastLines:
             ending = Ending.FINISHED
         elif any(gone.has_raised for gone in workers):
             ending = Ending.RAISED
-        states = {note.final_state if is_after else FinalState.NONE for note in notes}
-        final_state = states.pop() if len(states) == 1 else FinalState.NONE
-        still_owes = self.report.owes_last_lines and ending is not Ending.FINISHED
+        sources = {note.final_state if is_after else StateSource.NONE for note in notes}
+        source = sources.pop() if len(sources) == 1 else StateSource.NONE
+        steps = [max(gone.reached, gone.note.ended_at or 0) for gone in workers]
+        is_rerun = self.rerun is not Rerun.NO
         self.report = EndReport(
             ending=ending,
-            step=max(max(gone.reached, gone.note.ended_at or 0) for gone in workers),
+            step=max(*steps, self.report.step * is_rerun),
             is_after_training=is_after,
-            has_run_out=is_after and any(note.has_run_out for note in notes),
-            owes_last_lines=still_owes or (is_after and ending is Ending.RAISED),
-            has_mistake=any(gone.has_mistake for gone in workers),
-            is_main=any(note.is_main for note in notes),
+            has_run_out=is_after,
             needs_group_zero=any(note.needs_group_zero for note in notes),
-            final_state=final_state if self.rerun is Rerun.NO else self.report.final_state,
+            final_state=self.report.final_state if is_rerun else source,
+            has_main_finished=self.report.has_main_finished,
+            closed_managers=max(self.proven_end[0], *(note.closed_managers for note in notes)),
         )
+        self._change(**_place_of(notes))
 
     def _note_never_joined(self, workers: Sequence[WorkerGone], *, is_clean: bool) -> None:
         """Such a start says nothing against what an earlier one has found at the job's end."""
@@ -75,10 +113,6 @@ class LastLines:
             self._change(ending=Ending.TOO_LATE)
         elif not any(gone.has_departed for gone in workers):
             self._change(ending=Ending.NEVER_JOINED)
-
-    def note_start(self) -> None:
-        if self.has_never_joined:
-            self._change(ending=Ending.NONE)
 
     @property
     def awaits_verdict(self) -> bool:
@@ -92,25 +126,34 @@ class LastLines:
     def has_never_joined(self) -> bool:
         return self.report.ending is Ending.NEVER_JOINED
 
-    @property
-    def has_main_finished(self) -> bool:
-        return self.report.is_main and self.report.ending is Ending.FINISHED
-
     def go_ahead(self) -> None:
         """Forget an end of the script that was not the job's."""
         self.is_training_over = False
+        self.is_held = False
         self.report = EndReport()
 
-    def begin_rerun(self, verdict: Verdict) -> None:
+    def begin_rerun(self, order: EndOrder) -> None:
         self.is_training_over = False
+        self.is_held = False
+        self.proven_end = (order.closed_managers, order.step)
         self.reruns += 1
-        if verdict is Verdict.RERUN_FROM_SAVED:
+        if order.verdict is EndVerdict.RERUN_FROM_SAVED:
             self.rerun = Rerun.WITH_SAVED
-        elif self.report.final_state is FinalState.KEPT:
+        elif self.report.final_state is StateSource.KEPT:
             self.rerun = Rerun.WITH_KEPT
         else:
             self.rerun = Rerun.WITH_FETCHED
-        self._change(ending=Ending.NONE, is_after_training=False)
+        self._change(ending=Ending.NONE, is_after_training=False, loop_ended_at=None)
 
     def _change(self, **fields: object) -> None:
         self.report = msgspec.structs.replace(self.report, **fields)
+
+
+def _place_of(notes: Sequence[ScriptNote]) -> dict[str, object]:
+    """Return where the scripts are, as fields of an EndReport. The main rank speaks for all."""
+    note = next((it for it in notes if it.is_main), notes[0])
+    return {
+        "is_main": note.is_main,
+        "loop_ended_at": note.ended_at,
+        "owes_iteration": note.owes_iteration,
+    }

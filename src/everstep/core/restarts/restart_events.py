@@ -229,9 +229,20 @@ class EndJudged(msgspec.Struct, frozen=True):
     have_workers_joined: bool = False
 
 
+class ScriptsRun(msgspec.Struct, frozen=True):
+    """What the group's running workers have noted has changed, or whether they are at work."""
+
+    group: str
+    start_number: int
+    notes: tuple[ScriptNote, ...]
+    # They have left the processors idle of late. That is measured only after a loop, and in a
+    # rerun.
+    are_idle: bool = False
+
+
 _RendezvousEvent = Joined | RoundOver | ContactLost | NodesWait | Closed | JoinFailed | LinkChanged
 _Order = RestartRequested | EndRequested | EndJudged
-GroupEvent = _RendezvousEvent | _Order | WorkerGone | StillSaving
+GroupEvent = _RendezvousEvent | _Order | WorkerGone | StillSaving | ScriptsRun
 RestartEvent = GroupEvent | DrainRequested | JobNews
 
 
@@ -269,6 +280,8 @@ class StartWorkers(msgspec.Struct, frozen=True):
     # The workers get a place for the final state, in case the last lines have to run again.
     keeps_final_state: bool = False
     rerun: Rerun = Rerun.NO
+    # For a rerun: the `closed_managers` and the `step` of its EndOrder.
+    proven_end: tuple[int, int] = (0, 0)
 
 
 class StopWorkers(msgspec.Struct, frozen=True):
@@ -343,9 +356,10 @@ class ReportFailure(msgspec.Struct, frozen=True):
     is_restarted: bool = False
     is_before_first_step: bool = False
     error: ScriptError | None = None
-    # These two are as in WorkersFailed.
+    # These three are as in WorkersFailed.
     attempt: FailedAttempt | None = None
     exit_code: int = 0
+    is_after_loop: bool = False
 
 
 class Report(msgspec.Struct, frozen=True):

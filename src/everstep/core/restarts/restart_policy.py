@@ -24,14 +24,14 @@ Two kinds of failure are never followed by a restart:
 - A worker that exits with a code of NO_RESTART_CODES ends its group on all nodes.
 
 The lighthouse ends a job that gets nowhere (core/lighthouse/job_clock.py). And it says whether a
-group whose workers have exited with 0 is done, or starts again. Until then the group is WAITING
-(last_lines.py).
+group whose workers have exited with 0, or have failed after their loop, is done or starts again.
+Until then the group is WAITING (last_lines.py).
 
 A node that gives up a group closes the group's rendezvous with an exit code. The group's other
 nodes then end with the same code.
 """
 
-from everstep.core.rendezvous.node_messages import EndOrder, FailedAttempt, NodeHealth, Verdict
+from everstep.core.rendezvous.node_messages import EndOrder, EndVerdict, FailedAttempt, NodeHealth
 from everstep.core.restarts.budget import BudgetPolicy as BudgetPolicy
 from everstep.core.restarts.budget import Exhausted, RestartBudget
 from everstep.core.restarts.failed_start import attempt_for_clock, counts_steps, describe_start
@@ -76,6 +76,7 @@ from everstep.core.restarts.restart_events import (
     ReviveGroup,
     RoundOver,
     SaveFinalState,
+    ScriptsRun,
     StartWorkers,
     StillSaving,
     Tally,
@@ -96,7 +97,13 @@ _NO_VERDICT_TEXT = (
     "its script has finished, and there is no lighthouse to say whether the main rank's has"
 )
 _NEVER_JOINED_TEXT = "it exited with 0 before it had joined the job"
-_NO_GROUP_ZERO_TEXT = "the script's last lines have to run again, and no node has come for rank 0"
+_AFTER_LOOP_TEXT = "that was after its loop"
+_HANGS_TEXT = "the main rank has finished, and these workers have been idle since"
+_RERUN_DONE_TEXT = (
+    "the lines after the loop have run again in new processes. There, each variable that is not "
+    "registered had its first value, such as a best score or a copy of the best weights. Check what "
+    "those lines have written"
+)
 
 
 class RestartMachine:
@@ -213,6 +220,8 @@ class RestartMachine:
                     return group.end(Outcome(code, why))
             case LinkChanged(_, is_open):
                 group.link_lost_at = None if is_open else now
+            case ScriptsRun() if event.start_number == group.start_number and group.alive:
+                group.last_lines.note_running(event)
             case StillSaving():
                 return group.put_off_kill(now)
             case RestartRequested():
@@ -244,12 +253,18 @@ class RestartMachine:
             return []
         group.begin_start(self._config.workers, joined.size, now)
         restarts = self._budget.restarts(group.name)
-        start_number = group.start_number
-        return [
-            StartWorkers(group.name, start_number, restarts, last_lines.is_judged, last_lines.rerun)
-        ]
+        end = (last_lines.is_judged, last_lines.rerun, last_lines.proven_end)
+        return [StartWorkers(group.name, group.start_number, restarts, *end)]
 
     def _on_round_over(self, group: GroupState, over: RoundOver, now: float) -> list[RestartAction]:
+        last_lines = group.last_lines
+        if group.stage is GroupStage.FINISHED and last_lines.is_job_complete:
+            return group.end(JOB_COMPLETE)
+        if group.stage is GroupStage.RUNNING and last_lines.report.loop_ended_at is not None:
+            # These workers may finish without the node that has left.
+            last_lines.is_held = True
+        if last_lines.is_held:
+            return []
         if group.stage is GroupStage.RUNNING and group.failures:
             # Only under MIN_HEALTHY is a group still RUNNING after a failure. The restart was put
             # off until the round ends, so it is charged to the budget now.
@@ -276,11 +291,15 @@ class RestartMachine:
             case GroupStage.STOPPING:
                 # The group may be stopping for a restart (`group.code` is None) or for a drain. A
                 # worker that asks not to be started again overrides both with its own exit code.
-                if gone.code in NO_RESTART_CODES and group.code in (None, CODE_DRAINED):
+                is_decisive = gone.code in NO_RESTART_CODES and group.last_lines.rerun is Rerun.NO
+                if is_decisive and group.code in (None, CODE_DRAINED):
                     assert gone.code is not None
                     group.outcome = Outcome(gone.code, gone.cause)
                 if not group.alive:
                     return self._on_all_workers_gone(group, now)
+            case GroupStage.RUNNING if group.last_lines.is_held:
+                group.failures += not gone.is_clean
+                return [] if group.alive else self._on_all_workers_gone(group, now)
             case GroupStage.RUNNING if gone.is_clean:
                 return self._on_clean_exit(group, now)
             case GroupStage.RUNNING:
@@ -305,7 +324,7 @@ class RestartMachine:
 
     def _finish(self, group: GroupState, success: Outcome = SUCCESS) -> list[RestartAction]:
         """Finish a group whose workers on this node have exited, and do not start again."""
-        if not group.last_lines.is_judged and group.last_lines.has_main_finished:
+        if not group.last_lines.is_judged and group.last_lines.report.has_main_finished:
             success = JOB_COMPLETE
         if group.is_closed:
             # The group succeeds even if MIN_HEALTHY has tolerated a failure on this node, since the
@@ -334,9 +353,16 @@ class RestartMachine:
     def _on_failure(self, group: GroupState, gone: WorkerGone, now: float) -> list[RestartAction]:
         group.failures += 1
         why = gone.cause
-        if gone.code in NO_RESTART_CODES:
+        last_lines = group.last_lines
+        is_after_loop = last_lines.is_judged and last_lines.is_after_loop(gone)
+        # The lighthouse judges a rerun's failure together with the first one.
+        is_decisive = last_lines.rerun is Rerun.NO and (gone.note.is_main or not is_after_loop)
+        if gone.code in NO_RESTART_CODES and is_decisive:
             assert gone.code is not None
             return self._give_up(group, gone.code, why, "it asks not to be started again", now)
+        if is_after_loop:
+            last_lines.is_held = True
+            return self._ask_budget(group, why, gone, now)
         if gone.cannot_start and not counts_steps(group, gone) and not group.has_trained:
             # Without restarts the exit code is torchrun's, which lets a scheduler try again.
             allows_restarts = self._config.budget.allows_restarts
@@ -353,7 +379,7 @@ class RestartMachine:
                 ReportFailure(group.name, why, then, error=gone.error),
                 ReportHealth(group.name, NodeHealth.UNHEALTHY),
             ]
-        if is_after_training(gone) and group.name and not group.last_lines.is_judged:
+        if is_after_training(gone) and group.name and not last_lines.is_judged:
             # An earlier release's lighthouse would tell the next start that nothing is left to do.
             return self._give_up(group, CODE_FAILED, why, "no restart: the training is over", now)
         return self._ask_budget(group, why, gone, now)
@@ -411,31 +437,47 @@ class RestartMachine:
         is_waiting = group.stage is GroupStage.WAITING
         has_exited_cleanly = bool(group.gone) and all(it.is_clean for it in group.gone)
         match judged.order.verdict:
-            case Verdict.TRAINING_IS_OVER:
+            case EndVerdict.TRAINING_IS_OVER:
                 last_lines.is_training_over = True
                 self._shorten_pauses(now)
                 is_late = group.stage is GroupStage.RUNNING and not judged.have_workers_joined
                 if is_late or group.stage is GroupStage.PAUSING:
                     return self._restart(group, now)
-            case Verdict.GO_AHEAD:
+            case EndVerdict.GO_AHEAD:
+                was_held = last_lines.is_held
                 last_lines.go_ahead()
-                group.give_up_at = None
-                if is_waiting:
-                    return self._finish(group) if has_exited_cleanly else self._restart(group, now)
-            case Verdict.UNFINISHED if is_waiting:
+                if is_waiting and has_exited_cleanly:
+                    return self._finish(group)
+                if is_waiting or (was_held and group.stage is GroupStage.RUNNING):
+                    return self._restart(group, now)
+            case EndVerdict.UNFINISHED if is_waiting:
                 return self._on_never_joined(group, now)
-            case Verdict.COMPLETE if is_waiting and has_exited_cleanly:
-                return self._finish(group, JOB_COMPLETE)
-            case Verdict.COMPLETE:
-                return group.stop_for_good(JOB_COMPLETE, self._config, now)
-            case Verdict.WAIT:
-                if self._config.budget.no_progress_s is not None:
-                    group.give_up_at = now + self._config.budget.no_progress_s
+            case EndVerdict.COMPLETE:
+                return self._on_complete(group, now)
+            case EndVerdict.WAIT:
                 text = f"{judged.order.why}. The job waits for a node for rank 0"
                 return [Report(text, is_warning=True), SaveFinalState(group.name)]
-            case Verdict.RERUN_FROM_KEPT | Verdict.RERUN_FROM_SAVED:
+            case EndVerdict.RERUN_FROM_KEPT | EndVerdict.RERUN_FROM_SAVED:
                 return self._rerun(group, judged.order, now)
         return []
+
+    def _on_complete(self, group: GroupState, now: float) -> list[RestartAction]:
+        """End the group with the code that its own scripts deserve."""
+        last_lines = group.last_lines
+        report = last_lines.report
+        last_lines.is_job_complete = True
+        actions: list[RestartAction] = []
+        if report.has_main_finished and last_lines.reruns:
+            actions.append(Report(_RERUN_DONE_TEXT, is_warning=True))
+        failed = next((gone for gone in group.gone if not gone.is_clean), None)
+        if group.stage is GroupStage.WAITING and group.gone and failed is None:
+            return actions + self._finish(group, JOB_COMPLETE)
+        outcome = JOB_COMPLETE
+        if failed is not None and failed.has_raised and last_lines.is_after_loop(failed):
+            outcome = Outcome(CODE_FAILED, f"{failed.cause}, after its loop", is_job_complete=True)
+        elif group.alive and report.loop_ended_at is not None:
+            outcome = Outcome(CODE_FAILED, _HANGS_TEXT, is_job_complete=True)
+        return actions + group.stop_for_good(outcome, self._config, now)
 
     def _on_never_joined(self, group: GroupState, now: float) -> list[RestartAction]:
         return self._ask_budget(group, _NEVER_JOINED_TEXT, group.gone[0], now)
@@ -443,14 +485,10 @@ class RestartMachine:
     def _rerun(self, group: GroupState, order: EndOrder, now: float) -> list[RestartAction]:
         """Start the workers again, only to run the script's last lines."""
         last_lines = group.last_lines
-        group.give_up_at = None
-        last_lines.begin_rerun(order.verdict)
+        last_lines.begin_rerun(order)
         again = "again" if last_lines.reruns == 1 else f"again ({last_lines.reruns} times so far)"
         text = f"{order.why}, so all groups start {again}, and run the lines after the loop"
-        actions: list[RestartAction] = [Report(text, is_warning=True)]
-        if last_lines.rerun is Rerun.WITH_SAVED:
-            # The script may resume from an older checkpoint, or from none.
-            actions.append(SaveFinalState(group.name))
+        actions: list[RestartAction] = [Report(text, is_warning=True), SaveFinalState(group.name)]
         return actions + (self._restart(group, now) if group.is_in_round else [])
 
     # ---- the operator's orders
@@ -521,8 +559,9 @@ class RestartMachine:
     def _restart_after_failure(
         self, group: GroupState, why: str, pause_s: float, now: float, attempt: FailedAttempt | None
     ) -> list[RestartAction]:
-        then = self._budget.describe(group.name)
-        if pause_s >= 1:
+        is_held = group.last_lines.is_held
+        then = _AFTER_LOOP_TEXT if is_held else self._budget.describe(group.name)
+        if pause_s >= 1 and not is_held:
             then += f" in {pause_s:g} s"
         failure = ReportFailure(
             group.name,
@@ -532,8 +571,12 @@ class RestartMachine:
             is_before_first_step=not group.steps,
             error=group.first_error,
             attempt=attempt,
+            is_after_loop=is_held,
         )
         actions: list[RestartAction] = [failure]
+        if is_held:
+            group.pause_until = now + pause_s
+            return actions if group.alive else actions + self._on_all_workers_gone(group, now)
         for affected in self._affected_by(group):
             if affected is group or affected.is_in_round:
                 affected.pause_until = now + pause_s
@@ -563,7 +606,9 @@ class RestartMachine:
             return group.end(group.outcome)
         if group.is_job_stopped:
             return group.end(SUCCESS)
-        if group.last_lines.is_training_over:
+        last_lines = group.last_lines
+        last_lines.is_held &= last_lines.report.is_after_training
+        if last_lines.is_training_over or last_lines.is_held:
             group.stage = GroupStage.WAITING
             return []
         if now < group.pause_until:
@@ -622,9 +667,6 @@ class RestartMachine:
             text = f"the workers with these local ranks do not end: {ranks}"
             outcome = Outcome(group.code or CODE_FAILED, _ABANDONED_TEXT)
             return [Report(text, group.name, is_warning=True), *group.end(outcome)]
-        if group.give_up_at is not None and now >= group.give_up_at:
-            group.give_up_at = None
-            return group.stop_for_good(Outcome(CODE_FAILED, _NO_GROUP_ZERO_TEXT), self._config, now)
         if group.stage is GroupStage.PAUSING and now >= group.pause_until:
             return self._on_all_workers_gone(group, now)
         lighthouse_deadline = group.lighthouse_deadline(self._config)
@@ -638,7 +680,7 @@ class RestartMachine:
             return SUCCESS
         if group.stage is not GroupStage.WAITING or not all(it.is_clean for it in group.gone):
             return Outcome(CODE_FAILED, _NO_LIGHTHOUSE_TEXT)
-        if any(each.last_lines.has_main_finished for each in self._groups.values()):
+        if any(each.last_lines.report.has_main_finished for each in self._groups.values()):
             return JOB_COMPLETE
         if not group.last_lines.report.is_after_training:
             return SUCCESS

@@ -4,7 +4,7 @@ import enum
 
 import msgspec
 
-from everstep.core.rendezvous.node_messages import FinalState
+from everstep.core.rendezvous.node_messages import StateSource
 
 
 class Rerun(enum.Enum):
@@ -25,13 +25,15 @@ class ScriptNote(msgspec.Struct, frozen=True, kw_only=True):
     has_joined: bool = False
     # The number of the script's range loop, and the epoch within that.
     place: tuple[int, int] = (0, 0)
-    # The training has ended at this step. That no longer holds once a later step has committed.
+    # A loop or the Manager has ended at this step. That no longer holds once a later step has
+    # committed.
     ended_at: int | None = None
-    # These four are as in EndReport.
-    has_run_out: bool = False
+    # These five are as in EndReport.
+    owes_iteration: bool | None = None
+    closed_managers: int = 0
     is_main: bool = False
     needs_group_zero: bool = False
-    final_state: FinalState = FinalState.NONE
+    final_state: StateSource = StateSource.NONE
     # The worker was told that the other groups have finished the job.
     is_too_late: bool = False
     # The worker leaves the job because it has got a signal.

@@ -8,6 +8,7 @@ import enum
 from collections.abc import Callable
 from typing import Any, Concatenate, NamedTuple, ParamSpec
 
+from everstep.core.loop.kinds import LoopKind
 from everstep.engine.loop.step_so_far import Complaint
 from everstep.engine.reductions.step_result import EndedAttempt, StepResult
 
@@ -72,7 +73,7 @@ class Listener:
     def batches_end(self) -> None:
         """An epoch's batches have run out, and the script's own lines for its end follow."""
 
-    def loop_runs_out(self) -> None: ...
+    def loop_runs_out(self, kind: LoopKind) -> None: ...
 
     def script_ends(self, error: BaseException | None) -> None:
         """The Manager ends, and its group is still a member."""

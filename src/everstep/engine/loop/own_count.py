@@ -44,11 +44,6 @@ class OwnCount:
         self._first_step = 0
         self._steps = 0
 
-    @property
-    def ends_with_job(self) -> bool:
-        """Whether the script's loop is known to go by the job's step or epoch."""
-        return self._follows_job or self.has_asked
-
     def follows_job(self) -> None:
         """Note that the script's loop ends where the job does, as one over `manager.steps()`."""
         if not self._follows_job:

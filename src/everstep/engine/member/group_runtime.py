@@ -142,8 +142,12 @@ class RankRuntime(MemberRuntime):
         if self.group_peers is not None and self._leaves:
             # This ends the wait of a rank that is in a collective which this one never begins.
             self.group_peers.abort()
-        with self.timekeeper.waiting():
-            self.wait_until(lambda _: self._has_everyone_left, math.inf)
+        try:
+            with self.timekeeper.waiting():
+                self.wait_until(lambda _: self._has_everyone_left, math.inf)
+        except GroupFailed:
+            if not self.is_in_last_lines:
+                raise
 
     def check_not_abandoned(self) -> None:
         if self.replica.can_never_rejoin:
@@ -198,14 +202,25 @@ class RankRuntime(MemberRuntime):
             if self._current_fetch is not None:
                 self._current_fetch.abort()
             self.changed.notify_all()
+        if self.is_in_last_lines:
+            return
         self.log.error(
             "this group has failed (%s); this process ends; "
             "whatever started the group starts it again",
             detail,
         )
-        self._exit_timer = threading.Timer(EXIT_GRACE_S, _exit)
+        self._exit_timer = threading.Timer(EXIT_GRACE_S, self._exit)
         self._exit_timer.daemon = True
         self._exit_timer.start()
+
+    def _exit(self) -> None:
+        """End the process, since its script has not ended after the failure of its group."""
+        if self.is_in_last_lines:
+            return
+        log.error(
+            "the script did not end within %g s of the failure of its group: exiting", EXIT_GRACE_S
+        )
+        os._exit(1)
 
     def _close_servers(self) -> None:
         if self._exit_timer is not None:
@@ -384,11 +399,3 @@ class FollowerRuntime(RankRuntime):
     def on_leader_lost(self, detail: str) -> None:
         if not self._has_everyone_left:
             self._fail_group(f"the leader (rank 0) ended ({detail})")
-
-
-def _exit() -> None:
-    """End the process, since its script has not ended after the failure of its group."""
-    log.error(
-        "the script did not end within %g s of the failure of its group: exiting", EXIT_GRACE_S
-    )
-    os._exit(1)

@@ -48,6 +48,7 @@ class FailureNews:
             what=what,
             then=failure.then,
             exit_code=failure.exit_code,
+            is_after_loop=failure.is_after_loop,
             groups=self._settings.replica_groups_total,
             cause=failure.why,
             host=self._settings.options.node_name or socket.gethostname(),

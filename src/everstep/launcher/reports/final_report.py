@@ -46,6 +46,8 @@ class FinalReport:
         self._failures: dict[str, list[Failure]] = {}
         # Those of the start before, and the incident with which the lighthouse has ended the job.
         self._earlier_failures: dict[str, list[Failure]] = {}
+        # For each group, those that have led to the first rerun of the script's last lines.
+        self._before_rerun: dict[str, list[Failure]] = {}
         self._why_job_ends = ""
         # The groups that have ended for another reason than success.
         self._ended_groups_by_reason: dict[str, list[str]] = {}
@@ -55,7 +57,7 @@ class FinalReport:
         self._groups_with_closed_manager: set[str] = set()
         # Those of them that have then ended with CODE_OK.
         self._groups_finished: list[str] = []
-        # The main rank has finished its script, and no group has failed after the training.
+        # The main rank has finished its script, whatever the other ranks have done.
         self.is_job_complete = False
 
     # ---- while the job runs
@@ -69,15 +71,25 @@ class FinalReport:
         failures = self._failures.get(group)
         return first_failure(failures) if failures else None
 
-    def forget_failures(self, group: str) -> None:
+    def forget_failures(self, group: str, *, is_rerun: bool = False) -> None:
         """Forget the failures of a group whose workers start again."""
-        if not self._why_job_ends:
-            self._earlier_failures[group] = self._failures.pop(group, [])
+        if self._why_job_ends:
+            return
+        self._earlier_failures[group] = self._failures.pop(group, [])
+        if is_rerun:
+            self._before_rerun.setdefault(group, self._earlier_failures[group])
+        else:
+            self._before_rerun.pop(group, None)
 
     def note_job_end(self, why: str) -> None:
         """Keep the failures for which the job ends, though their groups may have started again."""
         self._why_job_ends = why
-        self._failures = self._earlier_failures | self._failures
+        for group, earlier in self._earlier_failures.items():
+            if earlier and all(it.was_asked_to_end for it in self._failures.get(group, ())):
+                self._failures[group] = earlier
+        for group, first in self._before_rerun.items():
+            if self._failures.get(group) is not first:
+                self._failures[group] = [*first, *self._failures.get(group, ())]
 
     def note_closed_manager(self, group: str) -> None:
         """Note that a worker has closed its es.Manager without an error, and exited cleanly."""
@@ -108,8 +120,6 @@ class FinalReport:
         """Print how the job went. Return the exit code, given the restart policy's `code`."""
         if code not in (CODE_OK, CODE_DRAINED):
             self._print_failures()
-        if where_weights_are:
-            write_line(logging.WARNING, where_weights_are)
         if workers_message := agent_notes.last_line(self._scratch):
             write_line(logging.WARNING, workers_message)
         if why_checkpoint_is_missing := agent_notes.unsaved(self._scratch):
@@ -120,6 +130,8 @@ class FinalReport:
             write_line(
                 logging.INFO, f"saved step {saved_step}; the same command resumes from there"
             )
+        if where_weights_are:
+            write_line(logging.WARNING, where_weights_are)
         # One group may have failed for good while the others have done the job's work. The job then
         # counts as a success, since a user who allows restarts expects failures.
         if self.is_job_complete and code == CODE_DO_NOT_RESTART:

@@ -1,20 +1,21 @@
 """Keeps a group's final state in the agent's memory, where it outlives the group's workers.
 
 When the training ends, one group of the job writes its state into these files
-(engine/last_lines.py). If the script's last lines then fail, that group's next workers begin with
-it. If the job fails, the agent has it written to the disk.
+(engine/final_state.py). If the main rank then does not finish, the agent has it written to the
+disk, and that group's next workers begin with it.
 """
 
 import logging
 import os
 import subprocess
 import time
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
-from everstep.core.restarts.script_note import Rerun
+from everstep.core.restarts.restart_events import StartWorkers
 from everstep.launcher.config.settings import JobSettings
 from everstep.net.memory_file import memory_file
-from everstep.settings.worker_environment import FINAL_STATE, RERUN
+from everstep.settings.worker_environment import FINAL_STATE, PROVEN_END, RERUN
 
 # The agent imports no torch, so this program reads the files.
 _WRITER = "everstep.engine.final_state"
@@ -29,50 +30,71 @@ class FinalStates:
         self._settings = settings
         # For each group, the descriptor of each local rank's file.
         self._files: dict[str, list[int]] = {}
-        self._saved: set[str] = set()
+        # For each group, the time at which the state that is on the disk was copied.
+        self._saved: dict[str, int] = {}
+        # A large state takes minutes to write, for which no rerun should wait.
+        self._writer = ThreadPoolExecutor(1, "everstep-final-state")
+        self._writes: list[Future[None]] = []
+        self._is_ending = False
         # This says where the latest state has been written, for the end of the log.
         self.where = ""
 
-    def variables(self, group: str, local_rank: int, rerun: Rerun) -> dict[str, str]:
+    def variables(self, start: StartWorkers, local_rank: int) -> dict[str, str]:
         """Return the variables that show a worker its own file, and that of local rank 0."""
-        if group not in self._files:
+        if start.group not in self._files:
             workers = range(self._settings.node.local_world_size)
-            self._files[group] = [memory_file("everstep-final-state") for _ in workers]
-        if rerun is not Rerun.WITH_KEPT:
-            self._saved.discard(group)
-        paths = self._paths(group)
-        return {FINAL_STATE: f"{paths[local_rank]}:{paths[0]}", RERUN: rerun.value}
+            self._files[start.group] = [memory_file("everstep-final-state") for _ in workers]
+        paths = self._paths(start.group)
+        return {
+            FINAL_STATE: f"{paths[local_rank]}:{paths[0]}",
+            RERUN: start.rerun.value,
+            PROVEN_END: ":".join(map(str, start.proven_end)),
+        }
 
-    def save(self, group: str) -> str:
-        """Write the group's state to the disk, if it is here and unsaved. Return `where` if so."""
-        files = self._files.get(group)
-        if not files or not os.fstat(files[0]).st_size or group in self._saved:
-            return ""
-        self._saved.add(group)
+    def save(self, group: str) -> None:
+        """Begin to write the group's state to the disk, if it is here and unsaved."""
+        if group not in self._files:
+            return
+        status = os.fstat(self._files[group][0])
+        if status.st_size and self._saved.get(group) != status.st_mtime_ns:
+            self._saved[group] = status.st_mtime_ns
+            self._writes.append(self._writer.submit(self._write, group, self._paths(group)))
+
+    def _write(self, group: str, paths: list[str]) -> None:
         folder = Path(time.strftime("everstep-final-%Y%m%d-%H%M%S")).absolute()
-        command = [self._settings.python, "-m", _WRITER, str(folder), *self._paths(group)]
+        command = [self._settings.python, "-m", _WRITER, str(folder), *paths]
         # In a session of its own, the program does not get the Ctrl-C that ends the job.
         done = subprocess.run(
             command, capture_output=True, text=True, check=False, start_new_session=True
         )
         if done.returncode != 0:
+            del self._saved[group]
             why = done.stderr.strip().rpartition("\n")[2]
             log.error("the final weights could not be written to %s: %s", folder, why)
-            return ""
-        self.where = done.stdout.strip()
-        return self.where
+        elif done.stdout.strip():
+            self.where = done.stdout.strip()
+            if not self._is_ending:
+                log.warning("%s", self.where)
 
     def save_all(self) -> None:
+        self._wait()
+        self._is_ending = True
         for group in self._files:
             self.save(group)
 
+    def _wait(self) -> None:
+        while self._writes:
+            self._writes.pop().result()
+
     def forget(self, group: str) -> None:
+        self._wait()
         for descriptor in self._files.pop(group, ()):
             os.close(descriptor)
 
     def close(self) -> None:
         for group in list(self._files):
             self.forget(group)
+        self._writer.shutdown()
 
     def _paths(self, group: str) -> list[str]:
         return [f"/proc/{os.getpid()}/fd/{descriptor}" for descriptor in self._files[group]]

@@ -26,7 +26,7 @@ from typing import Any
 import msgspec
 
 from everstep.core.rendezvous.node_messages import RoundInfo
-from everstep.core.restarts.restart_events import StartWorkers, Stop, WorkerGone
+from everstep.core.restarts.restart_events import ScriptsRun, StartWorkers, Stop, WorkerGone
 from everstep.core.restarts.script_note import ScriptNote
 from everstep.core.types import worker_name
 from everstep.launcher.config.settings import JobSettings, RunAs
@@ -35,6 +35,7 @@ from everstep.launcher.workers.final_states import FinalStates
 from everstep.launcher.workers.interpreter import Launch, WorkerNotStarted
 from everstep.launcher.workers.rank_findings import pass_on_finding
 from everstep.launcher.workers.report import Failure, first_failure
+from everstep.launcher.workers.script_watch import ScriptWatch
 from everstep.launcher.workers.started_worker import STDERR, StartedWorker, dying_status
 from everstep.launcher.workers.starter import Starter
 from everstep.launcher.workers.step_watch import StepWatch, with_plugin
@@ -114,6 +115,7 @@ class GroupWorkers:
         )
         # This reports a stall in the optimizer steps of a script that has no es.Manager.
         self.steps = StepWatch(node.settings, node.monitor, client, round_)
+        self._scripts = ScriptWatch(start)
         # This is released once for each worker whose exit has been handled.
         self._exits = threading.Semaphore(0)
         self._has_job_ranks = False
@@ -196,6 +198,14 @@ class GroupWorkers:
         """Return whether any of the workers has been a member of the job."""
         progresses = (_progress_in(worker.steps_file) for worker in self._workers.values())
         return any(progress and progress["note"].has_joined for progress in progresses)
+
+    def have_departed(self) -> bool:
+        """Return whether any of the workers has left the job before the training was done."""
+        progresses = (read_progress(worker.steps_file) for worker in self._workers.values())
+        return any(progress and progress.has_departed for progress in progresses)
+
+    def news_of_scripts(self, now: float) -> ScriptsRun | None:
+        return self._scripts.poll(self._running(), now)
 
     def have_stepped(self) -> bool:
         """Return whether a worker has made a step. All ranks of a group make the same ones."""
@@ -299,7 +309,7 @@ class GroupWorkers:
             "EVERSTEP_AGENT_FOLDER": str(self._node.scratch),
         }
         if self._start.keeps_final_state:
-            environment |= self._node.final_states.variables(group, local_rank, self._start.rerun)
+            environment |= self._node.final_states.variables(self._start, local_rank)
         environment |= self._output_variables(files)
         # The worker writes to `steps_file` how far it has trained. If the file cannot be made, the
         # agent treats the worker as if it had made no step.

@@ -21,5 +21,6 @@ Begin with files.py, and then saving.py. A *part* is the bytes of one value or s
 | pruning.py | what is deleted |
 | probe.py | the check at a group's start that its ranks see one folder, and can save in it |
 | schedule.py | when a checkpoint is due |
+| final.py | `everstep-final-*`, which an agent writes if the script has not saved its result |
 | agent_reports.py | what `everstep run` is told of the last save |
 """

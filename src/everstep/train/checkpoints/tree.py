@@ -24,6 +24,7 @@ import msgspec
 import torch
 import xxhash
 
+from everstep.engine.state.kept_file import Box
 from everstep.engine.state.registry import Registry
 from everstep.errors import ConfigError
 from everstep.recovery import manifest as manifests
@@ -117,6 +118,16 @@ class StateCopy:
         # These are the keys that lead to each value, as in ("model", "weight"). `contents` fills
         # the dict on rank 0, only for other tools that read torch's format.
         self.key_paths: dict[str, dcp_format.KeyPath] = {}
+
+    def note_shards(self, tree: bytes, boxes: Mapping[str, Box]) -> None:
+        """Note that these tensors stand for the parts of sharded ones, which `tree` describes."""
+        self._tree = tree
+        for path, box in boxes.items():
+            local = self._tensors[path]
+            shard = msgspec.structs.replace(local.shard, shape=box.shape, offsets=box.offsets)
+            self._tensors[path] = dataclasses.replace(local, shard=shard, is_sharded=True)
+            if math.prod(box.shape) and not math.prod(shard.sizes):
+                del self._values[path]
 
     def digests(self) -> Iterator[tuple[str, str]]:
         """Yield a digest of each tensor that is not sharded and has no checksum, with its path."""

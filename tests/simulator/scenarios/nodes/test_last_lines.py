@@ -4,53 +4,84 @@ import msgspec
 import pytest
 
 from everstep.core.lighthouse.completion import Completion
+from everstep.core.rendezvous.node_messages import Ending
 from tests.simulator.checkers import Violation
-from tests.simulator.rendezvous.job_end import JobEnd
+from tests.simulator.rendezvous.job_end import LAST_STEP, JobEnd
 from tests.simulator.sabotage.sabotage import SabotagedLighthouse
 
 SEEDS = [range(15), pytest.param(range(15, 1000), marks=pytest.mark.soak)]
+# Each story has the exit codes of the three nodes.
 STORIES = {
-    "nothing fails": ({}, 0),
-    "the main rank is killed": ({"0": ["killed", "finishes"]}, 0),
-    "the keeper is killed": ({"1": ["killed", "finishes"]}, 0),
-    "all are killed twice": ({group: ["killed", "killed", "finishes"] for group in "012"}, 0),
-    "the storage is down for a while": ({"0": ["outage"] * 8 + ["finishes"]}, 0),
-    "another rank raises once": ({"2": ["typo", "finishes"]}, 0),
-    "the storage stays down": ({"0": ["outage"]}, 1),
-    "the main rank is always killed": ({"0": ["killed"]}, 1),
-    "the export has a typo": ({"0": ["typo"]}, 93),
-    "another rank has a typo": ({"2": ["typo"]}, 93),
+    "nothing fails": ({}, [0, 0, 0]),
+    "the main rank tests its model for hours": ({"0": ["works for hours"]}, [0, 0, 0]),
+    "the main rank is killed": ({"0": ["killed", "finishes"]}, [0, 0, 0]),
+    "the keeper is killed": ({"1": ["killed", "finishes"]}, [0, 0, 0]),
+    "all are killed twice": ({it: ["killed", "killed", "finishes"] for it in "012"}, [0, 0, 0]),
+    "the storage is down for a while": ({"0": ["outage"] * 8 + ["finishes"]}, [0, 0, 0]),
+    "another rank raises once": ({"2": ["outage", "finishes"]}, [0, 0, 1]),
+    "another rank has a typo": ({"2": ["typo"]}, [0, 0, 1]),
+    "another rank of the main group raises": ({"0.1": ["typo"]}, [1, 0, 0]),
+    "another rank hangs": ({"2": ["hangs"]}, [0, 0, 1]),
+    "the storage stays down": ({"0": ["outage"]}, [1, 1, 1]),
+    "the main rank is always killed": ({"0": ["killed"]}, [1, 1, 1]),
+    "the main rank is killed in its last save": ({"0": ["killed in the loop"]}, [1, 1, 1]),
+    "the main rank hangs": ({"0": ["hangs"]}, [1, 1, 1]),
+    "all hang": ({it: ["hangs"] for it in "012"}, [1, 1, 1]),
+    "the rerun lacks a variable": ({"0": ["outage", "lacks a variable"]}, [1, 1, 1]),
+    "the export has a typo": ({"0": ["typo"]}, [93, 93, 93]),
 }
 
 
 @pytest.mark.parametrize("story", STORIES)
 @pytest.mark.parametrize("seeds", SEEDS)
-def test_all_nodes_exit_with_the_code_that_the_last_lines_deserve(story, seeds):
-    endings, code = STORIES[story]
+def test_each_node_exits_with_the_code_that_the_last_lines_deserve(story, seeds):
+    endings, codes = STORIES[story]
     for seed in seeds:
-        assert JobEnd(seed, endings).run() == {code}, seed
+        assert JobEnd(seed, endings).run() == codes, seed
 
 
 @pytest.mark.parametrize("story", STORIES)
 @pytest.mark.parametrize("seeds", SEEDS)
 def test_a_lost_link_or_lighthouse_turns_no_failure_into_a_success(story, seeds):
-    endings, code = STORIES[story]
+    endings, codes = STORIES[story]
     for seed in seeds:
         job = JobEnd(seed, endings)
         for fault in (job.restart_lighthouse, *(node.disconnect for node in job.nodes.values())):
             job.after(job.rng.uniform(1.0, 120.0), fault)
-        codes = job.run()
         # A node fails if the lighthouse dies before it has told it, and the other nodes are gone.
-        assert 0 in codes if code == 0 else codes != {0}, seed
+        assert (0 in job.run()) == (0 in codes), seed
 
 
+def test_a_rerun_that_fails_in_another_way_is_the_last_and_names_the_first_failure():
+    job = JobEnd(0, {"0": ["outage", "lacks a variable", "finishes"]})
+    assert job.run() == [1, 1, 1]
+    assert job.log[-1].startswith("group 0 died (outage) after the loop")
+
+
+def test_a_rerun_that_succeeds_warns_once():
+    job = JobEnd(0, {"0": ["outage", "outage", "finishes"]})
+    job.run()
+    assert sum("had its first value" in line for line in job.log) == 1
+
+
+@pytest.mark.parametrize("loses_lighthouse", [False, True])
 @pytest.mark.parametrize(("back_after_s", "code"), [(900.0, 0), (None, 1)])
-def test_the_job_waits_half_an_hour_for_a_node_for_rank_0(back_after_s, code):
+def test_the_job_waits_half_an_hour_for_a_node_for_rank_0(back_after_s, code, loses_lighthouse):
     for seed in range(20):
         job = JobEnd(seed, {})
-        job.after(2.0, lambda job=job: job.lose_node("0", back_after_s))
-        assert job.run() == {code}, seed
+        job.after(4.0, lambda job=job: job.lose_node("0", back_after_s))
+        if loses_lighthouse:
+            job.after(4.0, job.restart_lighthouse)
+        assert set(job.run()) == {code}, seed
         assert job.now > 900.0
+
+
+@pytest.mark.parametrize("back_after_s", [60.0, None])
+def test_the_job_ends_if_the_keepers_node_is_lost_at_any_moment(back_after_s):
+    for seed in range(60):
+        job = JobEnd(seed, {"0": ["outage"] * 4 + ["finishes"]})
+        job.after(1.0 + seed, lambda job=job: job.lose_node("1", back_after_s))
+        assert job.run()[0] == 1, seed
 
 
 class _TakesAnyFinisherForMain(Completion):
@@ -58,23 +89,35 @@ class _TakesAnyFinisherForMain(Completion):
         return super().note_report(link, msgspec.structs.replace(report, is_main=True), now)
 
 
-class _ForgetsExceptions(Completion):
+class _RerunsForAnyException(Completion):
+    def _judge_last_lines(self, now):
+        if any(report.ending is Ending.RAISED for report in self._reports.values()):
+            return self._rerun([], 0, LAST_STEP, now)
+        return super()._judge_last_lines(now)
+
+
+class _TakesAKillInTheLoopForOneAfterIt(Completion):
     def note_report(self, link, report, now):
-        return super().note_report(
-            link, msgspec.structs.replace(report, owes_last_lines=False), now
-        )
+        report = msgspec.structs.replace(report, owes_iteration=False)
+        return super().note_report(link, report, now)
+
+
+class _HasNoClock(Completion):
+    _idle_until = None
 
 
 @pytest.mark.parametrize(
-    ("sabotage", "story"),
+    ("sabotage", "endings", "violation"),
     [
-        (_TakesAnyFinisherForMain, "the main rank is killed"),
-        (_ForgetsExceptions, "another rank raises once"),
+        (_TakesAnyFinisherForMain, {"0": ["killed", "finishes"]}, "exits with 0"),
+        (_RerunsForAnyException, {"2": ["outage", "finishes"]}, "runs again"),
+        (_TakesAKillInTheLoopForOneAfterIt, {"0": ["killed in the loop", "finishes"]}, "with 0"),
+        (_HasNoClock, {"0": ["hangs"]}, "does not end"),
     ],
 )
-def test_a_lighthouse_that_calls_unfinished_work_complete_is_caught(sabotage, story):
+def test_a_lighthouse_that_misjudges_the_end_is_caught(sabotage, endings, violation):
     class Lighthouse(SabotagedLighthouse):
         completion_type = sabotage
 
-    with pytest.raises(Violation, match="exits with 0"):
-        JobEnd(0, STORIES[story][0], Lighthouse).run()
+    with pytest.raises(Violation, match=violation):
+        JobEnd(0, endings, Lighthouse).run()

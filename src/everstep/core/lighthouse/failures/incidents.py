@@ -166,7 +166,7 @@ class Incidents:
                 if (
                     failed.group
                     and has_trained
-                    and not self._state.quorums.ended
+                    and not (self._state.quorums.ended or failed.is_after_loop)
                     and not may_return
                 ):
                     about_others = _without_survivors(failed, self._knows_checkpoint)

@@ -93,6 +93,9 @@ class JobState:
         self.departed: dict[MemberId, bool] = {}
         # The job has made a step, in this run or in an earlier one.
         self.has_stepped = record.has_stepped
+        # These are journalled because the main rank's node often hosts the lighthouse, too.
+        self.main_left_loop_at = record.main_left_loop_at
+        self.has_main_finished = record.has_main_finished
 
     def _skip_ids_that_may_be_used(self) -> None:
         """Skip the epochs and incarnations that may have been issued since the record was written.
@@ -205,7 +208,7 @@ class JobState:
         needed = max(self.config.min_replicas, first.hello.min_replicas)
         return len(list(itertools.islice(self.connected_holders(), needed))) == needed
 
-    # ---- whether the job has ever made a step
+    # ---- how far the job has come
 
     def note_first_step(self) -> list[Effect]:
         """Note that the job has made a step. That is journalled the first time."""
@@ -217,6 +220,16 @@ class JobState:
     def forget_steps(self) -> list[Effect]:
         """Note that the job is complete. The next one of its name has yet to make a step."""
         self.has_stepped = False
+        return self.note_main_rank(None) or [self.persist()]
+
+    def note_main_rank(
+        self, left_loop_at: int | None, *, has_finished: bool = False
+    ) -> list[Effect]:
+        """Note how far the main rank has come with the end of its script."""
+        if (left_loop_at, has_finished) == (self.main_left_loop_at, self.has_main_finished):
+            return []
+        self.main_left_loop_at = left_loop_at
+        self.has_main_finished = has_finished
         return [self.persist()]
 
     # ---- quorums
@@ -234,6 +247,9 @@ class JobState:
         self.ending.history_begins(members)
         # A job that resumes from a checkpoint has made steps in an earlier run.
         self.has_stepped = self.has_stepped or start_step > 0
+        self.has_main_finished = False
+        if start_step != self.main_left_loop_at:
+            self.main_left_loop_at = None
         return first
 
     def adopt_proposal(self, quorum_id: QuorumId) -> Quorum:
@@ -336,6 +352,8 @@ class JobState:
             most_groups=self.quorums.most_groups,
             is_rolled_back=self.quorums.is_rolled_back,
             has_stepped=self.has_stepped,
+            main_left_loop_at=self.main_left_loop_at,
+            has_main_finished=self.has_main_finished,
         )
         return Persist(record)
 

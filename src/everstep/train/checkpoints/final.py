@@ -1,0 +1,135 @@
+"""Writes `everstep-final-*`, the checkpoint of a job whose script has not saved its result.
+
+    python -m everstep.train.checkpoints.final FOLDER [FILE...]
+
+The files are those in which an agent has kept its ranks' state (engine/state/kept_file.py). FOLDER
+becomes a Checkpointer's directory with one step. It also has links to that step's files, so torch's
+tools open it as it is.
+
+A group may be sharded over several nodes, of which none waits for another. Each leaves its ranks'
+data and Receipts, and the one that finds them all completes the checkpoint. If the nodes share no
+disk, the user puts their folders together, and runs this without files.
+"""
+
+import contextlib
+import sys
+import time
+from pathlib import Path
+from typing import BinaryIO
+
+import msgspec
+
+from everstep.engine.state.kept_file import Facts, KeptFile
+from everstep.engine.state.registry import Registry
+from everstep.train.checkpoints import dcp_format, files
+from everstep.train.checkpoints.files import METADATA, Entry, Intent, Proof, Receipt
+from everstep.train.checkpoints.storage import RETRY_S, Storage
+from everstep.train.checkpoints.tree import StateCopy
+
+_PLAN = "plan.json"
+_WHERE_IT_IS = (
+    "the state of step {step} is in {path}. An es.Checkpointer on that directory resumes from it. "
+    "To get one file, run: python -m torch.distributed.checkpoint.format_utils dcp_to_torch {path} "
+    "{path}.pt"
+)
+_WHERE_A_PART_IS = (
+    "this node's part of the state of step {step} is in {path}. If the other nodes of its group do "
+    "not share that directory, copy theirs into it, and run: python -m "
+    "everstep.train.checkpoints.final {path}"
+)
+
+
+class _Plan(msgspec.Struct, frozen=True):
+    """What rank 0 leaves for the node that completes the checkpoint."""
+
+    writer: str
+    ranks: int
+    key_paths: dict[str, dcp_format.KeyPath]
+
+
+def write(folder: Path, paths: list[str]) -> str:
+    """Write this node's part, if it has one. Return where the state is, as text for people."""
+    found = ((file, file.facts()) for file in map(KeptFile, paths))
+    kept = [(file, it) for file, it in found if it is not None and it.rank < it.writers]
+    if not kept:
+        return ""
+    facts = kept[0][1]
+    writer = files.digest_of(facts.history.encode())
+    if len(kept) < facts.writers:
+        # The nodes' clocks would not agree on a name.
+        folder = folder.with_name(f"everstep-final-{writer}")
+    storage = Storage(folder, RETRY_S)
+    storage.open()
+    for file, its_facts in kept:
+        _write_rank(storage, file, its_facts, writer)
+    return complete(folder)
+
+
+def _write_rank(storage: Storage, file: KeptFile, facts: Facts, writer: str) -> None:
+    state, tree = file.read(lambda _, local: local)
+    copy = StateCopy(state, Registry(), facts.rank, is_last=True, exchange=None)
+    copy.note_shards(tree, facts.boxes)
+    if facts.rank > 0:
+        copy.compare_with_rank_0(Intent(files.VERSION, writer, {}), dict(copy.digests()))
+
+    def fill(data: BinaryIO) -> tuple[Entry, ...]:
+        parts = dcp_format.PartWriter(data, lambda _: None)
+        entries = tuple(Entry(name, shard, parts.add(it)) for name, shard, it in copy.contents())
+        parts.finish()
+        return entries
+
+    step = files.step_folder("", facts.step)
+    name = files.data_name(facts.rank)
+    receipt = Receipt(files.VERSION, name, storage.write(f"{step}/{name}", fill))
+    if facts.rank == 0:
+        plan = _Plan(writer, facts.writers, copy.key_paths)
+        storage.put(f"{step}/{_PLAN}", msgspec.json.encode(plan))
+    storage.put(f"{step}/{files.receipt_name(writer, facts.rank)}", msgspec.json.encode(receipt))
+
+
+def complete(folder: Path) -> str:
+    """Make a checkpoint of the ranks' parts if all are there. Return text for people."""
+    storage = Storage(folder, RETRY_S)
+    storage.open()
+    number = files.steps_among(storage.list())[0]
+    step = files.step_folder("", number)
+    plan, receipts = _parts_in(storage, step)
+    if plan is None or len(receipts) < plan.ranks:
+        return _WHERE_A_PART_IS.format(step=number, path=folder)
+    metadata = dcp_format.metadata_of(receipts, plan.key_paths, plan.writer)
+    proof = Proof(
+        version=files.VERSION,
+        job=plan.writer,
+        history=plan.writer,
+        saved_at=time.time(),
+        metadata=files.digest_of(metadata),
+        files={it.file: tuple(entry.part for entry in it.entries) for it in receipts},
+        is_kept=True,
+    )
+    storage.put(f"{step}/{files.proof_name(plan.writer)}", msgspec.json.encode(proof))
+    storage.put(f"{step}/{METADATA}", metadata)
+    # Some file systems have no links.
+    with contextlib.suppress(OSError):
+        for name in (*proof.files, METADATA):
+            (folder / name).symlink_to(Path(step, name))
+    return _WHERE_IT_IS.format(
+        step=number, path=folder if (folder / METADATA).exists() else folder / step
+    )
+
+
+def _parts_in(storage: Storage, step: str) -> tuple[_Plan | None, list[Receipt]]:
+    if (encoded := storage.read(f"{step}/{_PLAN}")) is None:
+        return None, []
+    plan = msgspec.json.decode(encoded, type=_Plan)
+    names = (f"{step}/{files.receipt_name(plan.writer, rank)}" for rank in range(plan.ranks))
+    return plan, [files.decode(it, Receipt, name) for name in names if (it := storage.read(name))]
+
+
+def main() -> None:
+    name, *paths = sys.argv[1:]
+    folder = Path(name).absolute()
+    print(write(folder, paths) if paths else complete(folder))  # noqa: T201
+
+
+if __name__ == "__main__":
+    main()
