@@ -117,10 +117,8 @@ dist.destroy_process_group()
     assert steps_in("model.pt") == {1 + 1.5 + 1.75}
 
 
-@pytest.mark.parametrize(("rank", "code"), [(0, 1), (1, 0)])
-def test_a_rank_that_hangs_after_the_loop_holds_the_job_only_for_its_timeout(
-    start, tmp_path, rank, code
-):
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_rank_that_hangs_after_the_loop_holds_the_job_only_for_its_timeout(start, tmp_path, rank):
     source = f"""
 for _ in manager.steps(0, 5):
     step()
@@ -130,9 +128,9 @@ if {rank} == 0:
     dist.barrier()
 """
     job = start("--no-progress-timeout=1", script(tmp_path, FRAME + CONVERTED + source))
-    assert codes_of(job) == [code], job.log
+    assert codes_of(job) == [1], job.log
     assert "idle" in job.log
-    assert len(list(tmp_path.glob("everstep-final-*"))) == code
+    assert bool(list(tmp_path.glob("everstep-final-*"))) == (rank == 0)
 
 
 def test_a_script_that_fails_between_two_loops_makes_each_step_once(start, tmp_path):

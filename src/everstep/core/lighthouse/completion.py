@@ -85,6 +85,8 @@ class Completion:
         self._never_joined: dict[int, float] = {}
         # The latest verdict that all agents have got about this history, if any.
         self._verdict: EndVerdict | None = None
+        # The history of the latest heartbeat.
+        self._history = ""
         # A lost agent may be back by this time, and its report may change any verdict.
         self._patient_until = 0.0
         # While all agents are idle at the job's end: since when, and for how long they may be.
@@ -148,7 +150,8 @@ class Completion:
         owes = report.owes_iteration
         if owes or (owes is None and not report.is_after_training):
             return []
-        step = max(report.step, report.loop_ended_at or 0)
+        # While the workers run, `report.step` is that of their previous start.
+        step = report.step if report.loop_ended_at is None else report.loop_ended_at
         if not step and report.loop_ended_at is None and not report.is_after_training:
             return []
         known = self._state.main_left_loop_at
@@ -183,7 +186,12 @@ class Completion:
             self._after_training.clear()
         self._verdict = None
         left_loop_at = self._state.main_left_loop_at
-        if left_loop_at is not None and left_loop_at < beat.step:
+        # A script that resumes by itself may count the steps of a new history from further back.
+        is_new_history = self._history not in ("", self._state.quorums.history)
+        self._history = self._state.quorums.history
+        if left_loop_at is not None and (
+            left_loop_at < beat.step or (is_new_history and left_loop_at != beat.step)
+        ):
             out += self._state.note_main_rank(None)
         if self._after_training:
             # A group that has failed after a loop stays away, unless the others wait for it.
@@ -202,7 +210,7 @@ class Completion:
 
     def judge_failures(self, now: float) -> list[Effect]:
         """End the job if its clock says so. After the training, only a rerun asks the clock."""
-        failure = None if self._is_open else self._clock.judge(now)
+        failure = self._clock.refused_start if self._is_open else self._clock.judge(now)
         return [] if failure is None else self._fail(failure)
 
     def tick(self, now: float) -> list[Effect]:
@@ -235,7 +243,9 @@ class Completion:
     def _judge_last_lines(self, now: float) -> list[Effect]:
         # A node that has given up or was drained has left, and its last report still counts.
         reports = [*(self._reports | self._after_training).values()]
-        last_step = max((report.step for report in reports), default=0)
+        # The step of a group that has failed earlier may be one of another history.
+        at_end = [it for it in reports if it.is_after_training or it.is_rerun] or reports
+        last_step = max((report.step for report in at_end), default=0)
         if self._has_unwatched_finisher:
             return self._complete()
         left_loop_at = self._state.main_left_loop_at
