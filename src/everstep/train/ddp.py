@@ -8,7 +8,7 @@ import copy
 import logging
 from collections.abc import Callable, Iterator
 from functools import cached_property
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -21,6 +21,7 @@ from everstep.engine.ranks.inner_parallelism import (
 )
 from everstep.engine.state.registry import Part
 from everstep.errors import ConfigError
+from everstep.train.gradients.ddp_face import TorchsWrapper
 from everstep.train.gradients.ddp_options import check_reduce_dtype, dtype_of_hook, parse_options
 from everstep.train.gradients.reducer import (
     BeforeForward as BeforeForward,
@@ -39,7 +40,7 @@ _IGNORE_LIST_HAS_NO_EFFECT = (
 log = logging.getLogger("everstep")
 
 
-class DistributedDataParallel(torch.nn.Module):
+class DistributedDataParallel(TorchsWrapper):
     """Wraps a module, so that `backward()` averages its gradients over the replica groups.
 
     Gradients are reduced in buckets while the backward pass runs, and are final when it returns.
@@ -61,6 +62,9 @@ class DistributedDataParallel(torch.nn.Module):
     `gradient_as_bucket_view`. Options that only tune torch's class, such as
     `find_unused_parameters`, are ignored. Any other option raises ConfigError, and so does a module
     with nothing to train.
+
+    This is a subclass of torch's class, so a script's `isinstance` finds it, and torch's
+    `get_state_dict()` leaves `module.` out of the keys.
 
     Copying or pickling the wrapper gives an `Unmanaged` module, which takes no part in the job.
     """
@@ -87,6 +91,7 @@ class DistributedDataParallel(torch.nn.Module):
             ranks = ranks or "copies"
         engine.add_module(name, module, ranks, shares_buffers=self._options.shares_initial_buffers)
         self.module = module
+        self.device_ids = cast(Any, options.get("device_ids"))
         self._reducer = Reducer(
             engine, module, name, init_sync=self._options.shares_initial_parameters
         )
@@ -127,7 +132,8 @@ class DistributedDataParallel(torch.nn.Module):
     @cached_property
     def device(self) -> torch.device:
         """The device of the module's first parameter. Scripts may set it, as on torch's class."""
-        return next(self.module.parameters()).device
+        first: torch.Tensor = next(self.module.parameters())
+        return first.device
 
     @property
     def require_backward_grad_sync(self) -> bool:
@@ -161,13 +167,6 @@ class DistributedDataParallel(torch.nn.Module):
 
     def _set_static_graph(self) -> None:
         """Do nothing. Scripts call this on torch's class, but this class does not need it."""
-
-    def join(self, **_: object) -> None:
-        """Always raise ConfigError: `join` is not supported."""
-        raise ConfigError(
-            "leave join() out, and draw the batches by an es.DistributedSampler: then an epoch "
-            "ends in all groups after the same step"
-        )
 
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
         """Take torch's `bf16_compress_hook` or `fp16_compress_hook` for a `reduce_dtype`.
@@ -252,7 +251,7 @@ def reducer_of(wrapper: DistributedDataParallel) -> Reducer:
     return wrapper._reducer
 
 
-class Unmanaged(torch.nn.Module):
+class Unmanaged(TorchsWrapper):
     """A copy of a DistributedDataParallel, such as an average of the weights.
 
     It takes no part in the job. Its state has the same names as the original's.

@@ -89,10 +89,15 @@ def changes_gradients_at_the_end(module: torch.nn.Module) -> bool:
     if may_offload and not all(parameter.is_cuda for parameter in module.parameters()):
         return True
     return any(
-        isinstance(submodule, torch.nn.parallel.DistributedDataParallel)
-        or _is_fsdp_instance(submodule, "FullyShardedDataParallel")
+        _is_torchs_ddp(submodule) or _is_fsdp_instance(submodule, "FullyShardedDataParallel")
         for submodule in module.modules()
     )
+
+
+def _is_torchs_ddp(module: torch.nn.Module) -> bool:
+    # Everstep's wrapper is a subclass that has no process group.
+    is_ddp = isinstance(module, torch.nn.parallel.DistributedDataParallel)
+    return is_ddp and "process_group" in vars(module)
 
 
 def count_fsdp2_modules(module: torch.nn.Module) -> int:
@@ -103,7 +108,7 @@ def count_fsdp2_modules(module: torch.nn.Module) -> int:
 def spans_ranks(module: torch.nn.Module) -> bool:
     """Return whether the module works across the ranks by itself: DTensors, FSDP, torch's DDP."""
     return any(map(is_sharded, module.parameters())) or any(
-        isinstance(submodule, torch.nn.parallel.DistributedDataParallel)
+        _is_torchs_ddp(submodule)
         or _is_fsdp_instance(submodule, "FullyShardedDataParallel")
         or _is_fsdp_instance(submodule, "FSDPModule")
         for submodule in module.modules()

@@ -1,0 +1,89 @@
+"""The wrapper passes for torch's class, in scripts and in torch itself."""
+
+import copy
+import io
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.distributed.algorithms.join import Join
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
+from torch.nn.parallel import DistributedDataParallel as TorchsDDP
+
+import everstep as es
+from tests.kit.loop import wrap
+
+BATCH = torch.arange(8.0).view(4, 2)
+
+
+@pytest.fixture
+def manager():
+    with es.Manager() as manager:
+        yield manager
+
+
+@pytest.fixture
+def default_group():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    yield
+    dist.destroy_process_group()
+
+
+def test_the_wrapper_and_its_copies_pass_isinstance(manager):
+    model = es.DistributedDataParallel(manager, torch.nn.Linear(2, 1))
+    file = io.BytesIO()
+    torch.save(model, file)
+    file.seek(0)
+    for each in (model, copy.deepcopy(model), torch.load(file, weights_only=False)):
+        assert isinstance(each, TorchsDDP)
+        with each.eval().no_sync():
+            assert torch.equal(each(BATCH), each.module(BATCH))
+        assert not each.module.training
+        each.load_state_dict({"module.weight": torch.ones(1, 2), "module.bias": torch.ones(1)})
+        model.load_state_dict(each.state_dict())
+
+
+def test_get_state_dict_gives_the_keys_that_it_gives_for_torchs_class(default_group, manager):
+    keys = []
+    for wrapped in (TorchsDDP, lambda net: es.DistributedDataParallel(manager, net)):
+        model = wrapped(torch.nn.Linear(2, 1))
+        weights, moments = get_state_dict(model, torch.optim.Adam(model.parameters()))
+        keys.append((list(weights), list(moments["state"])))
+    assert keys[0] == keys[1] == (["weight", "bias"], ["weight", "bias"])
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is:UserWarning")
+def test_a_checkpoint_with_the_prefix_loads_as_the_upgrade_notes_say(manager, tmp_path):
+    # Up to release 0.5, the wrapper was a plain module with one child.
+    earlier = torch.nn.Module()
+    earlier.module = torch.nn.Linear(2, 1)
+    saved = get_state_dict(earlier, torch.optim.Adam(earlier.parameters()))
+    dcp.save(dict(enumerate(saved)), checkpoint_id=tmp_path)
+    assert "module.weight" in saved[0]
+
+    model = es.DistributedDataParallel(manager, torch.nn.Linear(2, 1))
+    optimizer = torch.optim.Adam(model.parameters())
+    prefixed = torch.nn.ModuleDict({"module": model.module})
+    state = dict(enumerate(get_state_dict(prefixed, optimizer)))
+    dcp.load(state, checkpoint_id=tmp_path)
+    set_state_dict(prefixed, optimizer, model_state_dict=state[0], optim_state_dict=state[1])
+    assert torch.equal(model.module.weight, earlier.module.weight)
+
+
+def test_a_pipeline_stage_may_be_the_wrapper(default_group, manager):
+    net = torch.nn.Linear(2, 1)
+    plain = copy.deepcopy(net)
+    model, optimizer = wrap(manager, net)
+    stage = PipelineStage(model, 0, 1, torch.device("cpu"))
+    ScheduleGPipe(stage, 2, loss_fn=torch.nn.functional.mse_loss).step(BATCH, target=BATCH[:, :1])
+    torch.nn.functional.mse_loss(plain(BATCH), BATCH[:, :1]).backward()
+    assert torch.allclose(net.weight.grad, plain.weight.grad)
+    assert optimizer.step()
+
+
+def test_torchs_join_is_refused_with_the_remedy(manager):
+    model = es.DistributedDataParallel(manager, torch.nn.Linear(2, 1))
+    with pytest.raises(es.ConfigError, match="leave join"):
+        Join([model])
