@@ -115,6 +115,7 @@ class Engine:
             self.registry, compare_within, levels_without_majority=on_difference == "level"
         )
         live_state = self.live_state = LiveState(self.registry)
+        comparison.rank_values = live_state.rank_values
         self.modules = WrappedModules(self.registry)
         self.rank_layout = RankLayout(
             self.registry, comparison, runs_along=lambda: participant.runs_along_now

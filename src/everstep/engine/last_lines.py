@@ -74,6 +74,8 @@ class LastLines(Listener):
         self._final_step: int | None = None
         # The script has called `es.init_process_group()`, so its main rank is rank 0.
         self._has_world = False
+        # It has ended its setup together with the other ranks, and has not come to a running job.
+        self.begins_job = False
         # A trainer resumes by itself, and its Manager ends when its loop does.
         self.is_of_trainer = False
         # A signal handler sets this.
@@ -259,7 +261,9 @@ class LastLines(Listener):
             was_signalled=self.was_signalled,
         )
         if error is not None and is_failure(error):
+            is_at_start = self.begins_job and not participant.commits
             self._note(
+                is_refused_at_start=is_at_start and isinstance(error, ConfigError),
                 raised_in_step=participant.known_step(),
                 had_batch=had_batch or is_from_data_loader(error),
                 was_within_step=was_within_step,

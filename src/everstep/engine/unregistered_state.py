@@ -149,7 +149,8 @@ class UnregisteredState:
     def _registered_ids(self) -> set[int]:
         """Return the ids of the objects that are registered as such, and those of their tensors."""
         wrapped = self._live_state.registry.wrapped_optimizers.values()
-        owners = [*(part.owner for part in self._parts.values()), *(it.inner for it in wrapped)]
+        parts = self._parts | self._live_state.registry.own_parts
+        owners = [*(part.owner for part in parts.values()), *(it.inner for it in wrapped)]
         ids = set(map(id, owners))
         for owner in owners:
             with _ignoring_errors(type(owner).__name__):

@@ -15,6 +15,7 @@ from everstep.core.restarts.script_note import Rerun
 from everstep.engine.absence import Absence
 from everstep.engine.engine import Engine
 from everstep.engine.range_loop import Unit
+from everstep.engine.rank_state import RankState
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.reductions.reduction_log import TensorReduction
 from everstep.engine.setup.record import END
@@ -34,6 +35,7 @@ SLICED_FROM_BYTES = 64 << 10
 # After the loop, the other ranks only wait for rank 0 to finish. The job's clock limits that.
 TIMEOUT_AFTER_LOOP_S = 7 * 86400.0
 
+_NAMES = "the registered names"
 _SCRIPTS_START = "the job begins at %s %d, with the state that the script has"
 _NO_STATE = (
     "the loop begins, and Everstep has not been given the model. Before it, write `model = "
@@ -55,6 +57,7 @@ class World:
             engine.participant.numbers.job_ranks(),
         )
         self._absence = Absence(engine)
+        self._rank_state = RankState(engine)
         self._streams = RandomStreams(engine.participant.numbers.job_ranks().rank)
         # The digest of the setup of the group whose state this one has fetched, if it has.
         self._donors_digest = ""
@@ -69,6 +72,8 @@ class World:
         self._session.runtime.note_patience(self._timeout_s)
         self._session.recovery.tell_number(engine.participant.numbers.job_ranks().group_number)
         engine.ranges.require(self)
+        engine.registry.has_ranks = True
+        engine.listeners.add(self._rank_state)
         engine.last_lines.world_begins()
         # A sum is scaled to the world's size, so a count of tokens stays right through a failure.
         engine.advice.expect_scaled_counts()
@@ -168,9 +173,16 @@ class World:
         has_checkpoint = self._engine.live_state.checkpoints.newest() is not None
         is_rerun = self._engine.last_lines.rerun is not Rerun.NO
         self._setup.needs_rank_zero = is_rerun or not has_checkpoint
-        # This reduction also makes the groups wait for each other, so that they begin together.
+        # These reductions also make the groups wait for each other, so that they begin together.
+        names, _ = self.reduce(self._rank_state.registered_names(), "min", _NAMES)
+        self._rank_state.setup_ends(names, is_rerun=is_rerun)
         extremes, _ = self.reduce(self._streams.digests(), END.op, END.name)
         self._streams.note_extremes(extremes)
+        is_job_running = torch.tensor([self._setup.is_job_running], device="cpu")
+        if self.among_ranks is not None:
+            self.among_ranks.share([is_job_running])
+        has_other_groups = self._engine.participant.numbers.job_ranks().num_groups > 1
+        self._engine.last_lines.begins_job = has_other_groups and not is_job_running
 
     def group_has_entered(self, unit: Unit) -> None:
         engine = self._engine

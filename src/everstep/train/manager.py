@@ -368,6 +368,9 @@ class Manager(FormerMethods):
         replaces the earlier object. An optimizer's learning-rate schedulers are included.
 
         A dict, as of counters, is its own state: the job's entries replace those in it.
+
+        In a converted script, what only some ranks register or change stays with them. A rank that
+        returns keeps that as its script has made it (`everstep help rank 0's state`).
         """
         if isinstance(stateful, DataLoader | IterableDataset):
             raise ConfigError(
@@ -378,7 +381,8 @@ class Manager(FormerMethods):
             )
         if isinstance(stateful, dict) and not hasattr(stateful, "load_state_dict"):
             load = functools.partial(_replace_entries, stateful)
-            self.register_state_dict_fn(name, load, stateful.copy)
+            part = Part(name, stateful.copy, load, stateful, is_scripts=True)
+            engine_of(self).register(part, loads_at_once=True)
             return
         if not hasattr(stateful, "load_state_dict"):
             raise ConfigError(
@@ -393,7 +397,9 @@ class Manager(FormerMethods):
                 engine, name, stateful, updates=lambda: engine.counts.commits, is_compared=True
             )
         else:
-            part = Part(name, stateful.state_dict, stateful.load_state_dict, stateful)
+            part = Part(
+                name, stateful.state_dict, stateful.load_state_dict, stateful, is_scripts=True
+            )
             engine.register(part, loads_at_once=True)
 
     def register_state_dict_fn(
@@ -408,7 +414,8 @@ class Manager(FormerMethods):
         """
         # Given `model.state_dict`, the model's weights are compared, as they are by `register`.
         owner = getattr(state_dict, "__self__", None)
-        engine_of(self).register(Part(key, state_dict, load_state_dict, owner), loads_at_once=True)
+        part = Part(key, state_dict, load_state_dict, owner, is_scripts=True)
+        engine_of(self).register(part, loads_at_once=True)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the job's step and counts, for a checkpoint that the script writes by itself.

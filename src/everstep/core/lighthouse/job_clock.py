@@ -13,8 +13,9 @@ last made progress, and alone decides for the whole job:
 The job *stands still* if the groups that do not fail cannot train by themselves. So one broken node
 ends nothing, not even while the others load their data or validate for an hour.
 
-There is one exception to the first row. If the main rank makes the same mistake three times in a
-row, nobody would ever save.
+There are two exceptions to the first row. If the main rank makes the same mistake three times in a
+row, nobody would ever save. And a converted script that is refused on some ranks as the job begins
+must not train on the others.
 
 The counts are not journalled. A lighthouse that takes over begins to count anew.
 """
@@ -41,6 +42,7 @@ GROUPS_MAX = 10_000
 
 _WOULD_FAIL_AGAIN = f"{ATTEMPTS} attempts in a row raised this, so it would fail again"
 _NOBODY_SAVES = f"{ATTEMPTS} attempts in a row raised this on the main rank, so nobody would save"
+_DISAGREES = "the job cannot begin with all its ranks, so all of them end"
 _OTHER_ERROR = "a new process lacks what the first one had"
 _NO_FIRST_STEP = f"{ATTEMPTS} attempts in a row ended before the first step"
 
@@ -120,6 +122,8 @@ class JobClock:
         # The history in which the frontiers' current pass runs.
         self._history = ""
         self._of_main = _Series()
+        # The job has not begun with all its ranks, so it ends whatever the others do.
+        self.refused_start: JobFailure | None = None
         # The fields below begin anew at each progress.
         self._failures: dict[str, _Series] = BoundedDict(GROUPS_MAX)
         self._stands_still_since: float | None = None
@@ -140,6 +144,9 @@ class JobClock:
         attempt = failed.attempt
         if attempt is None:
             return []
+        if attempt.is_refused_at_start:
+            self.refused_start = _ends_with(failed, _DISAGREES, failed.exit_code)
+            return []
         out = self.note_step(failed.step) if attempt.position else []
         if attempt.has_job_stepped:
             out += self._state.note_first_step()
@@ -158,6 +165,7 @@ class JobClock:
         self._steps = Frontier()
         self._places = Frontier()
         self._of_main = _Series()
+        self.refused_start = None
         self._note_progress()
 
     def _advances(self, frontier: Frontier, position: Position) -> bool:
@@ -180,7 +188,7 @@ class JobClock:
 
     def judge(self, now: float) -> JobFailure | None:
         """Return why the job must end, or None while it may go on."""
-        failure = self._judge(now)
+        failure = self.refused_start or self._judge(now)
         return failure and self.after_first_failure(failure)
 
     def _judge(self, now: float) -> JobFailure | None:
@@ -320,8 +328,12 @@ def _latest_of(several: Collection[_Series]) -> _Series:
 
 
 def _ends_for(series: _Series, reason: str, exit_code: int) -> JobFailure:
+    return _ends_with(series.failed, reason, exit_code)
+
+
+def _ends_with(failed: WorkersFailed, reason: str, exit_code: int) -> JobFailure:
     """Return the decision. Its text is the last line of every node's log, so it has the cause."""
-    failed = msgspec.structs.replace(series.failed, then=f"no restart: {reason}")
+    failed = msgspec.structs.replace(failed, then=f"no restart: {reason}")
     return JobFailure(f"{_death_of(failed)}; {failed.then}", exit_code, failed)
 
 

@@ -391,6 +391,8 @@ class FailedAttempt(msgspec.Struct, frozen=True, kw_only=True):
     # That is a programming error, and no bad sample can have caused it.
     is_mistake: bool = False
     is_of_main: bool = False
+    # Everstep has refused a converted script between the job's common setup and its first step.
+    is_refused_at_start: bool = False
     # The node's `--no-progress-timeout`, and whether its `--max-restarts` is a number.
     no_progress_s: Seconds | None = None
     has_own_budget: bool = False

@@ -357,6 +357,9 @@ class RestartMachine:
         is_after_loop = last_lines.is_judged and last_lines.is_after_loop(gone)
         # The lighthouse judges a rerun's failure together with the first one.
         is_decisive = last_lines.rerun is Rerun.NO and (gone.note.is_main or not is_after_loop)
+        if gone.note.is_refused_at_start and is_decisive:
+            attempt = FailedAttempt(is_refused_at_start=True)
+            return self._give_up(group, CODE_DO_NOT_RESTART, why, "no restart", now, attempt)
         if gone.code in NO_RESTART_CODES and is_decisive:
             assert gone.code is not None
             return self._give_up(group, gone.code, why, "it asks not to be started again", now)
@@ -389,7 +392,7 @@ class RestartMachine:
         match group.stage:
             case GroupStage.RUNNING if closed.exit_code is not None:
                 actions = group.stop_for_good(_closed_by_others(closed), self._config, now)
-                if closed.may_hold_state:
+                if closed.may_hold_state and group.last_lines.report.loop_ended_at is None:
                     group.allow_last_step(now)
                 return actions
             case GroupStage.RUNNING if group.failures and not group.alive:

@@ -23,6 +23,8 @@ class ScriptNote(msgspec.Struct, frozen=True, kw_only=True):
     """Where a worker's script is. The worker rewrites it at rare events, and not in each step."""
 
     has_joined: bool = False
+    # This is as in FailedAttempt.
+    is_refused_at_start: bool = False
     # The number of the script's range loop, and the epoch within that.
     place: tuple[int, int] = (0, 0)
     # A loop or the Manager has ended at this step. That no longer holds once a later step has

@@ -41,6 +41,7 @@ from everstep.engine.divergence.parameter_bytes import is_dense, local_values, v
 from everstep.engine.divergence.rounding import differs_by_rounding
 from everstep.engine.divergence.watched import WatchedParameters
 from everstep.engine.divergence.weight_digest import Digest
+from everstep.engine.state.rank_values import RankValues
 from everstep.engine.state.registry import Registry
 
 # A member sends this with its vote when it has no digest. It is larger than any digest.
@@ -83,6 +84,8 @@ class Comparison:
         self.levels_without_majority = levels_without_majority
         self._registry = registry
         self._parameters = WatchedParameters(registry, within, host)
+        # The script's other registered values are compared along with the settings.
+        self.rank_values = RankValues(Registry())
         # The step at which this member began to compare.
         self._first_step: int | None = None
         # The digests that a device is computing, by step.
@@ -240,7 +243,10 @@ class Comparison:
     def settings(self) -> int:
         """Return a digest of the optimizers' settings, such as their learning rates."""
         # The hash of numbers, unlike that of strings, is the same in every process.
-        return hash(tuple(settings_of(self._registry.optimizers))) & _SETTINGS_MASK
+        return (
+            hash((*settings_of(self._registry.optimizers), self.rank_values.digest))
+            & _SETTINGS_MASK
+        )
 
     # ---- after a vote has shown a difference
 

@@ -261,7 +261,7 @@ class Recovery:
             trained=trained_tensors(self._state.registry),
         )
         is_before_first_step = lineage == genesis(lineage.history, lineage.step)
-        if is_before_first_step:
+        if is_before_first_step and not self._state.rank_values.is_rerun:
             # There is no training to lose yet, so an error here is simply raised.
             return lend(self._state.save())
         # `LiveState.serve` turns an error into a refusal, so that this rank trains on.

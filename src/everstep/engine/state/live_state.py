@@ -16,6 +16,7 @@ import torch
 from everstep.core.types import Lineage, OrderedSet
 from everstep.engine.member.rank_exchange import RankExchange
 from everstep.engine.state.late_entries import LateEntries
+from everstep.engine.state.rank_values import RankValues
 from everstep.engine.state.registry import Part, Registry
 from everstep.engine.state.saved_positions import SavedPositions
 from everstep.engine.state.saved_values import SavedValues
@@ -198,6 +199,7 @@ class LiveState:
         self._pending_loads: OrderedSet[str] = OrderedSet()
         # The parts registered since the most recent `load`. They may have their initial values.
         self.new_parts: set[str] = set()
+        self.rank_values = RankValues(registry)
         self.checkpoints = Checkpoints()
         self.positions = SavedPositions()
         # Exchanges values among the ranks of this group. It is None until the Manager has started.
@@ -249,6 +251,7 @@ class LiveState:
         try:
             state = self.save_checked()
             check_size(state)
+            state |= {name: dict(part.save()) for name, part in self.registry.own_parts.items()}
         except Exception as error:
             # The script's own `state_dict` functions may raise anything.
             if self.has_checkpointer:
@@ -267,7 +270,7 @@ class LiveState:
         reason. This never raises: a healthy group must not die because another one tries to join.
         """
         try:
-            return make(self.save())
+            return make(self.rank_values.for_joiners(self.save()))
         except Exception as error:
             # The script's own `state_dict` functions run here, and may raise anything.
             why = _why_unsendable(error)
@@ -284,6 +287,7 @@ class LiveState:
         self.is_from_checkpoint = is_from_checkpoint
         self.recovered = state
         self.new_parts.clear()
+        self.rank_values.state_comes(state, is_from_checkpoint=is_from_checkpoint)
         # `state` has every registered part, since recovery/fit.py refuses a state that lacks any.
         self._pending_loads = OrderedSet(self._parts)
         self.load_late()
@@ -321,7 +325,7 @@ class LiveState:
         A part may need to load twice. For example, the other groups' optimizers have two parameter
         groups, and a joiner's script calls `add_param_group` only after the first load.
         """
-        if name in self.recovered:
+        if name in self.recovered and name in self._parts:
             self._pending_loads.add(name)
 
     def load_late(self) -> None:
@@ -340,9 +344,8 @@ class LiveState:
         """Give this part its recovered state, if it has not loaded that yet."""
         if name in self._pending_loads:
             del self._pending_loads[name]
-            part = self.recovered[name]
-            assert isinstance(part, dict)
-            self._parts[name].load(part)
+            with self.rank_values.loading(name, self.recovered) as part:
+                self._parts[name].load(part)
 
     def drop_recovered(self, *, may_lack_parts: bool = False) -> None:
         """Drop the recovered state. Raises ConfigError if the script has not made all its parts.
@@ -355,7 +358,8 @@ class LiveState:
         group, at a later vote (`CatchUp.check`).
         """
         self.load_late()
-        unknown = [name for name in self.recovered if name not in self._parts]
+        known = self._parts | self.registry.own_parts
+        unknown = [name for name in self.recovered if name not in known]
         self.recovered = {}
         self.is_from_checkpoint = False
         if unknown and not may_lack_parts:

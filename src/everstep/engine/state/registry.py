@@ -26,13 +26,15 @@ class Part:
     name: str
     save: Save
     load: Load
-    # The object itself. This matters only for a module or an optimizer.
+    # The object itself. This matters only for a module, an optimizer or a dict.
     owner: object = None
     # False if the owner's weights are meant to differ between the groups, as DiLoCo's local ones.
     is_compared: bool = True
     # This looks for objects that the script makes without registering them, as an optimizer does
     # for its schedulers. `LiveState.load_late` calls it.
     look_for_more: Callable[[], None] | None = None
+    # The script has registered this itself, as opposed to wrapping it.
+    is_scripts: bool = False
 
 
 class WrappedOptimizer(NamedTuple):
@@ -49,6 +51,10 @@ class Registry:
 
     def __init__(self) -> None:
         self.parts: dict[str, Part] = {}
+        # The script keeps torchrun's ranks, so some of its state may belong to one of them.
+        self.has_ranks = False
+        # Only some ranks have registered these parts, so they are not in the job's state.
+        self.own_parts: dict[str, Part] = {}
         # These two have the owners whose weights are equal in all groups.
         self.modules: Mapping[str, torch.nn.Module] = {}
         self.optimizers: Mapping[str, torch.optim.Optimizer] = {}
@@ -61,7 +67,15 @@ class Registry:
     def add(self, part: Part, *, may_replace: bool = False) -> None:
         if part.name in self.parts and not may_replace:
             raise ConfigError(_NAME_IS_TAKEN.format(part.name))
-        self.parts[part.name] = part
+        parts = self.own_parts if part.name in self.own_parts else self.parts
+        parts[part.name] = part
+        self._note_change()
+
+    def leave_to_rank(self, name: str) -> None:
+        self.own_parts[name] = self.parts.pop(name)
+        self._note_change()
+
+    def _note_change(self) -> None:
         self.changes += 1
         owners = [(each.name, each.owner) for each in self.parts.values() if each.is_compared]
         self.modules = {name: it for name, it in owners if isinstance(it, torch.nn.Module)}

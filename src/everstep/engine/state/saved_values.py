@@ -28,7 +28,7 @@ class SavedValues:
         self.floats: set[float] = set()
         self.has_unused_optimizer = False
         for name, part in state.items():
-            owner = registry.parts[name].owner
+            owner = (registry.parts.get(name) or registry.own_parts[name]).owner
             may_hold_others = not isinstance(owner, torch.optim.Optimizer | torch.amp.GradScaler)
             for value in _values_in(part):
                 if isinstance(value, torch.Tensor):

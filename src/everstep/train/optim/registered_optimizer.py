@@ -36,5 +36,7 @@ def register_optimizer(
         own = {key: value for key, value in state.items() if key != FURTHER}
         schedulers.load({FURTHER: state.get(FURTHER, {})}, lambda: load_exactly(optimizer, own))
 
-    part = Part(name, save, load, optimizer, is_compared, look_for_more=schedulers.look)
+    part = Part(
+        name, save, load, optimizer, is_compared, look_for_more=schedulers.look, is_scripts=True
+    )
     engine.register(part, loads_at_once=True)
