@@ -14,12 +14,13 @@ from tests.support.source_tree import PACKAGE, Source
 FUNCTION_LINES_MAX = 85
 
 # Every shell may use these.
-SHELLS_ALL = frozenset({"core", "errors", "exit_codes", "logs", "net", "settings"})
+SHELLS_ALL = frozenset({"core", "errors", "exit_codes", "import_hooks", "logs", "net", "settings"})
 # Which folders (and modules at the top) of the package may import which. None: anything.
 MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "core": frozenset({"core"}),
     "exit_codes": frozenset(),
     "running_function": frozenset(),
+    "import_hooks": frozenset(),
     "errors": frozenset({"core", "exit_codes"}),
     "logs": frozenset({"core", "errors", "settings"}),
     "net": frozenset({"net"}),
@@ -38,7 +39,9 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "integrations": SHELLS_ALL
     | {"integrations", "train", "engine", "inprocess", "monitor", "link"},
     "compat": SHELLS_ALL | {"compat", "train", "engine"},
-    "campaign": frozenset({"campaign", "errors"}),
+    # A campaign shares no code with what it judges. `import_hooks` knows nothing of training, and
+    # imports nothing of ours, so the probe still loads none of the product into a rival's workers.
+    "campaign": frozenset({"campaign", "errors", "import_hooks"}),
     "manual": frozenset({"errors"}),
     "sim": frozenset(),
     "demo": None,

@@ -18,16 +18,12 @@ text is one of these:
 
 import contextlib
 import functools
-import importlib.abc
-import importlib.machinery
-import importlib.util
 import math
 import os
 import socket
-import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -37,6 +33,7 @@ from everstep.campaign.judge import snapshots
 from everstep.campaign.judge.exact import sketch_of
 from everstep.campaign.judge.records import Abort, Batch, Step, WorkerRecord, line_of
 from everstep.campaign.suspects import Suspects
+from everstep.import_hooks import after_import
 
 if TYPE_CHECKING:
     import torch
@@ -97,13 +94,11 @@ def install(folder: str, *, keeps_weights: bool) -> None:
     """Make this process's probe. It hooks into torch and Everstep when they are imported."""
     global _probe
     _probe = Probe(Path(folder), keeps_weights)
-    sys.meta_path.insert(0, _AfterImport("torch", _probe.watch_torch))
-    sys.meta_path.insert(0, _AfterImport("everstep.engine.engine", _probe.watch_votes))
-    sys.meta_path.insert(0, _AfterImport("everstep.engine.suspects.diagnosis", _probe.watch_blame))
-    sys.meta_path.insert(0, _AfterImport("everstep.train.sampler", _probe.watch_samplers))
-    sys.meta_path.insert(
-        0, _AfterImport("everstep.train.checkpoints.storage", _probe.watch_storage)
-    )
+    after_import("torch", _probe.watch_torch)
+    after_import("everstep.engine.engine", _probe.watch_votes)
+    after_import("everstep.engine.suspects.diagnosis", _probe.watch_blame)
+    after_import("everstep.train.sampler", _probe.watch_samplers)
+    after_import("everstep.train.checkpoints.storage", _probe.watch_storage)
 
 
 class Probe:
@@ -342,32 +337,3 @@ def _digest(parameters: "list[torch.Tensor]") -> str:
         bits = local.detach().flatten().view(integer)
         sums.append(int(bits.sum(dtype=bits.dtype)))
     return xxhash.xxh3_64_hexdigest(repr(sums).encode())
-
-
-class _AfterImport(importlib.abc.MetaPathFinder):
-    """Calls `function(module)` as soon as other code has imported the module `name`."""
-
-    def __init__(self, name: str, function: Callable[[Any], None]) -> None:
-        self._name = name
-        self._function = function
-        self._is_in_find_spec = False
-
-    def find_spec(self, name: str, *_: Any, **__: Any) -> importlib.machinery.ModuleSpec | None:
-        if name != self._name or self._is_in_find_spec:
-            return None
-        # `importlib.util.find_spec` asks this finder too, so the flag prevents a recursion.
-        self._is_in_find_spec = True
-        try:
-            spec = importlib.util.find_spec(name)
-        finally:
-            self._is_in_find_spec = False
-        if spec is None or spec.loader is None:
-            return None
-        execute = spec.loader.exec_module
-
-        def execute_and_call(module: Any) -> None:
-            execute(module)
-            self._function(module)
-
-        spec.loader.exec_module = execute_and_call  # type: ignore[method-assign]
-        return spec

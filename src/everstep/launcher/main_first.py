@@ -15,7 +15,6 @@ Hugging Face's cache, so it covers just the nodes that share this cache.
 import contextlib
 import fcntl
 import functools
-import importlib.machinery
 import itertools
 import os
 import sys
@@ -24,6 +23,7 @@ import types
 import zlib
 from collections.abc import Callable, Iterator
 
+from everstep.import_hooks import after_import
 from everstep.settings.worker_environment import agent_folder, group_and_rank, job_name
 
 # This is the default timeout of torch's barrier, in which the processes wait under torchrun.
@@ -49,10 +49,8 @@ def cover_other_groups() -> None:
     group, _ = group_and_rank()
     if not group:
         return
-    sys.meta_path.insert(0, _WrapOnImport())
-    # A standby may have imported them already.
-    for name in _WRAPPERS.keys() & sys.modules.keys():
-        _wrap(sys.modules[name])
+    for name in _WRAPPERS:
+        after_import(name, _wrap)
 
 
 def _wrap(module: types.ModuleType) -> None:
@@ -91,26 +89,6 @@ def _wrap_accelerate(module: types.ModuleType) -> None:
 
 
 _WRAPPERS = {"transformers.training_args": _wrap_transformers, "accelerate.state": _wrap_accelerate}
-
-
-class _WrapOnImport:
-    """An import hook that lets a module of `_WRAPPERS` load as usual, and then wraps its methods."""
-
-    def find_spec(self, name: str, *where: object) -> importlib.machinery.ModuleSpec | None:
-        if name not in _WRAPPERS:
-            return None
-        others = (it for it in sys.meta_path if it is not self and hasattr(it, "find_spec"))
-        spec = next(filter(None, (it.find_spec(name, *where) for it in others)), None)  # type: ignore[arg-type]
-        # Python makes such a loader for each file. Any other kind may serve several modules.
-        if spec is not None and isinstance(spec.loader, importlib.machinery.SourceFileLoader):
-            execute = spec.loader.exec_module
-
-            def exec_module(module: types.ModuleType) -> None:
-                execute(module)
-                _wrap(module)
-
-            spec.loader.exec_module = exec_module  # type: ignore[method-assign]
-        return spec
 
 
 @contextlib.contextmanager

@@ -37,6 +37,7 @@ import threading
 import types
 
 from everstep.core.commands import shell_command
+from everstep.import_hooks import before_import
 from everstep.launcher.cut_checkpoint import advice_on_cut_checkpoint
 from everstep.launcher.main_first import cover_other_groups
 from everstep.monitor.agent_notes import was_shown_before
@@ -187,11 +188,8 @@ def send_problem(channel: socket.socket, text: str) -> None:
         channel.send(PROBLEM + text.encode(errors="replace")[:PROBLEM_BYTES_MAX])
 
 
-class _TorchImportHook:
-    """An import hook that tells the agent when the script imports torch, and then its compiler.
-
-    It stands in `sys.meta_path` until then, and never finds a module itself.
-    """
+class _TorchImportReport:
+    """Tells the agent which variables the script has changed before torch, and its compiler."""
 
     def __init__(self, channel: socket.socket) -> None:
         self._channel = channel
@@ -199,18 +197,15 @@ class _TorchImportHook:
         self._variables_at_start = dict(os.environ)
         self._has_reported_torch = False
 
-    def find_spec(self, name: str, *_: object) -> importlib.machinery.ModuleSpec | None:
-        # Libraries look for "torch" just to see whether it is installed. A submodule is looked for
-        # only when torch is really imported.
-        if name.startswith("torch.") and not self._has_reported_torch:
+    def before_torch(self) -> None:
+        # A script may try a failed import again. The agent would take that for the compiler's.
+        if not self._has_reported_torch:
             self._has_reported_torch = True
             self._report()
-        elif name == COMPILER:
-            # The import system is iterating over the list, perhaps on several threads.
-            sys.meta_path = [finder for finder in sys.meta_path if finder is not self]
-            self._report()
-            self._channel.close()
-        return None
+
+    def before_compiler(self) -> None:
+        self._report()
+        self._channel.close()
 
     def _report(self) -> None:
         # A forked child sends nothing, since its variables may differ from the worker's.
@@ -346,7 +341,9 @@ def _report_import_of_torch(channel: socket.socket) -> None:
         _send_imported(channel, [])
         channel.close()
     else:
-        sys.meta_path.insert(0, _TorchImportHook(channel))
+        report = _TorchImportReport(channel)
+        before_import("torch", report.before_torch)
+        before_import(COMPILER, report.before_compiler)
 
 
 def _exec(channel: socket.socket, command: list[str]) -> None:

@@ -9,10 +9,10 @@ Every worker imports this module, so it does not import pdb, but waits for the s
 
 import contextlib
 import functools
-import importlib.machinery
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from types import ModuleType
+
+from everstep.import_hooks import after_import
 
 # The agent and the status know the session by the names of these sections.
 AGENTS_SECTION = "everstep:debugger"
@@ -24,13 +24,13 @@ section_openers: list[Callable[[str], contextlib.AbstractContextManager[None]]] 
 
 @functools.cache  # It runs only once.
 def excuse_sessions() -> None:
-    if "pdb" in sys.modules:
-        _wrap_interaction(sys.modules["pdb"])
-    else:
-        sys.meta_path.insert(0, _WrapOnImport())
+    after_import("pdb", _wrap_interaction)
 
 
 def _wrap_interaction(pdb: ModuleType) -> None:
+    # A script may have a module of that name, for proteins.
+    if not hasattr(pdb, "Pdb") or not hasattr(pdb.Pdb, "interaction"):
+        return
     interaction = pdb.Pdb.interaction
 
     @functools.wraps(interaction)
@@ -43,24 +43,3 @@ def _wrap_interaction(pdb: ModuleType) -> None:
             return interaction(*args, **kwargs)
 
     pdb.Pdb.interaction = excused_interaction
-
-
-class _Loader(importlib.machinery.SourceFileLoader):
-    def exec_module(self, module: ModuleType) -> None:
-        super().exec_module(module)
-        # A script may have a module of that name, for proteins.
-        if hasattr(module, "Pdb") and hasattr(module.Pdb, "interaction"):
-            _wrap_interaction(module)
-
-
-class _WrapOnImport:
-    """An import hook that finds only pdb, in the usual places."""
-
-    def find_spec(
-        self, name: str, path: Sequence[str] | None = None, *_: object
-    ) -> importlib.machinery.ModuleSpec | None:
-        spec = importlib.machinery.PathFinder.find_spec(name, path) if name == "pdb" else None
-        if spec is None or type(spec.loader) is not importlib.machinery.SourceFileLoader:
-            return None
-        spec.loader = _Loader(name, spec.loader.path)
-        return spec

@@ -11,12 +11,13 @@ started but does not answer. It then sends a signal, whose handler (page.py) nee
 import atexit
 import contextlib
 import faulthandler
-import importlib.machinery
 import os
 import sys
 import threading
 from time import monotonic_ns as clock
+from types import ModuleType
 
+from everstep.import_hooks import after_import
 from everstep.monitor import debugger, page
 from everstep.monitor.page import W_STEP_AT, W_STEPS, Words
 from everstep.settings.worker_environment import monitor_paths
@@ -55,8 +56,7 @@ def count_steps() -> None:
     # Exit handlers run in reverse order, so this one runs after the script's own. The agent thus
     # still watches those, which may do long uploads.
     atexit.register(counter.end)
-    if not counter.register():
-        sys.meta_path.insert(0, _RegisterOnImport(counter))
+    after_import(_OPTIMIZER_MODULE, counter.register)
 
 
 class _Counter:
@@ -72,11 +72,12 @@ class _Counter:
         # The thread that dumps the stacks is started at the first optimizer step.
         self._needs_thread = True
 
-    def register(self) -> bool:
-        """Register the hook with torch. Return False if its optimizers are not imported yet."""
-        register = getattr(sys.modules.get(_OPTIMIZER_MODULE), _REGISTER_HOOK, None)
+    def register(self, optimizer_module: ModuleType) -> None:
+        """Register the hook with torch, which has just defined its optimizers."""
+        register = getattr(optimizer_module, _REGISTER_HOOK, None)
+        # A program that `--no-python` runs may have a torch from before that hook.
         if register is None:
-            return False
+            return
         # torch.compile must not trace the hook. `torch.compiler.disable` would import the whole
         # compiler in the middle of `import torch`, so use the lazy variant that optimizers use.
         # That variant is private to torch. Our other uses of private names are in
@@ -84,7 +85,6 @@ class _Counter:
         disable_dynamo = getattr(sys.modules["torch"], _DISABLE_DYNAMO, lambda hook: hook)
         # `disable_dynamo` sets an attribute on the hook, which a bound method does not allow.
         register(disable_dynamo(lambda *arguments: self.after_step(*arguments)))
-        return True
 
     def after_step(self, optimizer: object, _args: object, _kwargs: object) -> None:
         stepped = self._stepped
@@ -135,21 +135,3 @@ class _Counter:
             while os.read(requests_fd, 4096):
                 faulthandler.dump_traceback(stacks_fd, all_threads=True)
                 self._words[page.W_STEP_DUMPS] += 1
-
-
-class _RegisterOnImport:
-    """An import hook that registers the counter as soon as torch has defined its optimizers.
-
-    It never finds a module itself. It works because `import torch` imports further submodules after
-    the optimizers, and each of those imports calls the hook.
-    """
-
-    def __init__(self, counter: _Counter) -> None:
-        self._counter = counter
-
-    def find_spec(self, name: str, *_: object) -> importlib.machinery.ModuleSpec | None:
-        if name.startswith("torch.") and self._counter.register():
-            # Make a new list. Python is looping over the old one, and would skip the next finder if
-            # this finder were removed from it.
-            sys.meta_path = [finder for finder in sys.meta_path if finder is not self]
-        return None
