@@ -57,7 +57,7 @@ from workers.join_pause import pauses
 
 from everstep.core.types import QuorumId
 from everstep.net.call import Call, complete
-from everstep.net.peer_auth import Badge
+from everstep.net.peer_auth import PeerCredentials
 from everstep.recovery import Arrival, HttpTransport, Meeting, Peer, Place, Snapshot, Transfer
 from everstep.recovery.http_fetch import PURPOSE
 from everstep.recovery.http_transport import tune_if_same_host
@@ -331,7 +331,7 @@ def _reading_slowly(url: str, target: str) -> Iterator[None]:
     over = threading.Event()
     call = Call(
         ("127.0.0.1", int(url.rpartition(":")[2])),
-        Badge(secret=b"", purpose=PURPOSE, about=KEY.encode()),
+        PeerCredentials(secret=b"", purpose=PURPOSE, about=KEY.encode()),
     )
     with complete(call, time.monotonic() + DEADLINE_S) as reader:
         reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)

@@ -39,7 +39,7 @@ from everstep.link.websocket import codec
 from everstep.link.websocket.auth import Credentials
 from everstep.link.websocket.dial import LinkTarget, dial
 from everstep.net.call import Call, wait_for
-from everstep.net.peer_auth import Badge
+from everstep.net.peer_auth import PeerCredentials
 from workers.counters import processor_s, sent_and_received
 from workers.job import Job, report
 from workers.lighthouse_process import start_patient_lighthouse
@@ -174,10 +174,12 @@ def meet(store: str, quorum_id: QuorumId, size: int) -> int:
     wanted = [Wires(place).called_ranks for place in places]
     prefix = places[0].key_prefix
     key = f"{prefix}members"
-    badge = Badge(secret=b"", purpose=PURPOSE, about=prefix.encode())
+    credentials = PeerCredentials(secret=b"", purpose=PURPOSE, about=prefix.encode())
     sockets = []
     for first in range(0, size, CALLS_AT_ONCE):
-        calls = [Call(host_and_port(store), badge) for _ in range(min(CALLS_AT_ONCE, size - first))]
+        calls = [
+            Call(host_and_port(store), credentials) for _ in range(min(CALLS_AT_ONCE, size - first))
+        ]
         waiting = calls
         while waiting := [call for call in waiting if not call.advance()]:
             wait_for(waiting, 0.01)

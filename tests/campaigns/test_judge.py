@@ -356,7 +356,7 @@ def test_the_rounds_of_make_campaign_give_the_spread_of_the_goodput(run, tmp_pat
     for directory, verdicts in zip(directories, rounds, strict=True):
         directory.mkdir()
         results = Results(Plan(script=("train.py",), results=directory))
-        results.verdicts = verdicts
+        results.runs = verdicts
         results.write()
     text = " ".join(summary(directories).split())
     assert "maximum | 40 / 80 / 90 % | 50 / 60 / 70 % |" in text

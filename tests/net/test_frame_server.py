@@ -11,7 +11,7 @@ import pytest
 from everstep.net.frame_server import BUFFERED_BYTES_MAX, FrameServer
 from everstep.net.frames import LENGTH, IllegalFrame, frame, read_exactly, read_message
 from everstep.net.gate import Gate
-from everstep.net.peer_auth import Badge
+from everstep.net.peer_auth import PeerCredentials
 from tests.support.proven import proven
 
 DEADLINE_S = 60.0
@@ -31,7 +31,7 @@ class Echo:
         self._disconnected = queue.SimpleQueue()
         listener = socket.create_server(("127.0.0.1", 0))
         self._address = listener.getsockname()
-        gate = Gate(listener, Badge(secret=b"", purpose=PURPOSE))
+        gate = Gate(listener, PeerCredentials(secret=b"", purpose=PURPOSE))
         self.server = FrameServer(gate, self, TEXTS, FRAME_BYTES_MAX, buffered_bytes_max)
 
     def on_connect(self, connection):

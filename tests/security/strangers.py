@@ -6,7 +6,7 @@ import threading
 import time
 
 from everstep.net.call import Call, complete
-from everstep.net.peer_auth import Badge
+from everstep.net.peer_auth import PeerCredentials
 from tests.kit.job import Job, Running
 from tests.support.proc import listening_ports
 
@@ -63,8 +63,8 @@ class Strangers:
         purpose = PURPOSES[self.calls % len(PURPOSES)]
         with socket.create_connection(("127.0.0.1", port), 1.0) as rude:
             rude.sendall(NOISE[self.calls % len(NOISE)])
-        badge = Badge(
+        credentials = PeerCredentials(
             secret=(b"", b"another token")[self.calls % 2], purpose=purpose, about=b"1.1//"
         )
-        complete(Call(("127.0.0.1", port), badge), time.monotonic() + 0.05).close()
+        complete(Call(("127.0.0.1", port), credentials), time.monotonic() + 0.05).close()
         self.let_in.append(f"{purpose} at port {port}")

@@ -10,7 +10,7 @@ import pytest
 
 from everstep.net.call import Call, complete, wait_for
 from everstep.net.gate import PENDING_MAX, Gate
-from everstep.net.peer_auth import Badge, NotProven, seal, unseal
+from everstep.net.peer_auth import NotProven, PeerCredentials, seal, unseal
 
 SECRET = b"a token of this test"
 DEADLINE_S = 10.0
@@ -24,7 +24,9 @@ class Guarded:
         self.address = listener.getsockname()
         self.admitted: list[bytes] = []
         self.gate = Gate(
-            listener, Badge(secret=secret, purpose=purpose), lambda about: about != b"unwelcome"
+            listener,
+            PeerCredentials(secret=secret, purpose=purpose),
+            lambda about: about != b"unwelcome",
         )
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._serve, name="a gate under test")
@@ -50,8 +52,8 @@ class Guarded:
 def call(
     address: tuple[str, int], secret: bytes = SECRET, purpose: str = "tests", about: bytes = b"me"
 ) -> None:
-    badge = Badge(secret=secret, purpose=purpose, about=about)
-    complete(Call(address, badge), time.monotonic() + DEADLINE_S).close()
+    credentials = PeerCredentials(secret=secret, purpose=purpose, about=about)
+    complete(Call(address, credentials), time.monotonic() + DEADLINE_S).close()
 
 
 def test_only_who_knows_the_token_and_means_the_same_is_let_in() -> None:
@@ -72,7 +74,7 @@ def test_a_caller_does_not_believe_a_listener_without_the_token() -> None:
     with Guarded(secret=b"") as guarded, pytest.raises(NotProven):
         call(guarded.address)
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        caller = Call(listener.getsockname(), Badge(secret=SECRET, purpose="tests"))
+        caller = Call(listener.getsockname(), PeerCredentials(secret=SECRET, purpose="tests"))
         with contextlib.closing(caller), listener.accept()[0] as liar:
             liar.sendall(bytes(range(48)))
             with pytest.raises(NotProven, match="did not prove"):

@@ -71,7 +71,7 @@ def run(
     finally:
         if tables := results.write():
             _print(f"\n{tables}\nThe tables, the picture and all logs are in {plan.results}")
-    return 0 if results.verdicts[plan.everstep.name].is_passed else 1
+    return 0 if results.runs[plan.everstep.name].is_passed else 1
 
 
 @contextlib.contextmanager
@@ -213,7 +213,7 @@ def _retrain(plan: Plan, contender: Contender, results: Results, *, is_baseline:
         results.retrainings[contender.name] = retrain(folder, _recipe_of(plan), pool, runs=runs)
     results.write()
     # The saved weights take much disk space, so they are kept only if Everstep's run has failed.
-    if results.verdicts[contender.name].is_passed or is_baseline:
+    if results.runs[contender.name].is_passed or is_baseline:
         shutil.rmtree(folder / "weights")
 
 

@@ -7,7 +7,7 @@ import math
 import statistics
 
 from everstep.campaign.judge.costs import Cost
-from everstep.campaign.judge.verdict import Point, Retraining, Verdict
+from everstep.campaign.judge.verdict import Point, Retraining, RunResult
 
 # People with the common kinds of colour blindness can tell these apart.
 COLOURS = ("#0072b2", "#e69f00", "#cc79a7")
@@ -36,23 +36,23 @@ class Line:
     failures: list[Cost] = dataclasses.field(default_factory=list)
 
 
-def picture(verdicts: dict[str, Verdict]) -> str:
-    """Return the SVG. `verdicts` has each run's results by name, and Everstep's must come first."""
-    everstep, *baselines = verdicts.values()
+def picture(runs: dict[str, RunResult]) -> str:
+    """Return the SVG. `runs` has each run's results by name, and Everstep's must come first."""
+    everstep, *baselines = runs.values()
     # The baselines, such as torchft, are put through fewer failures than Everstep. So the time axis
     # ends with the longest baseline's run, and the rest of Everstep's run is not shown.
-    end_s = max(verdict.curve[-1].at_s for verdict in baselines or [everstep])
+    end_s = max(run.curve[-1].at_s for run in baselines or [everstep])
     losses: list[Line] = []
     progress: list[Line] = []
-    for verdict, colour in zip(verdicts.values(), itertools.cycle(COLOURS)):
-        curve = [point for point in verdict.curve if point.at_s <= end_s]
-        failures = [cost for cost in verdict.costs if cost.at_s <= end_s]
+    for run, colour in zip(runs.values(), itertools.cycle(COLOURS)):
+        curve = [point for point in run.curve if point.at_s <= end_s]
+        failures = [cost for cost in run.costs if cost.at_s <= end_s]
         steps = [(point.at_s / 60, float(point.step)) for point in curve]
         # Reverse the order of the runs, so that Everstep's line is drawn last and lies on top.
         losses.insert(0, Line(_stairs(_smoothed(curve)), colour, failures=failures))
         progress.insert(0, Line(_stairs(steps), colour, failures=failures))
     panels = [("Training loss", "minutes", losses), ("Steps made", "minutes", progress)]
-    legend = dict(zip(verdicts, itertools.cycle(COLOURS)))
+    legend = dict(zip(runs, itertools.cycle(COLOURS)))
 
     if everstep.retraining.losses:
         title = f"Validation loss through {len(everstep.costs)} failures"

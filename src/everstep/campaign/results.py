@@ -4,7 +4,7 @@ from pathlib import Path
 
 import msgspec
 
-from everstep.campaign.judge.verdict import Retraining, Verdict, judge
+from everstep.campaign.judge.verdict import Retraining, RunResult, judge
 from everstep.campaign.picture import picture
 from everstep.campaign.plan import Plan
 from everstep.campaign.table import tables
@@ -16,7 +16,7 @@ class Results:
         # holds the results of replaying a run and of training without failures, for comparison.
         # It is empty until those are done.
         self.retrainings: dict[str, Retraining] = {}
-        self.verdicts: dict[str, Verdict] = {}
+        self.runs: dict[str, RunResult] = {}
         self._plan = plan
 
     def add_run(self, name: str) -> Path:
@@ -35,19 +35,19 @@ class Results:
         If no run has made a step yet, write nothing and return "".
         """
         for name, retraining in self.retrainings.items():
-            self.verdicts[name] = judge(self.folder_of(name), retraining)
+            self.runs[name] = judge(self.folder_of(name), retraining)
         # A run that has not made a step yet has an empty curve, and is left out.
-        names = [name for name, verdict in self.verdicts.items() if verdict.curve]
+        names = [name for name, run in self.runs.items() if run.curve]
         # The tables and the picture show Everstep first, whichever launcher ran first.
         names.sort(key=lambda name: (name != self._plan.everstep.name, name))
-        verdicts = {name: self.verdicts[name] for name in names}
-        if not verdicts:
+        runs = {name: self.runs[name] for name in names}
+        if not runs:
             return ""
-        text = tables(verdicts)
-        everything = {"plan": self._plan, "runs": verdicts}
+        text = tables(runs)
+        everything = {"plan": self._plan, "runs": runs}
         self._write_atomically("results.json", msgspec.json.encode(everything, enc_hook=str))
         self._write_atomically("results.md", text.encode())
-        self._write_atomically("results.svg", picture(verdicts).encode())
+        self._write_atomically("results.svg", picture(runs).encode())
         return text
 
     def _write_atomically(self, name: str, content: bytes) -> None:

@@ -1,6 +1,6 @@
 """Turns the results of a campaign into Markdown tables.
 
-A campaign puts a job through failures. There is a Verdict for each contender. A verdict has one
+A campaign puts a job through failures. There is a RunResult for each contender, with one
 Cost for each failure.
 """
 
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from everstep.campaign.judge import checks
 from everstep.campaign.judge.costs import Cost
-from everstep.campaign.judge.verdict import Verdict
+from everstep.campaign.judge.verdict import RunResult
 from everstep.campaign.schedule import KINDS
 
 HOLDS = {True: "yes", False: "NO", None: "not checked"}
@@ -20,45 +20,45 @@ WRONG_RESULTS = {
 }
 
 
-def tables(verdicts: dict[str, Verdict]) -> str:
+def tables(runs: dict[str, RunResult]) -> str:
     parts = []
-    if len(verdicts) > 1:
-        parts.append(_side_by_side(verdicts))
-    for name, verdict in verdicts.items():
-        last = verdict.curve[-1]
+    if len(runs) > 1:
+        parts.append(_side_by_side(runs))
+    for name, run in runs.items():
+        last = run.curve[-1]
         parts.append(
-            f"## {name}\n\n{len(verdict.costs)} failures in {last.at_s / 60:.1f} minutes and "
-            f"{last.step} steps. A usual step takes {verdict.usual_step_s:.2f} s, and the goodput "
-            f"is {_goodput(verdict.costs)}.\n"
+            f"## {name}\n\n{len(run.costs)} failures in {last.at_s / 60:.1f} minutes and "
+            f"{last.step} steps. A usual step takes {run.usual_step_s:.2f} s, and the goodput "
+            f"is {_goodput(run.costs)}.\n"
         )
-        findings = [(it.claim, HOLDS[it.holds], it.detail) for it in verdict.findings]
+        findings = [(it.claim, HOLDS[it.holds], it.detail) for it in run.findings]
         parts.append(markdown(("claim", "holds", "found"), findings))
-        parts.append(_by_cause(verdict.costs))
+        parts.append(_by_cause(run.costs))
     parts.append("`everstep help reference/campaign` explains the claims and the columns.\n")
     return "\n".join(parts)
 
 
-def _side_by_side(verdicts: dict[str, Verdict]) -> str:
+def _side_by_side(runs: dict[str, RunResult]) -> str:
     """Compare the contenders on the failures that all of them have met.
 
     All follow the same schedule, but some stop earlier. So only the first `count` failures of the
     schedule are compared.
     """
-    count = min(len(verdict.costs) for verdict in verdicts.values())
+    count = min(len(run.costs) for run in runs.values())
     columns = []
-    for verdict in verdicts.values():
-        costs = verdict.costs[:count]
-        broken = [it.claim for it in verdict.findings if it.holds is False]
+    for run in runs.values():
+        costs = run.costs[:count]
+        broken = [it.claim for it in run.findings if it.holds is False]
         wrong = [text for claim, text in WRONG_RESULTS.items() if claim in broken]
         column = {
             "Goodput": _goodput(costs),
-            "A usual step": f"{verdict.usual_step_s:.2f} s",
+            "A usual step": f"{run.usual_step_s:.2f} s",
             **losses(costs),
             "Wrong results": ", ".join(wrong) or "none found",
         }
         columns.append(column)
     rows = [(label, *(column[label] for column in columns)) for label in columns[0]]
-    return markdown((f"the same {count} failures", *verdicts), rows)
+    return markdown((f"the same {count} failures", *runs), rows)
 
 
 def losses(costs: list[Cost]) -> dict[str, str]:

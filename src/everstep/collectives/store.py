@@ -44,7 +44,7 @@ from everstep.net.call import Call, complete
 from everstep.net.frame_server import Connection, FrameServer
 from everstep.net.frames import FrameTooLong, IllegalFrame, frame, read_message
 from everstep.net.gate import Gate
-from everstep.net.peer_auth import Badge, NotProven, seal, unseal
+from everstep.net.peer_auth import NotProven, PeerCredentials, seal, unseal
 
 MEMBERS_MAX = 4096
 # A member that asks for only some values gets a reply of its own, which must stay small.
@@ -122,8 +122,8 @@ class HostedStore:
         self.address = joined(listener.getsockname()[:2])
         # Closing the writer makes the reader readable, which stops the server's thread.
         self._stop_writer, stop_reader = socket.socketpair()
-        # The Gate accepts only callers that prove that they know the Badge's secret.
-        gatherings = _Gatherings(Gate(listener, Badge(secret=token, purpose=PURPOSE)))
+        # The Gate accepts only callers that prove that they know the job token.
+        gatherings = _Gatherings(Gate(listener, PeerCredentials(secret=token, purpose=PURPOSE)))
         # A forked child must not keep these sockets open, or it would hide this process's death.
         self._remove_fork_guard = fork_guard.guard(gatherings.server.fds)
         self._thread = threading.Thread(
@@ -472,10 +472,9 @@ def connect_store(
         if is_aborted():
             raise StepInterrupted("aborted while connecting to the store")
 
-    # The badge is what this side presents in the handshake.
-    badge = Badge(secret=token, purpose=PURPOSE, about=key_prefix.encode())
+    credentials = PeerCredentials(secret=token, purpose=PURPOSE, about=key_prefix.encode())
     try:
-        call = Call(address, badge)
+        call = Call(address, credentials)
         # `complete` waits for the handshake, and calls `check` meanwhile.
         sock = complete(call, time.monotonic() + CONNECT_TIMEOUT_S, check)
         return StoreClient(sock, token)

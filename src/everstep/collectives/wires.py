@@ -39,7 +39,7 @@ from everstep.core.types import LocalProtocolError
 from everstep.errors import OperationsDiffer, PeerLost, StepInterrupted
 from everstep.net.call import Call, check_interval_s, wait_for
 from everstep.net.gate import Gate
-from everstep.net.peer_auth import Badge, NotProven, seal, unseal
+from everstep.net.peer_auth import NotProven, PeerCredentials, seal, unseal
 
 CONNECT_TIMEOUT_S = 10.0
 # `who_left` has to wait, since the kernel closes a dead process's connections one by one, and may
@@ -226,10 +226,10 @@ class Wires:
         hop_by_name = {
             _name_of_connection(me, self.rank_behind(k), me.rank, k): k for k in range(self.hops)
         }
-        # A Gate accepts connections and a Call makes one. Each end proves that it knows the Badge's
+        # A Gate accepts connections and a Call makes one. Each end proves that it knows the
         # secret. The gate admits only a caller whose connection name is still in `hop_by_name`.
-        badge = Badge(secret=me.token + self._own_port.secret, purpose=_PURPOSE)
-        gate = Gate(listener, badge, hop_by_name.__contains__)
+        credentials = PeerCredentials(secret=me.token + self._own_port.secret, purpose=_PURPOSE)
+        gate = Gate(listener, credentials, hop_by_name.__contains__)
         calls: dict[int, Call] = {}
         began_at = time.monotonic()
         self._connecting = [gate]
@@ -285,9 +285,11 @@ class Wires:
         me = self.membership
         peer = self.rank_ahead(hop)
         about = _name_of_connection(me, me.rank, peer, hop)
-        badge = Badge(secret=me.token + called.secret, purpose=_PURPOSE, about=about)
+        credentials = PeerCredentials(
+            secret=me.token + called.secret, purpose=_PURPOSE, about=about
+        )
         try:
-            return Call((called.host, called.port), badge)
+            return Call((called.host, called.port), credentials)
         except OSError as error:
             raise PeerLost(f"cannot connect to rank {peer} for votes: {error}", peer) from None
 

@@ -27,7 +27,7 @@ from everstep.net.call import Call, complete
 from everstep.net.frame_server import Connection, FrameServer
 from everstep.net.frames import frame, read_exactly, read_message
 from everstep.net.gate import Gate
-from everstep.net.peer_auth import Badge
+from everstep.net.peer_auth import PeerCredentials
 from everstep.net.tcp_options import set_tcp_options
 from everstep.settings.config import GroupSettings, job_token
 from everstep.settings.hosts import is_loopback
@@ -129,9 +129,11 @@ def meet(group: GroupSettings, terms: Terms, on_message: MessageHandler) -> tupl
     if group.rank == 0 and not store.check([key]):
         store.set(key, json.dumps(_start_server(master_addr, terms)))
     port, nonce = json.loads(store.get(key))
-    badge = Badge(secret=_secret(nonce), purpose=PURPOSE, about=str(group.rank).encode())
+    credentials = PeerCredentials(
+        secret=_secret(nonce), purpose=PURPOSE, about=str(group.rank).encode()
+    )
     # This connects to the server, and waits until both ends have proved that they know the secret.
-    sock = complete(Call((master_addr, port), badge), deadline)
+    sock = complete(Call((master_addr, port), credentials), deadline)
     sock.setblocking(True)
     # Set TCP_NODELAY, and the options that detect a dead connection.
     set_tcp_options(sock)
@@ -204,10 +206,10 @@ class _Server:
     """Passes the ranks' messages to the rules of calls.py, and sends out their answers."""
 
     def __init__(self, listener: socket.socket, terms: Terms, secret: str) -> None:
-        badge = Badge(secret=bytes.fromhex(secret), purpose=PURPOSE)
+        credentials = PeerCredentials(secret=bytes.fromhex(secret), purpose=PURPOSE)
         # The gate admits only callers that know the secret. Each names its rank in the handshake's
         # field `about`, which must therefore consist of digits.
-        gate = Gate(listener, badge, accepts=bytes.isdigit)
+        gate = Gate(listener, credentials, accepts=bytes.isdigit)
         self._server = FrameServer(gate, self, _from_rank_decoder, FRAME_BYTES_MAX)
         self._calls = Calls(terms, time.monotonic())
         self._connections: dict[int, Connection] = {}

@@ -32,7 +32,7 @@ from everstep.core.failover.messages import ClusterMessage
 from everstep.core.types import BoundedDict, BoundedSet, OrderedSet, host_and_port
 from everstep.link.websocket.dial import describe_error
 from everstep.net import frames
-from everstep.net.peer_auth import HANDSHAKE_S, MAC_BYTES, NONCE_BYTES, Badge, NotProven
+from everstep.net.peer_auth import HANDSHAKE_S, MAC_BYTES, NONCE_BYTES, NotProven, PeerCredentials
 from everstep.net.tcp_options import set_tcp_options
 
 REQUEST = b"GET /voters HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -75,7 +75,9 @@ class ClusterLinks:
     def __init__(
         self, job_id: str, token: bytes | None, deliver: Callable[[ClusterMessage | NoAnswer], None]
     ) -> None:
-        self._badge = Badge(secret=token or b"", purpose="failover", about=job_id.encode())
+        self._credentials = PeerCredentials(
+            secret=token or b"", purpose="failover", about=job_id.encode()
+        )
         self._deliver = deliver
         self._authenticated: set[_Connection] = set()
         # The incoming connections that are not authenticated yet. The oldest comes first.
@@ -207,7 +209,7 @@ class ClusterLinks:
     # ---- both
 
     def _proof(self, side: bytes, nonces: tuple[bytes, bytes]) -> bytes:
-        return self._badge.prove(side, self._badge.about, *nonces)
+        return self._credentials.prove(side, self._credentials.about, *nonces)
 
     async def _read(self, connection: _Connection) -> None:
         """Deliver messages until the connection ends, or something arrives that is no message."""

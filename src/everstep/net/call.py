@@ -1,8 +1,8 @@
 """The caller's side of the handshake in peer_auth.py: connects to a listener of the same job.
 
-A `Call` reads the listener's nonce, and sends a hello. Then it checks the listener's proof. A
-`Badge` holds the credentials from which both proofs are computed. The listener's side of the
-handshake is a `Gate` (gate.py).
+A `Call` reads the listener's nonce, and sends a hello. Then it checks the listener's proof. Both
+proofs are computed from its `PeerCredentials`. The listener's side of the handshake is a `Gate`
+(gate.py).
 
 `complete` waits for one Call. `wait_for` waits for several Calls and Gates at once.
 """
@@ -24,8 +24,8 @@ from everstep.net.peer_auth import (
     MAC_BYTES,
     NONCE_BYTES,
     REFUSED,
-    Badge,
     NotProven,
+    PeerCredentials,
 )
 
 # A caller connects up to TRIES_MAX times if the listener closes the connection without an answer.
@@ -45,7 +45,7 @@ class Call:
     connections closes some without an answer. In that case the Call reconnects.
     """
 
-    def __init__(self, address: tuple[str, int], badge: Badge) -> None:
+    def __init__(self, address: tuple[str, int], credentials: PeerCredentials) -> None:
         """Resolve the host, which may block, and begin to connect. Raises OSError on failure."""
         try:
             family, _, _, _, target = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0]
@@ -53,7 +53,7 @@ class Call:
             raise OSError(f"{address[0]!r} is not a valid host name") from error
         self._family = family
         self._target = target
-        self._badge = badge
+        self._credentials = credentials
         self._tries = 0
         # When to connect again after the gate has closed the connection, on the monotonic clock.
         # It is 0 at all other times.
@@ -129,14 +129,16 @@ class Call:
         return True
 
     def _send_hello(self, listeners_nonce: bytes) -> None:
-        badge = self._badge
+        credentials = self._credentials
         own_nonce = secrets.token_bytes(NONCE_BYTES)
-        proof = badge.prove(CALLER, badge.about, listeners_nonce, own_nonce)
+        proof = credentials.prove(CALLER, credentials.about, listeners_nonce, own_nonce)
         # `about` tells the listener who calls, and for what.
-        hello = own_nonce + proof + badge.about
+        hello = own_nonce + proof + credentials.about
         # The socket takes all of it at once, since nothing was sent before.
         self.sock.send(HELLO_LENGTH.pack(len(hello)) + hello)
-        self._expected_proof = badge.prove(LISTENER, badge.about, listeners_nonce, own_nonce)
+        self._expected_proof = credentials.prove(
+            LISTENER, credentials.about, listeners_nonce, own_nonce
+        )
 
     def _read(self, count: int) -> None:
         """Fill `_received` up to `count` bytes. Raise BlockingIOError if more must still arrive."""

@@ -25,8 +25,8 @@ from everstep.net.peer_auth import (
     MAC_BYTES,
     NONCE_BYTES,
     REFUSED,
-    Badge,
     NotProven,
+    PeerCredentials,
 )
 
 # A connection is pending until its caller is authenticated.
@@ -56,20 +56,20 @@ class Gate:
     """A listener that lets only authenticated callers in. One thread uses it, and nothing blocks.
 
     Call `admit` when `fileno()` is readable, or after `next_s()` seconds. `accepts` is called with
-    each authenticated caller's `about`, and returns False to refuse it. `badge` holds the secret
-    from which the proofs are computed. The gate owns `listener`. A server at which more than
+    each authenticated caller's `about`, and returns False to refuse it. The proofs are computed
+    from `credentials`. The gate owns `listener`. A server at which more than
     PENDING_MAX real callers arrive at once must raise `pending_max`, or they replace each other.
     """
 
     def __init__(
         self,
         listener: socket.socket,
-        badge: Badge,
+        credentials: PeerCredentials,
         accepts: Callable[[bytes], bool] = lambda _: True,
     ):
         self.pending_max = PENDING_MAX
         self._listener = listener
-        self._badge = badge
+        self._credentials = credentials
         self._accepts = accepts
         # The keys are descriptors, and the oldest connection comes first.
         self._pending: dict[int, _PendingConnection] = {}
@@ -209,11 +209,13 @@ class Gate:
         callers_nonce = hello[:NONCE_BYTES]
         mac = hello[NONCE_BYTES : NONCE_BYTES + MAC_BYTES]
         about = hello[NONCE_BYTES + MAC_BYTES :]
-        expected = self._badge.prove(CALLER, about, listeners_nonce, callers_nonce)
+        expected = self._credentials.prove(CALLER, about, listeners_nonce, callers_nonce)
         if not hmac.compare_digest(mac, expected) or not self._accepts(about):
             connection.sock.send(REFUSED)
             raise NotProven("refused")
-        connection.sock.send(self._badge.prove(LISTENER, about, listeners_nonce, callers_nonce))
+        connection.sock.send(
+            self._credentials.prove(LISTENER, about, listeners_nonce, callers_nonce)
+        )
         return about
 
     def _drop(self, connection: _PendingConnection) -> None:

@@ -47,7 +47,7 @@ class NotProven(ConnectionError):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Badge:
+class PeerCredentials:
     """The credentials of one end of a connection.
 
     Both ends must have the same `secret` and `purpose`. Only the caller sets `about`, which tells

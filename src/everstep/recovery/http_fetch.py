@@ -23,7 +23,7 @@ from everstep.errors import (
 )
 from everstep.net.call import Call, complete
 from everstep.net.fork_guard import guard
-from everstep.net.peer_auth import Badge, NotProven
+from everstep.net.peer_auth import NotProven, PeerCredentials
 from everstep.recovery.arrival import Arrival, FetchReport
 from everstep.recovery.chunk_plan import Work
 from everstep.recovery.donor_pool import POLL_S, Donor, DonorPool
@@ -219,8 +219,8 @@ class Fetch:
                 f"the donor's address {donor.url!r} is invalid: {error}"
             ) from error
         try:
-            badge = Badge(secret=self._token, purpose=PURPOSE, about=key.encode())
-            donor.call = Call((connection.host, connection.port), badge)
+            credentials = PeerCredentials(secret=self._token, purpose=PURPOSE, about=key.encode())
+            donor.call = Call((connection.host, connection.port), credentials)
             sock = complete(
                 donor.call,
                 time.monotonic() + self._stall_s,

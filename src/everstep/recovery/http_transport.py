@@ -44,7 +44,7 @@ from everstep.errors import ConfigError
 from everstep.net.call import wait_for
 from everstep.net.fork_guard import guard
 from everstep.net.gate import Gate
-from everstep.net.peer_auth import Badge
+from everstep.net.peer_auth import PeerCredentials
 from everstep.recovery.arrival import Arrival
 from everstep.recovery.http_fetch import PURPOSE, Fetch
 from everstep.recovery.manifest import DIGEST_BYTES
@@ -123,7 +123,7 @@ class HttpTransport:
                 f"recovery cannot listen on {place.host}: {error}; choose another address"
             ) from error
         self._token = place.token
-        self._gate = Gate(self._listener, Badge(secret=place.token, purpose=PURPOSE))
+        self._gate = Gate(self._listener, PeerCredentials(secret=place.token, purpose=PURPOSE))
         # The fork guard makes a forked child, such as a DataLoader worker, release these sockets.
         # Otherwise they would stay open after this process has died.
         self._unguard = guard(self.list_fds)

@@ -1,7 +1,7 @@
 """Raft clusters that each lack one rule. raft_clusters.py and failovers.py must catch them."""
 
 from everstep.core.failover.job_endpoints import JobEndpoints
-from everstep.core.failover.messages import Verdict
+from everstep.core.failover.messages import YieldDecision
 from everstep.core.failover.raft import Raft
 from everstep.core.failover.raft_cluster import RaftCluster
 from everstep.core.lighthouse.successor import Successor
@@ -111,7 +111,7 @@ class IgnoresTwins(RaftCluster):
 class BothTwinsJudge(RaftCluster):
     def _enter(self, cluster, me, now):
         super()._enter(cluster, me, now)
-        self.twins.judge = lambda ours, theirs, *_: Verdict(
+        self.twins.judge = lambda ours, theirs, *_: YieldDecision(
             kept=theirs, yields=ours, is_accepted=True
         )
 

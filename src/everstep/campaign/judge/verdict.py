@@ -49,7 +49,9 @@ class Point:
 
 
 @dataclasses.dataclass(frozen=True)
-class Verdict:
+class RunResult:
+    """What the judge has found in one contender's run."""
+
     findings: list[checks.Finding]
     usual_step_s: float
     costs: list[Cost]
@@ -62,7 +64,7 @@ class Verdict:
         return all(finding.holds is not False for finding in self.findings)
 
 
-def judge(folder: Path, retraining: Retraining) -> Verdict:
+def judge(folder: Path, retraining: Retraining) -> RunResult:
     records = read(folder)
     # Each part of a sharded model has a history of its own. Part 0 has one even without any steps.
     parts = [
@@ -103,7 +105,7 @@ def judge(folder: Path, retraining: Retraining) -> Verdict:
         loss = round(statistics.fmean(losses), 4) if losses else None
         full_steps = round(commit.total_batches / workers, 2)
         curve.append(Point(at_s, commit.number, full_steps, loss))
-    return Verdict(
+    return RunResult(
         findings, usual_step_s(history.heads, records.failures), costs, retraining, curve
     )
 

@@ -53,7 +53,7 @@ class Twin(msgspec.Struct, frozen=True):
     course: Course
 
 
-class Verdict(msgspec.Struct, frozen=True, kw_only=True):
+class YieldDecision(msgspec.Struct, frozen=True, kw_only=True):
     """The nodes of the cluster `yields` are to drop their state, and join the cluster `kept`."""
 
     kept: str
@@ -71,9 +71,9 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     def order(self) -> tuple[int, bool]:
         return self.turn, self.is_accepted
 
-    def reverse(self) -> "Verdict":
+    def reverse(self) -> "YieldDecision":
         """Return the verdict that replaces this one, and gives the other cluster its turn."""
-        return Verdict(kept=self.yields, yields=self.kept, turn=self.turn + 1)
+        return YieldDecision(kept=self.yields, yields=self.kept, turn=self.turn + 1)
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
@@ -90,7 +90,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     absent: tuple[str, ...] = ()
     # The addresses of the living nodes, oldest first. A leader of release 0.3 lists none.
     present: tuple[str, ...] = ()
-    verdicts: tuple[Verdict, ...] = ()
+    verdicts: tuple[YieldDecision, ...] = ()
 
     @property
     def position(self) -> Position:
@@ -185,7 +185,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True, tag="view"):
     # Only a leader tells its job's course, and not while that job yields.
     course: Course | None = None
     # The committed verdicts on the sender's cluster.
-    verdicts: tuple[Verdict, ...] = ()
+    verdicts: tuple[YieldDecision, ...] = ()
     # The ids of the twins with which the sender's cluster has halted.
     halted_for: tuple[str, ...] = ()
 

@@ -27,8 +27,8 @@ from everstep.core.failover.messages import (
     Peer,
     RaftMessage,
     TakeLead,
-    Verdict,
     Vote,
+    YieldDecision,
 )
 from everstep.core.messages import JournalRecord
 
@@ -320,7 +320,7 @@ class Raft:
         entry = msgspec.structs.replace(self.entry, present=nodes.living, absent=nodes.lost)
         return self._add_entry(entry, now)
 
-    def write_verdicts(self, verdicts: tuple[Verdict, ...], now: float) -> Outgoing:
+    def write_verdicts(self, verdicts: tuple[YieldDecision, ...], now: float) -> Outgoing:
         return self._add_entry(msgspec.structs.replace(self.entry, verdicts=verdicts), now)
 
     @property

@@ -49,8 +49,8 @@ from everstep.core.failover.messages import (
     Position,
     Post,
     RaftMessage,
-    Verdict,
     View,
+    YieldDecision,
 )
 from everstep.core.failover.raft import Outgoing, Raft
 from everstep.core.failover.search import Search
@@ -349,7 +349,7 @@ class RaftCluster:
         verdict = self.twins.judge(self.id, message.cluster, view, now - self._founded_at, written)
         return self._write_verdict(verdict, now)
 
-    def _write_verdict(self, verdict: Verdict | None, now: float) -> list[Post]:
+    def _write_verdict(self, verdict: YieldDecision | None, now: float) -> list[Post]:
         written = self.raft.entry.verdicts
         if verdict is None or verdict in written:
             return []

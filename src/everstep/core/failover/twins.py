@@ -15,7 +15,7 @@ import functools
 
 import msgspec
 
-from everstep.core.failover.messages import Course, Twin, Verdict, View
+from everstep.core.failover.messages import Course, Twin, View, YieldDecision
 from everstep.core.types import BoundedDict, BoundedSet
 
 # Both jobs halt if there is no verdict after this time. One that needs no operator comes sooner.
@@ -45,7 +45,9 @@ def merely_repeats(later: Course, earlier: Course) -> bool:
     return later_steps <= earlier_steps and not has_more_batches
 
 
-def with_verdict(verdicts: tuple[Verdict, ...], new: Verdict) -> tuple[Verdict, ...]:
+def with_verdict(
+    verdicts: tuple[YieldDecision, ...], new: YieldDecision
+) -> tuple[YieldDecision, ...]:
     """Return the newest verdict on each pair of clusters, of `verdicts` and `new`."""
     if any(each.pair == new.pair and each.order >= new.order for each in verdicts):
         return verdicts
@@ -70,7 +72,7 @@ class Twins:
     def __init__(self) -> None:
         self._sightings: dict[str, _Sighting] = BoundedDict(TWINS_MAX)
         # The committed verdicts on this agent's cluster.
-        self.verdicts: tuple[Verdict, ...] = ()
+        self.verdicts: tuple[YieldDecision, ...] = ()
         # The course of our own job, while this agent leads, and a connected group holds its state.
         self.course: Course | None = None
         # The twins for which either side has halted. Only the operator decides on those.
@@ -78,7 +80,7 @@ class Twins:
         # When this agent has learned that its own cluster yields.
         self._yields_since = 0.0
 
-    def learn(self, ours: str, verdicts: tuple[Verdict, ...], now: float) -> None:
+    def learn(self, ours: str, verdicts: tuple[YieldDecision, ...], now: float) -> None:
         for verdict in verdicts:
             revised = with_verdict(self.verdicts, verdict)
             if ours not in verdict.pair or revised == self.verdicts:
@@ -142,8 +144,8 @@ class Twins:
         return None
 
     def judge(
-        self, ours: str, theirs: str, view: View, age_s: float, written: tuple[Verdict, ...]
-    ) -> Verdict | None:
+        self, ours: str, theirs: str, view: View, age_s: float, written: tuple[YieldDecision, ...]
+    ) -> YieldDecision | None:
         """Return the verdict that our leader is to write, or None.
 
         `age_s` is our cluster's age, and `written` are the verdicts in its newest entry.
@@ -151,7 +153,7 @@ class Twins:
         known = functools.reduce(with_verdict, written, self.verdicts)
         if any(each.is_accepted and each.yields in (ours, theirs) for each in known):
             return None
-        first = Verdict(kept=max(ours, theirs), yields=min(ours, theirs))
+        first = YieldDecision(kept=max(ours, theirs), yields=min(ours, theirs))
         last = next((each for each in known if each.pair == first.pair), first)
         if last.yields != ours:
             return None
@@ -173,7 +175,7 @@ class Twins:
             return theirs if merely_repeats(view.course, self.course) else None
         return ours if merely_repeats(self.course, view.course) else None
 
-    def withdrawal(self, ours: str, now: float) -> Verdict | None:
+    def withdrawal(self, ours: str, now: float) -> YieldDecision | None:
         """Return the verdict that our leader is to write if our job has failed to yield in time."""
         if self.course is None or now < self._yields_since + YIELD_WITHIN_S:
             return None

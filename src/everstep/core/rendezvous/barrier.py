@@ -24,7 +24,7 @@ from everstep.core.types import OrderedSet
 RETURN_TIMEOUT_S = 60.0
 
 
-class Verdict(enum.Enum):
+class Turnout(enum.Enum):
     """The barrier's decision: keep waiting, complete the round, or fail it."""
 
     WAIT = enum.auto()
@@ -79,28 +79,28 @@ class Barrier:
         self._drop_deadlines()
         return removed
 
-    def verdict(self, spec: NodeSpec, now: float) -> Verdict:
+    def turnout(self, spec: NodeSpec, now: float) -> Turnout:
         """Judge by the table at the top of this file, and set the deadline that applies."""
         count = len(self.arrived)
         if not count:
             self._drop_deadlines()
-            return Verdict.WAIT
+            return Turnout.WAIT
         if self.fail_at is None:
             self.fail_at = now + spec.join_timeout_s
         if count < spec.min_nodes:
             self.last_call_ends_at = None
-            return Verdict.FAIL if now >= self.fail_at else Verdict.WAIT
+            return Turnout.FAIL if now >= self.fail_at else Turnout.WAIT
         is_full = count >= spec.max_nodes
         has_survivors = bool(self.previous_ranks)
         if not self.absent and (is_full or has_survivors):
-            return Verdict.ENOUGH
+            return Turnout.ENOUGH
         if self.last_call_ends_at is None:
             wait_s = max(spec.last_call_s, RETURN_TIMEOUT_S) if self.absent else spec.last_call_s
             self.last_call_ends_at = now + wait_s
-        return Verdict.ENOUGH if now >= self.last_call_ends_at else Verdict.WAIT
+        return Turnout.ENOUGH if now >= self.last_call_ends_at else Turnout.WAIT
 
     def next_deadline(self) -> float | None:
-        """Return the time at which `verdict` will change unless a node arrives or leaves."""
+        """Return the time at which `turnout` will change unless a node arrives or leaves."""
         return self.last_call_ends_at if self.last_call_ends_at is not None else self.fail_at
 
     def extend_deadlines(self, seconds: float) -> None:

@@ -9,7 +9,7 @@ Nothing is written to disk: after a restart of the lighthouse, the nodes report 
 """
 
 from everstep.core.messages import Effect, SendToNodes
-from everstep.core.rendezvous.barrier import Barrier, Verdict, too_few
+from everstep.core.rendezvous.barrier import Barrier, Turnout, too_few
 from everstep.core.rendezvous.node_messages import (
     NodeRefusal,
     NodeRefused,
@@ -95,10 +95,10 @@ class GroupAssignments:
         # The job has not begun, so `min_nodes` must come together first. Once it has begun, a
         # single node gets a free group at once.
         if not self._initial_groups:
-            verdict = self._barrier.verdict(spec, now)
-            if verdict is Verdict.WAIT:
+            turnout = self._barrier.turnout(spec, now)
+            if turnout is Turnout.WAIT:
                 return []
-            if verdict is Verdict.FAIL:
+            if turnout is Turnout.FAIL:
                 arrived = self._barrier.clear()
                 refusal = NodeRefused(NodeRefusal.TIMEOUT, too_few(len(arrived), spec))
                 return [SendToNodes(refusal, self._roster.links(arrived))]

@@ -14,7 +14,7 @@ import msgspec
 
 from everstep.core.events import EventKind
 from everstep.core.messages import Close, Effect, SendToNodes
-from everstep.core.rendezvous.barrier import Barrier, Verdict, too_few
+from everstep.core.rendezvous.barrier import Barrier, Turnout, too_few
 from everstep.core.rendezvous.current_round import CurrentRound, Stage
 from everstep.core.rendezvous.node_messages import (
     HostStore,
@@ -119,12 +119,12 @@ class Rounds:
         if not self._roster.nodes:
             self.barrier.clear()
             return []
-        match self.barrier.verdict(self._round.shared_spec, now):
-            case Verdict.ENOUGH:
+        match self.barrier.turnout(self._round.shared_spec, now):
+            case Turnout.ENOUGH:
                 return self._choose(now)
-            case Verdict.FAIL:
+            case Turnout.FAIL:
                 return self._fail()
-            case Verdict.WAIT:
+            case Turnout.WAIT:
                 return []
 
     def next_forming_deadline(self) -> float | None:

@@ -26,7 +26,7 @@ from everstep.net.call import Call, complete
 from everstep.net.frame_server import Connection, FrameServer
 from everstep.net.frames import frame, read_exactly, read_message
 from everstep.net.gate import Gate
-from everstep.net.peer_auth import HANDSHAKE_S, Badge
+from everstep.net.peer_auth import HANDSHAKE_S, PeerCredentials
 
 FRAME_BYTES_MAX = 16 * 1024 * 1024
 PURPOSE = "replica group"
@@ -154,8 +154,8 @@ class GroupClient:
         # because this address may be outdated, and only the next try calls `locate` again.
         now = time.monotonic()
         try_deadline = min(max(deadline, now + RETRY_PAUSE_S), now + HANDSHAKE_S)
-        badge = Badge(secret=key, purpose=PURPOSE, about=about)
-        sock = complete(Call((host, port), badge), try_deadline)
+        credentials = PeerCredentials(secret=key, purpose=PURPOSE, about=about)
+        sock = complete(Call((host, port), credentials), try_deadline)
         sock.settimeout(IO_TIMEOUT_S)
         return sock
 
@@ -233,7 +233,9 @@ class GroupServer:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.create_server((host, port), family=family, backlog=self._size)
         # The gate accepts connections, and lets in only awaited followers that know the key.
-        gate = Gate(listener, Badge(secret=self._key, purpose=PURPOSE), self._is_awaited_follower)
+        gate = Gate(
+            listener, PeerCredentials(secret=self._key, purpose=PURPOSE), self._is_awaited_follower
+        )
         server = self._server = FrameServer(gate, self, _to_leader_decoder, FRAME_BYTES_MAX)
         # Read the address first: the thread closes the listener once all followers have connected.
         address = joined(listener.getsockname()[:2])

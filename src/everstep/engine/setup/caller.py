@@ -27,7 +27,7 @@ from everstep.engine.setup.record import END, Operation, Record, Value
 from everstep.errors import ConfigError, GroupDrained, GroupFailed
 from everstep.net.call import Call, complete
 from everstep.net.frames import frame, take_message
-from everstep.net.peer_auth import Badge
+from everstep.net.peer_auth import PeerCredentials
 
 ASK_EVERY_S = 1.0
 # This counts from when a group last came or went, so it need not grow with the job's size.
@@ -140,7 +140,9 @@ class Caller:
         if self._sock is None or host != self._host:
             self._disconnect()
             self._host = host
-            call = Call(host_and_port(host), Badge(secret=self._runtime.token, purpose=PURPOSE))
+            call = Call(
+                host_and_port(host), PeerCredentials(secret=self._runtime.token, purpose=PURPOSE)
+            )
             self._sock = complete(call, time.monotonic() + CONNECT_TIMEOUT_S, check)
             self._sock.setblocking(False)
             self._error = ""

@@ -22,7 +22,7 @@ from everstep.net import fork_guard
 from everstep.net.frame_server import Connection, FrameServer
 from everstep.net.frames import frame
 from everstep.net.gate import Gate
-from everstep.net.peer_auth import Badge
+from everstep.net.peer_auth import PeerCredentials
 
 PURPOSE = "setup"
 # Each node keeps the record in its memory, so a script's setup may reduce this much in all.
@@ -67,7 +67,7 @@ class SetupServer:
         family, *_ = socket.getaddrinfo(bind_host, 0, type=socket.SOCK_STREAM)[0]
         listener = socket.create_server((bind_host, 0), family=family, backlog=MEMBERS_MAX)
         self.address = joined(listener.getsockname()[:2])
-        self._gate = Gate(listener, Badge(secret=token, purpose=PURPOSE))
+        self._gate = Gate(listener, PeerCredentials(secret=token, purpose=PURPOSE))
         decoder: msgspec.msgpack.Decoder[Request | Known] = msgspec.msgpack.Decoder(Request | Known)
         self._server = FrameServer(self._gate, self, decoder, FRAME_BYTES_MAX, 2 * VALUES_BYTES_MAX)
         self._stop_writer, self._stop_reader = socket.socketpair()

@@ -407,9 +407,9 @@ class FailureRounds:
             return []
         out: list[Effect] = []
         reports = [answers[member] for member in members]
-        for verdict in self._builds.judge(failed_build, reports, state.leaving, now):
-            state.paths.begin_pause(verdict.member.replica_id, verdict.pause_s, verdict.why, now)
-            out += note_suspect(state, verdict.member, Cause.BROKEN_PATH, verdict.why)
+        for blamed in self._builds.judge(failed_build, reports, state.leaving, now):
+            state.paths.begin_pause(blamed.member.replica_id, blamed.pause_s, blamed.why, now)
+            out += note_suspect(state, blamed.member, Cause.BROKEN_PATH, blamed.why)
         return out
 
     def _is_build_held_up(self, now: float) -> bool:

@@ -32,7 +32,7 @@ class FailedBuild(msgspec.Struct, frozen=True):
     error: str
 
 
-class Verdict(msgspec.Struct, frozen=True):
+class BlamedMember(msgspec.Struct, frozen=True):
     """This member is left out, and may join again after a pause."""
 
     member: MemberId
@@ -73,7 +73,7 @@ class FailedBuilds:
         reports: Sequence[Report],
         leaving: Collection[MemberId],
         now: float,
-    ) -> list[Verdict]:
+    ) -> list[BlamedMember]:
         """Return whom to leave out. `reports` are the answers of all members of the quorum."""
         joiners = [report.member for report in reports if not report.has_state]
         if joiners:
@@ -85,7 +85,7 @@ class FailedBuilds:
             blamed = [failed.reporter]
         else:
             blamed = []
-        return [self._verdict(member, failed) for member in blamed]
+        return [self._blame(member, failed) for member in blamed]
 
     def _must_reporter_go(
         self, reporter: MemberId, reports: Sequence[Report], leaving: Collection[MemberId]
@@ -111,7 +111,7 @@ class FailedBuilds:
         self._records[member.replica_id] = record
         return record.failures
 
-    def _verdict(self, member: MemberId, failed: FailedBuild) -> Verdict:
+    def _blame(self, member: MemberId, failed: FailedBuild) -> BlamedMember:
         record = self._records[member.replica_id]
         record.pause_s = min(2 * record.pause_s, PAUSE_MAX_S) or self._pause_s
         error = failed.error[:ERROR_CHARS_MAX]
@@ -121,7 +121,7 @@ class FailedBuilds:
             f"it is let in again {record.pause_s:g} s after it was left out: "
             "check its network and its log"
         )
-        return Verdict(member, record.pause_s, why)
+        return BlamedMember(member, record.pause_s, why)
 
 
 def _newer_half(members: list[MemberId]) -> list[MemberId]:
