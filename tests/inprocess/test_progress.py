@@ -2,7 +2,8 @@
 
 import pytest
 
-from everstep.inprocess.progress import SILENCES_KEPT, Progress
+from everstep.core.hangs.learning import HALF_LIFE_FACTOR
+from everstep.inprocess.progress import Progress
 from everstep.inprocess.restartable import restartable
 from everstep.monitor.beats import here
 from everstep.monitor.page import W_BEAT
@@ -41,10 +42,13 @@ def test_the_first_long_step_raises_the_default_but_no_given_timeout(call):
     assert call.progress.timeout_s(300.0) == 300
 
 
-def test_a_slow_start_is_forgotten(call):
-    call.step(3000)
-    for _ in range(SILENCES_KEPT):
+def test_a_validation_is_remembered_beyond_many_steps_and_fades_as_for_every_judge(call):
+    call.step(200)
+    for _ in range(100):
         call.step(1)
+    assert call.progress.timeout_s(DEFAULT_S) > 990
+    for _ in range(int(2 * HALF_LIFE_FACTOR * 200 / 10)):
+        call.step(10)
     assert call.progress.timeout_s(DEFAULT_S) == 300
 
 

@@ -4,13 +4,14 @@ A function that sends heartbeats (`es.heartbeat()`) counts as hung when they sto
 timeout. Any other function counts as hung when the main thread runs no Python code for that long.
 A wait that a Manager imposes, as for absent groups, counts as progress.
 
-The default timeout grows with the time between two heartbeats. One that the user gives does not.
+The default timeout is learned (core/hangs/learning.py) from the *silences*: the times before a
+heartbeat, without the waits that a Manager imposes. One that the user gives stays as it is.
 """
 
-import collections
 import time
 from collections.abc import Callable
 
+from everstep.core.hangs.learning import SAFETY_FACTOR, Peak, limit_for
 from everstep.core.hangs.stacks import waits_for_others
 from everstep.monitor.beats import here
 from everstep.monitor.page import W_BEAT
@@ -23,10 +24,6 @@ CHECK_INTERVAL_MAX_S = 1.0
 # A rank that waits in a collective gets this multiple of the hang timeout. That way the rank that
 # holds up the collective times out first, and is reported as the one that hangs.
 WAITING_FACTOR = 1.15
-# The default timeout is at least this factor times the longest of this many recent silences. A
-# *silence* is the time before a heartbeat, without the waits that a Manager imposes.
-SILENCE_FACTOR = 5.0
-SILENCES_KEPT = 16
 
 
 class GrowingTimeout(float):
@@ -44,10 +41,10 @@ class Progress:
         self._call_began_at = 0.0
         self._last_ran_python_at = 0.0
         self._last_held_up_at = 0.0
-        # The last heartbeat that a check has seen, the longest silence since, and those before it.
+        # The last heartbeat that a check has seen, and the longest silence since.
         self._heartbeat_at = 0.0
         self._silence_s = 0.0
-        self._silences_s: collections.deque[float] = collections.deque(maxlen=SILENCES_KEPT)
+        self._longest_silence = Peak()
 
     def note_new_call(self) -> None:
         self._call_began_at = self._last_ran_python_at = self._clock()
@@ -73,14 +70,14 @@ class Progress:
         """Return the timeout that applies now."""
         if not isinstance(hang_timeout_s, GrowingTimeout):
             return hang_timeout_s
-        # The copy is safe from the watching thread, which may append meanwhile.
-        longest_s = max(self._silences_s.copy(), default=0.0)
-        return max(hang_timeout_s, SILENCE_FACTOR * longest_s)
+        # The peak is read as of the last heartbeat, so that it does not fade during a hang.
+        longest_s = self._longest_silence.seconds_at(self._heartbeat_at)
+        return limit_for(longest_s, SAFETY_FACTOR, floor_s=hang_timeout_s)
 
     def _measure_silence(self, heartbeat_at: float) -> None:
         if heartbeat_at != self._heartbeat_at:
             self._heartbeat_at = heartbeat_at
-            self._silences_s.append(self._silence_s)
+            self._longest_silence.note(self._silence_s, heartbeat_at)
             self._silence_s = 0.0
         since = max(heartbeat_at, self._call_began_at, self._last_held_up_at)
         self._silence_s = max(self._silence_s, self._clock() - since)

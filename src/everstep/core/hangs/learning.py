@@ -3,14 +3,15 @@
 A process times some recurring interval, skips the first few, and remembers the longest recent one.
 The limit is a safety factor times the longest interval of any process, but at least a floor.
 
-There are three judges, because each can see something else of a script:
+There are four judges, because each can see something else of a script:
 
     the judge               the interval                         factor
     hangs/limits.py         a section, or between heartbeats     5, or --ft-safety-factor
     hangs/stalls.py         between two steps of an optimizer    5, or --ft-safety-factor
+    inprocess/progress.py   between two heartbeats of a call     5
     lighthouse/progress.py  computing between two collectives    10
 
-The first two run in the agent, and their longest interval fades with time (`Peak`). For the third,
+For the first three, the longest interval fades with time (`Peak`). For the last,
 each member measures its own intervals, and forgets a little with each one (member/stopwatch.py).
 
 The safety factor is an idea of NVIDIA's resiliency extension.
@@ -19,6 +20,7 @@ The safety factor is an idea of NVIDIA's resiliency extension.
 from collections.abc import Callable, Hashable
 from typing import Generic, TypeVar
 
+SAFETY_FACTOR = 5.0
 # Learning skips a process's first intervals of each kind. They include compilation, the filling of
 # caches and the first allocations.
 WARM_UP = 3
