@@ -1,7 +1,7 @@
 """What an agent reports to the lighthouse for the status, and an operator's orders to an agent.
 
-Launched, Stall and NodeNews travel as fields of a node's messages. No rule of the protocol depends
-on them.
+Launched, Stall, StepTimes and NodeNews travel as fields of a node's messages. No rule of the protocol
+depends on them.
 """
 
 import enum
@@ -46,6 +46,27 @@ class Stall(msgspec.Struct, frozen=True, kw_only=True):
     # lighthouse checks whether the group's other nodes agree (node_book.py).
     is_overdue: bool = False
     stacks: str = ""
+    # No step has been counted, and no earlier attempt shows how long that may take. Such a stall
+    # only says where the ranks are.
+    has_no_limit: bool = False
+
+
+class StepTimes(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
+    """How long a script without a Manager takes, over all attempts of the job (hangs/stalls.py).
+
+    Of two such values the greater is the newer, so `max` combines what several nodes know.
+    """
+
+    # This many pauses between two steps were timed, not counting those of a start.
+    pauses: Annotated[int, msgspec.Meta(ge=0)] = 0
+    # `--restart-on-hang` has ended this many attempts in a row during their start.
+    ended_starts: Annotated[int, msgspec.Meta(ge=0)] = 0
+    # The longest time without a step in a start that has succeeded, or 0 if none has.
+    start_s: Seconds = 0.0
+    # The longest pause in the steps that follow a start. The script may compile again there.
+    early_pause_s: Seconds = 0.0
+    # The longest recent pause.
+    pause_s: Seconds = 0.0
 
 
 class NodeNews(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,6 +76,7 @@ class NodeNews(msgspec.Struct, frozen=True, kw_only=True):
     round: str = ""
     steps: int = 0
     stall: Stall | None = None
+    step_times: StepTimes | None = None
     # The group has ended on this node, with this exit code and for this reason.
     exit_code: int | None = None
     why: str = ""

@@ -33,7 +33,7 @@ from everstep.core.rendezvous.node_messages import (
     WorkersRunning,
 )
 from everstep.core.rendezvous.rendezvous import RendezvousConfig, RendezvousMachine
-from everstep.core.rendezvous.rendezvous_events import AdmitNode, NodeMessage, StopAssigning
+from everstep.core.rendezvous.rendezvous_events import AdmitNode, NewRun, NodeMessage, StopAssigning
 from everstep.core.rendezvous.vacancies import Vacancies
 from everstep.core.status.explanation import one_line
 from everstep.core.types import REPLICA_ID_CHARS_MAX
@@ -122,6 +122,9 @@ class RendezvousServer:
             if job == job_id
         }
 
+    def _all_of(self, job_id: str) -> list[Rendezvous]:
+        return [each for (job, _), each in self._by_job_and_group.items() if job == job_id]
+
     def excluded(self, job_id: str) -> dict[str, str]:
         """Return the job's excluded nodes, each with the reason."""
         if job_id not in self._shared:
@@ -136,9 +139,8 @@ class RendezvousServer:
                 f"node {node!r} of job {job_id!r} is not excluded; "
                 f"excluded are: {', '.join(excluded) or 'none'}"
             )
-        for (job, _), rendezvous in list(self._by_job_and_group.items()):
-            if job == job_id:
-                rendezvous.receive(AdmitNode(node))
+        for rendezvous in self._all_of(job_id):
+            rendezvous.receive(AdmitNode(node))
         # Lift the exclusion here too, since the job may have no rendezvous left to do it.
         self._shared[job_id].exclusions.admit(node)
 
@@ -148,11 +150,7 @@ class RendezvousServer:
         Under `--replica-groups auto`, all nodes meet in one rendezvous that gives each of them the
         number of its replica group. See core/rendezvous/group_assignments.py.
         """
-        assigning = [
-            rendezvous
-            for (job, _), rendezvous in self._by_job_and_group.items()
-            if job == job_id and rendezvous.machine.is_assigning
-        ]
+        assigning = [each for each in self._all_of(job_id) if each.machine.is_assigning]
         for rendezvous in assigning:
             rendezvous.receive(StopAssigning(why))
         return bool(assigning)
@@ -276,7 +274,9 @@ class RendezvousServer:
         self._pass_to_job(link, WorkersRunning(()))
         # `book` records the job's agents: which group each runs, and what it has launched.
         book = self._jobs.orders(self._job_of[link]).book
-        book.came(link, hello.group, hello.node)
+        if book.came(link, hello.group, hello.node):
+            for each in self._all_of(self._job_of[link]):
+                each.receive(NewRun())
         if options := book.take_differing_limits(hello.node):
             log.warning(
                 "the job's nodes differ in %s, as seen when %s came. Only the node that runs the "

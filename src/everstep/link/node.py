@@ -19,7 +19,7 @@ from typing import Any
 
 from everstep.compat.releases import CloseScope as CloseScope
 from everstep.compat.releases import round_store, takes_close_scope
-from everstep.core.node_news import NodeNews, Order
+from everstep.core.node_news import NodeNews, Order, StepTimes
 from everstep.core.rendezvous.node import NodeMachine, NodeStage, Report
 from everstep.core.rendezvous.node_messages import (
     EndOrder,
@@ -369,6 +369,15 @@ class NodeClient:
         """Say how the group's script has ended. This is repeated after every reconnect."""
         with self._changed:
             self._send(self._machine.report_end(report))
+
+    @property
+    def step_times(self) -> StepTimes:
+        """What this node knows of the job's earlier attempts, from its own and from the round."""
+        return self._machine.step_times
+
+    def note_step_times(self, times: StepTimes) -> None:
+        with self._changed:
+            self._machine.note_step_times(times)
 
     def tell(self, news: NodeNews) -> bool:
         """Send news for the job's status, such as the workers' steps or the group's exit code.

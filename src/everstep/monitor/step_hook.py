@@ -12,6 +12,7 @@ import atexit
 import contextlib
 import faulthandler
 import os
+import signal
 import sys
 import threading
 from time import monotonic_ns as clock
@@ -56,6 +57,7 @@ def count_steps() -> None:
     # Exit handlers run in reverse order, so this one runs after the script's own. The agent thus
     # still watches those, which may do long uploads.
     atexit.register(counter.end)
+    counter.start_thread()
     after_import(_OPTIMIZER_MODULE, counter.register)
 
 
@@ -69,8 +71,6 @@ class _Counter:
         # These optimizers, by their ids, have stepped in the current step. When one of them steps
         # again, the next step has begun. So a GAN's two optimizers make one step together.
         self._stepped: set[int] = set()
-        # The thread that dumps the stacks is started at the first optimizer step.
-        self._needs_thread = True
 
     def register(self, optimizer_module: ModuleType) -> None:
         """Register the hook with torch, which has just defined its optimizers."""
@@ -93,8 +93,6 @@ class _Counter:
             stepped.clear()
             self._steps += 1
         stepped.add(id(optimizer))
-        if self._needs_thread:
-            self._start_thread()
         self._words[W_STEP_AT] = clock()
         self._words[W_STEPS] = self._steps
 
@@ -105,10 +103,9 @@ class _Counter:
     def leave_page(self) -> None:
         """Switch to a dummy page in a forked child, whose steps must not count as the worker's."""
         self._words = page.blank()
-        self._needs_thread = False
 
-    def _start_thread(self) -> None:
-        self._needs_thread = False
+    def start_thread(self) -> None:
+        """Start the thread that dumps the stacks. A script may hang before its first step."""
         page.show_stacks_on_request()
         debugger.excuse_sessions()
         # The page's path is in the agent's /proc/PID/fd, and so is the pipe.
@@ -131,6 +128,8 @@ class _Counter:
 
     def _serve_stack_requests(self, requests_fd: int, stacks_fd: int) -> None:
         """Sleep until the agent writes into the pipe, then append the stacks to the page's file."""
+        # A signal that the script blocks, in order to wait for it, must not arrive here instead.
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - {page.STACKS_SIGNAL})
         with contextlib.suppress(OSError):
             while os.read(requests_fd, 4096):
                 faulthandler.dump_traceback(stacks_fd, all_threads=True)

@@ -2,7 +2,10 @@
 
 import itertools
 
+import pytest
+
 from everstep.core.hangs.stalls import OVERDUE_BUSY_S, LastStep, RankSample, StallJudge, StallPolicy
+from everstep.core.node_news import StepTimes
 
 BACKWARD = ("/env/site-packages/torch/autograd/graph.py", 9, "_engine_run_backward")
 
@@ -17,10 +20,27 @@ class Ranks:
     """The judge of some ranks, which it looks at once a second."""
 
     def __init__(self, count=2, **policy):
-        self.judge = StallJudge(StallPolicy(**policy))
+        self._policy = StallPolicy(**policy)
         self.names = [f"rank {number}" for number in range(count)]
         self.now = 0.0
-        self.stepped = LastStep(0, 0.0)
+        self.launch(StepTimes())
+
+    def launch(self, earlier):
+        """Begin an attempt."""
+        self.judge = StallJudge(self._policy, earlier)
+        self.stepped = LastStep(0, self.now)
+        self.judge.note(dict.fromkeys(self.names, self.stepped), self.now)
+        return self
+
+    def restart(self):
+        return self.launch(self.judge.times)
+
+    def seconds_until_overdue(self, sights):
+        for second in range(1, 20_000):
+            stall = self.pause(1, lambda _, second=second: sights(second))
+            if stall is not None and stall.is_overdue:
+                return second
+        return None
 
     def step(self, seconds, steps_per_s=10):
         for _ in range(seconds):
@@ -83,7 +103,7 @@ def test_ranks_that_are_busy_in_one_call_are_named_together():
 
 
 def test_of_two_ranks_that_stand_the_one_with_fewer_steps_is_blamed():
-    judge = StallJudge(StallPolicy(timeout_s=1.0))
+    judge = StallJudge(StallPolicy(timeout_s=1.0), StepTimes())
     for now in (1.0, 2.0, 3.0):
         judge.note({"rank 0": LastStep(30, 0.5), "rank 1": LastStep(29, 0.4)}, now)
     stall = judge.judge({"rank 0": at(45, GATHERS), "rank 1": at(25)})
@@ -126,3 +146,82 @@ def test_a_machine_that_was_frozen_makes_no_stall():
     ranks = Ranks().step(5)
     ranks.now += 3600
     assert ranks.pause(1, hangs) is None
+
+
+def trained(start_s=100, **policy):
+    """Return ranks that have got through a start of so many seconds, and have trained."""
+    ranks = Ranks(**policy)
+    ranks.pause(start_s - 1, validates)
+    return ranks.step(5)
+
+
+def test_a_first_start_is_looked_at_once_a_minute_and_is_never_overdue():
+    ranks = Ranks(timeout_s=15.0)
+    looks = [stall for _ in range(7200) if (stall := ranks.pause(1, hangs))]
+    assert [stall.for_s for stall in looks] == list(range(60, 7201, 60))
+    assert looks[0].where == "rank 1 is at train.py:17; rank 0 waits at train.py:19"
+    assert all(stall.has_no_limit and not stall.is_overdue for stall in looks)
+
+
+def test_a_start_that_takes_far_longer_than_the_earlier_ones_is_reported_and_overdue():
+    ranks = trained().restart()
+    assert ranks.pause(499, hangs) is None
+    stall = ranks.pause(1, hangs)
+    assert stall.where == "rank 1 hangs at train.py:17; rank 0 waits at train.py:19"
+    assert stall.is_overdue
+    assert not ranks.judge.is_overdue_even_if_busy(stall)
+
+
+def test_the_limit_doubles_with_each_start_that_is_ended_until_one_succeeds():
+    ranks = trained().restart()
+    for limit_s in (500, 1000, 2000):
+        assert ranks.seconds_until_overdue(hangs) == limit_s
+        ranks.launch(ranks.judge.times_if_ended)
+    ranks.pause(199, hangs)
+    assert ranks.step(5).restart().seconds_until_overdue(hangs) == 1000
+
+
+@pytest.mark.parametrize("timeout_s", [None, 15.0])
+def test_a_resume_that_reads_gets_half_an_hour_also_after_the_step_of_torchs_loader(timeout_s):
+    ranks = trained(start_s=2, timeout_s=timeout_s).restart().step(1, steps_per_s=1)
+    assert ranks.seconds_until_overdue(lambda s: [at(9, io_bytes=s << 20)] * 2) == OVERDUE_BUSY_S
+
+
+def test_a_start_is_never_ended_before_a_given_timeout():
+    assert trained(timeout_s=3600.0).restart().seconds_until_overdue(hangs) == 3600
+
+
+def test_a_hang_in_the_first_steps_of_a_restart_is_found_as_soon_as_a_later_one():
+    later_s = trained().seconds_until_overdue(hangs)
+    assert trained().restart().step(5, steps_per_s=1).seconds_until_overdue(hangs) == later_s < 70
+
+
+def test_short_attempts_learn_together():
+    ranks = Ranks().step(12, steps_per_s=1).restart().step(12, steps_per_s=1)
+    assert ranks.seconds_until_overdue(hangs) < 70
+
+
+def test_a_validation_of_an_earlier_attempt_is_known():
+    ranks = trained()
+    ranks.pause(100, hangs)
+    assert ranks.step(5).restart().step(5).pause(400, hangs) is None
+
+
+def test_a_compilation_in_the_first_steps_is_expected_again_however_long_ago_it_was():
+    ranks = Ranks().step(5, steps_per_s=1)
+    ranks.pause(100, hangs)
+    ranks.step(100_000)
+    assert ranks.judge.limit_s == 10
+    assert ranks.restart().step(5, steps_per_s=1).pause(400, hangs) is None
+
+
+def test_a_rank_that_never_steps_holds_up_no_start():
+    judge = trained(start_s=2).restart().judge
+    for now in range(100, 1000):
+        assert not judge.note({"rank 0": LastStep(now, now), "rank 1": LastStep(0, 6.0)}, now)
+
+
+def test_a_rank_whose_first_step_comes_a_moment_later_has_not_stalled_since_its_launch():
+    ranks = Ranks(timeout_s=15.0)
+    ranks.pause(100, hangs)
+    assert not ranks.judge.note({"rank 0": LastStep(1, 101.0), "rank 1": ranks.stepped}, 101.0)

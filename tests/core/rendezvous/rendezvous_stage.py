@@ -40,6 +40,7 @@ UNTOLD = (
     "nonce",
     "detail",
     "reason",
+    "step_times",
 )
 
 

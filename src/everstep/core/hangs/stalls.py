@@ -8,8 +8,16 @@ and `--restart-on-hang` acts only once it is overdue. A stall is overdue in eith
 - The stall has lasted OVERDUE_BUSY_S, however busy the ranks are.
 
 The limit is learned (learning.py): a safety factor times the longest recent pause between steps,
-and at least `floor_s` (10 seconds by default). Learning takes WARM_UP + INTERVALS_MIN steps. Until
-then the limit is at least LEARNING_FACTOR * `floor_s`, and the first case above does not apply.
+and at least `floor_s` (10 seconds by default). Until the job has timed INTERVALS_MIN pauses, the
+limit is at least LEARNING_FACTOR * `floor_s`, and the first case above does not apply.
+
+What is learned belongs to the job: each attempt begins with the StepTimes of those before it.
+
+An attempt's *start* lasts until its step number WARM_UP. Its first step would be too early an end,
+since torch's checkpoint functions step the optimizer before they load. In a start, the limit is the
+safety factor times what earlier starts have taken. A resume loads more than a first start, and may
+exceed that. So busy ranks get their time even under `timeout_s`, and the limits double with each
+start that is ended.
 """
 
 import collections
@@ -18,15 +26,19 @@ import itertools
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from everstep.core.hangs.learning import INTERVALS_MIN, WARM_UP, Peak, limit_for
+import msgspec
+
+from everstep.core.hangs.learning import INTERVALS_MIN, SAFETY_FACTOR, WARM_UP, Peak, limit_for
 from everstep.core.hangs.stacks import OURS, main_thread, own_line, waits_for_others
-from everstep.core.node_news import Stall
+from everstep.core.node_news import Stall, StepTimes
 
 # Until the limit is learned, it is at least this factor times `floor_s`.
 LEARNING_FACTOR = 6.0
 # A stall is overdue once no rank has been busy for this factor times `floor_s`.
 OVERDUE_IDLE_FACTOR = 6.0
 OVERDUE_BUSY_S = 1800.0
+# The limits of a start double at most this often. A minute has then grown to weeks.
+DOUBLINGS_MAX = 16
 # A longer gap between two polls means that the machine was suspended. The excess is not counted.
 POLL_GAP_MAX_S = 5.0
 # A rank that reads or writes this much between two polls is busy. Idle libraries do less.
@@ -42,13 +54,14 @@ class StallPolicy:
     """The limits of a stall, in seconds."""
 
     floor_s: float = 10.0
-    safety_factor: float = 5.0
-    # If set, a stall is overdue after exactly this time, in place of this file's own rules.
+    safety_factor: float = SAFETY_FACTOR
+    # If set, a stall is overdue after exactly this time, in place of this file's own rules. A start
+    # that has a limit of its own gets at least this time.
     timeout_s: float | None = None
 
 
 class LastStep(NamedTuple):
-    """A rank's number of optimizer steps, and the time of the last one."""
+    """A rank's number of optimizer steps, and the time of the last one, or else of its launch."""
 
     steps: int
     at: float
@@ -61,20 +74,62 @@ class RankSample(NamedTuple):
     io_bytes: int = 0
 
 
+class _StepTimer:
+    """Adds the pauses of one attempt to what the job's earlier attempts have shown."""
+
+    def __init__(self, earlier: StepTimes) -> None:
+        self.earlier = earlier
+        # The most steps that a rank has made in this attempt.
+        self.steps = 0
+        # The longest pause between two steps of this attempt's start.
+        self.warm_up_s = 0.0
+        self._start_s = earlier.start_s
+        self._early_pause_s = earlier.early_pause_s
+        self._longest_pause = Peak(earlier.pause_s)
+        # The peak as it was at the last step, so that it does not fade during a stall.
+        self.pause_s = earlier.pause_s
+
+    def note(self, before: LastStep, after: LastStep) -> None:
+        """Learn from the time between a rank's last step at one poll, and its last at the next.
+
+        Several steps may lie in that time, so it is an upper bound for each pause between them.
+        """
+        pause_s = max(0.0, after.at - before.at)
+        if before.steps < WARM_UP:
+            self._start_s = max(self._start_s, pause_s)
+            if before.steps:
+                self.warm_up_s = max(self.warm_up_s, pause_s)
+            return
+        if before.steps < WARM_UP + INTERVALS_MIN:
+            self._early_pause_s = max(self._early_pause_s, pause_s)
+        self._longest_pause.note(pause_s, after.at)
+        self.pause_s = self._longest_pause.seconds_at(after.at)
+
+    @property
+    def times(self) -> StepTimes:
+        """What the job knows by now. An attempt adds nothing until it is beyond its start."""
+        if self.steps <= WARM_UP:
+            return self.earlier
+        return StepTimes(
+            pauses=self.earlier.pauses + self.steps - WARM_UP,
+            start_s=self._start_s,
+            early_pause_s=self._early_pause_s,
+            pause_s=self.pause_s,
+        )
+
+
 class StallJudge:
-    """Detects a stall among one group's ranks on one node. Ranks are identified by name.
+    """Detects a stall among one group's ranks on one node, in one attempt. Ranks have names.
 
     At each poll call `note`. If it returns True, pass each rank's RankSample to `judge`.
     """
 
-    def __init__(self, policy: StallPolicy) -> None:
+    def __init__(self, policy: StallPolicy, earlier: StepTimes) -> None:
         self._policy = policy
+        self._timer = _StepTimer(earlier)
         self._polled_at: float | None = None
         self._stepped: dict[str, LastStep] = {}
         self._without_step_s: dict[str, float] = {}
-        self._longest_pause = Peak()
-        self._longest_in_warm_up_s = 0.0
-        self._limit_s = LEARNING_FACTOR * policy.floor_s
         # What `judge` got at the previous poll, and for how long no rank has stepped or been busy.
         self._samples: Mapping[str, RankSample] = {}
         self._all_idle_s = 0.0
@@ -83,34 +138,84 @@ class StallJudge:
 
     @property
     def steps(self) -> int:
-        return max((stepped.steps for stepped in self._stepped.values()), default=0)
+        return self._timer.steps
+
+    @property
+    def times(self) -> StepTimes:
+        """What the next attempt is to begin with."""
+        return self._timer.times
+
+    @property
+    def times_if_ended(self) -> StepTimes:
+        """What the next attempt is to begin with, if this one is ended for its stall."""
+        if not self.is_in_timed_start:
+            return self.times
+        return msgspec.structs.replace(self.times, ended_starts=self.times.ended_starts + 1)
+
+    @property
+    def is_in_timed_start(self) -> bool:
+        """Whether the attempt is in its start, and earlier ones show how long that takes."""
+        return self.steps < WARM_UP and self._timer.earlier.start_s > 0
+
+    @property
+    def has_limit(self) -> bool:
+        """Whether anything is known of how long the next step may take."""
+        return self.steps > 0 or self.is_in_timed_start
 
     @property
     def limit_s(self) -> float:
         """The time without a step that counts as a stall. A shorter `timeout_s` caps it."""
-        timeout_s = self._policy.timeout_s
-        return self._limit_s if timeout_s is None else min(self._limit_s, timeout_s)
+        policy = self._policy
+        timer = self._timer
+        floor_s = LEARNING_FACTOR * policy.floor_s
+        if not self.has_limit:
+            return floor_s
+        if self.is_in_timed_start:
+            # A script that saves before it validates may resume with that validation.
+            longest_s = max(timer.earlier.start_s, timer.warm_up_s, timer.pause_s)
+            floor_s = min(floor_s, policy.timeout_s or floor_s)
+            return self._growth * limit_for(longest_s, policy.safety_factor, floor_s)
+        longest_s = timer.pause_s
+        if self.steps < WARM_UP + INTERVALS_MIN:
+            longest_s = max(longest_s, timer.earlier.early_pause_s)
+        if self._is_learned:
+            floor_s = policy.floor_s
+        else:
+            longest_s = max(longest_s, timer.warm_up_s)
+        limit_s = limit_for(longest_s, policy.safety_factor, floor_s)
+        return min(limit_s, policy.timeout_s or limit_s)
+
+    @property
+    def _growth(self) -> int:
+        return 1 << min(self._timer.earlier.ended_starts, DOUBLINGS_MAX)
+
+    @property
+    def _is_learned(self) -> bool:
+        return self.times.pauses >= INTERVALS_MIN
 
     def note(self, ranks: Mapping[str, LastStep], now: float) -> bool:
-        """Record the last step of each rank that has made any. Return whether to call `judge`."""
+        """Record the last step of each running rank. Return whether to call `judge`."""
         elapsed_s = 0.0 if self._polled_at is None else min(now - self._polled_at, POLL_GAP_MAX_S)
         self._polled_at = now
+        for name, last_step in ranks.items():
+            self.learn(name, last_step)
+        if self.steps and not self.is_in_timed_start:
+            # No limit for a pause between steps applies to a rank that has made none.
+            ranks = {name: last_step for name, last_step in ranks.items() if last_step.steps}
         # Each rank has its own time without a step. All ranks share one limit for that time.
         without_step_s = dict.fromkeys(ranks, 0.0)
         for name, last_step in ranks.items():
-            before = self._stepped.get(name)
-            if before == last_step:
+            if self._stepped.get(name) == last_step:
                 without_step_s[name] = self._without_step_s[name] + elapsed_s
-            elif before is not None:
-                self._learn(before, last_step)
         has_stepped_since_poll = self._stepped != ranks
         self._stepped = dict(ranks)
         self._without_step_s = without_step_s
-        # The limit is recomputed only after a step, so that it does not decay during a stall.
-        if has_stepped_since_poll:
-            self._limit_s = self._learned_limit_s(now)
+        longest_s = max(without_step_s.values(), default=0.0)
+        if not self.has_limit:
+            # The script may never make a step that is counted. So look only once in each `limit_s`.
+            return longest_s // self.limit_s > max(0.0, longest_s - elapsed_s) // self.limit_s
         # Telling whether ranks are busy takes several polls, so `judge` starts at half the limit.
-        if max(without_step_s.values(), default=0.0) < self.limit_s / 2:
+        if longest_s < self.limit_s / 2:
             self._samples = {}
             self._all_idle_s = 0.0
             return False
@@ -118,44 +223,29 @@ class StallJudge:
         self._all_idle_s = 0.0 if has_stepped_since_poll else self._all_idle_s + elapsed_s
         return True
 
+    def learn(self, name: str, last_step: LastStep) -> None:
+        """Learn from a rank's steps since the last poll, as when the rank has ended meanwhile."""
+        self._timer.steps = max(self._timer.steps, last_step.steps)
+        before = self._stepped.get(name)
+        if before is not None and before != last_step:
+            self._timer.note(before, last_step)
+
     def excuse(self) -> None:
         """Forget the time without a step so far, and learn nothing from it."""
         self._stepped = {}
-
-    def _learn(self, before: LastStep, after: LastStep) -> None:
-        """Learn from the time between a rank's last step at one poll, and its last at the next.
-
-        Several steps may lie in that time, so it is an upper bound for each pause between them.
-        """
-        pause_s = after.at - before.at
-        if before.steps < WARM_UP:
-            self._longest_in_warm_up_s = max(self._longest_in_warm_up_s, pause_s)
-        else:
-            self._longest_pause.note(pause_s, after.at)
-
-    @property
-    def _is_learned(self) -> bool:
-        return self.steps >= WARM_UP + INTERVALS_MIN
-
-    def _learned_limit_s(self, now: float) -> float:
-        longest_s = self._longest_pause.seconds_at(now)
-        floor_s = self._policy.floor_s
-        if not self._is_learned:
-            longest_s = max(longest_s, self._longest_in_warm_up_s)
-            floor_s *= LEARNING_FACTOR
-        return limit_for(longest_s, self._policy.safety_factor, floor_s)
 
     def judge(self, samples: Mapping[str, RankSample]) -> Stall | None:
         """Record the ranks' current stacks and I/O. Return a Stall if a rank is past the limit."""
         if any(_was_busy(self._samples.get(name), sample) for name, sample in samples.items()):
             self._all_idle_s = 0.0
         self._samples = samples
-        late = [name for name in samples if self._without_step_s.get(name, 0.0) >= self.limit_s]
+        samples = {name: samples[name] for name in samples if name in self._stepped}
+        late = [name for name in samples if self._without_step_s[name] >= self.limit_s]
         if not late:
             return None
         for_s = max(self._without_step_s[name] for name in late)
         # The stall is reported as busy if any rank was busy within the last third of the limit.
-        is_busy = self._all_idle_s < self.limit_s / 3
+        is_busy = self.has_limit and self._all_idle_s < self.limit_s / 3
         # Ranks that wait for each other make their last steps a moment apart. So the report also
         # covers those that are only past half the limit.
         stalled = {
@@ -169,7 +259,7 @@ class StallJudge:
         self.suspect = likeliest.ranks[0]
         return Stall(
             for_s=for_s,
-            where=_described(places, is_busy=is_busy),
+            where=_described(places, is_busy=is_busy, has_limit=self.has_limit),
             # If even the likeliest ranks only wait for others, no line on this node is to blame.
             line="" if likeliest.waits else (likeliest.exact_line or "unknown"),
             ranks=len(likeliest.ranks),
@@ -177,18 +267,32 @@ class StallJudge:
             is_busy=is_busy,
             is_overdue=self._is_overdue(for_s),
             stacks=_main_stacks(samples, first=self.suspect),
+            has_no_limit=not self.has_limit,
         )
 
     def is_overdue_even_if_busy(self, stall: Stall) -> bool:
         """Return whether this stall is overdue by its length alone.
 
-        If so, the agent need not know whether the ranks on other nodes are busy.
+        If so, the agent need not know what the ranks on other nodes do. That never holds for a
+        start, since this node's ranks may be such as never step.
         """
-        return self._is_overdue_by_length(stall.for_s)
+        return not self.is_in_timed_start and self._is_overdue_by_length(stall.for_s)
 
     def _is_overdue(self, for_s: float) -> bool:
         """Return whether a stall is overdue, judging by the ranks of this node alone."""
+        if self.is_in_timed_start:
+            return self._is_start_overdue(for_s)
+        if not self.has_limit:
+            return False
         return self._is_overdue_by_length(for_s) or self._is_overdue_by_idleness()
+
+    def _is_start_overdue(self, for_s: float) -> bool:
+        idle_max_s = OVERDUE_IDLE_FACTOR * self._policy.floor_s
+        if (timeout_s := self._policy.timeout_s) is not None:
+            if for_s < self._growth * timeout_s:
+                return False
+            idle_max_s = min(idle_max_s, timeout_s)
+        return self._all_idle_s >= idle_max_s or for_s >= self._growth * OVERDUE_BUSY_S
 
     def _is_overdue_by_length(self, for_s: float) -> bool:
         if self._policy.timeout_s is not None:
@@ -260,13 +364,15 @@ class _Verb(NamedTuple):
     plural: str
 
 
-def _described(places: Sequence[_Place], *, is_busy: bool) -> str:
+def _described(places: Sequence[_Place], *, is_busy: bool, has_limit: bool) -> str:
     clauses = []
     for place in places[:LISTED_MAX]:
         if not place.line:
             verb = _Verb("shows no stacks", "show no stacks")
         elif place.waits:
             verb = _Verb("waits", "wait")
+        elif not has_limit:
+            verb = _Verb("is", "are")
         elif is_busy:
             verb = _Verb("is busy", "are busy")
         elif place is places[0]:

@@ -21,6 +21,7 @@ from collections.abc import Sequence
 
 from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.messages import Effect
+from everstep.core.node_news import StepTimes
 from everstep.core.rendezvous.node_messages import (
     NodeHealth,
     NodeSpec,
@@ -48,6 +49,8 @@ class CurrentRound:
         self._config = config
         self._roster = roster
         self.stage = Stage.FORMING
+        # What the nodes have learned of the script's pace. Each round passes it to all its nodes.
+        self.step_times = StepTimes()
 
         # The other fields describe the round that is HOSTING or COMPLETE.
         self.id: RendezvousRound | None = None
@@ -65,6 +68,9 @@ class CurrentRound:
         self.announced_waiting = 0
         # The ranks whose nodes have come back to the round that was restored last.
         self.restored_ranks: set[int] = set()
+
+    def note_step_times(self, times: StepTimes) -> None:
+        self.step_times = max(self.step_times, times)
 
     # ---- changes of the stage
 
@@ -187,7 +193,7 @@ class CurrentRound:
         rank = self.ranks[node_id]
         workers = self._workers_by_rank.get(rank)
         info = RoundInfo(self.id, rank, self.size, self._store_address, self._restarts, workers)
-        return RoundComplete(info)
+        return RoundComplete(info, self.step_times)
 
     def status(self, waiting: int) -> dict[str, object]:
         """Return the round's part of the status, with the number of nodes that are `waiting`."""

@@ -8,6 +8,7 @@ state on the next link.
 import collections
 import enum
 
+from everstep.core.node_news import StepTimes
 from everstep.core.rendezvous.node_messages import (
     CloseRendezvous,
     EndReport,
@@ -82,6 +83,7 @@ class NodeMachine:
         self.round_to_host: RendezvousRound | None = None
         # The group's workers were restarted this often after failures.
         self.restarts = 0
+        self.step_times = StepTimes()
         self.health = NodeHealth.HEALTHY
         # How many other nodes wait to join, not counting those beyond `max_nodes`.
         self.waiting = 0
@@ -144,6 +146,7 @@ class NodeMachine:
                 # A repeated message about the round that this node has just left is ignored.
                 if self.stage is NodeStage.JOINING and info.round != self._last_round:
                     self._enter(info)
+                    self.note_step_times(message.step_times)
             case RoundDissolved(round_):
                 if self.stage is NodeStage.MEMBER and round_ == self._last_round:
                     self.stage = NodeStage.IDLE
@@ -206,6 +209,7 @@ class NodeMachine:
             restarts=self.restarts,
             excluded=self.excluded,
             wish=self.wish,
+            step_times=self.step_times,
         )
 
     # ---- the node's workers; core/lighthouse/failures/agents.py is the other side
@@ -227,6 +231,9 @@ class NodeMachine:
         del self._running_workers[report.worker]
         self._ended_workers.append(report)
         return [report]
+
+    def note_step_times(self, times: StepTimes) -> None:
+        self.step_times = max(self.step_times, times)
 
     def report(self, report: Report) -> list[FromNode]:
         """Send the report, or queue it while the link is down. A full queue drops its oldest."""

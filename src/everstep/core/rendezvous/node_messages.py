@@ -21,7 +21,7 @@ import enum
 
 import msgspec
 
-from everstep.core.node_news import Launched, NodeNews, Order
+from everstep.core.node_news import Launched, NodeNews, Order, StepTimes
 from everstep.core.types import Interval, RendezvousRound, Seconds
 
 
@@ -202,6 +202,7 @@ class NodeHello(msgspec.Struct, frozen=True, kw_only=True, tag="node_hello"):
     # The list from the last NodesExcluded. The lighthouse uses it only if it has restarted since.
     excluded: tuple[ExcludedNode, ...] = ()
     wish: SeatWish | None = None
+    step_times: StepTimes = StepTimes()
 
 
 class JoinRound(msgspec.Struct, frozen=True, tag="join_round"):
@@ -505,6 +506,8 @@ class RoundComplete(msgspec.Struct, frozen=True, tag="round_complete"):
     """The round is complete."""
 
     info: RoundInfo
+    # This is the newest that any node has reported.
+    step_times: StepTimes = StepTimes()
 
 
 class RoundDissolved(msgspec.Struct, frozen=True, tag="round_dissolved"):

@@ -25,6 +25,7 @@ import math
 from everstep.core.events import EventKind, JobEvent, Publish
 from everstep.core.failure_detector import Suspicion
 from everstep.core.messages import Close, Effect, LinkClosed, SendToNodes
+from everstep.core.node_news import NodeNews, StepTimes
 from everstep.core.own_pauses import OwnPauses
 from everstep.core.rendezvous.closure import Closure
 from everstep.core.rendezvous.contenders import Contenders
@@ -38,6 +39,7 @@ from everstep.core.rendezvous.node_messages import (
     FromNode,
     JoinRound,
     LeaveRendezvous,
+    NodeHeartbeat,
     NodeHello,
     NodeRefusal,
     NodeRefused,
@@ -51,6 +53,7 @@ from everstep.core.rendezvous.node_messages import (
 from everstep.core.rendezvous.rank_reports import event_of
 from everstep.core.rendezvous.rendezvous_events import (
     AdmitNode,
+    NewRun,
     NodeMessage,
     RendezvousEvent,
     StopAssigning,
@@ -122,6 +125,8 @@ class RendezvousMachine:
             out += self._on_message(event.link, event.message, now)
         elif isinstance(event, AdmitNode):
             out += self._group_exclusions.admit(event.node)
+        elif isinstance(event, NewRun):
+            self._round.step_times = StepTimes()
         elif isinstance(event, StopAssigning):
             # The operator stops the job. Pass the stop on to the assignments only while nodes are
             # here. Otherwise the assignments would remember it, and apply it to the job's next run.
@@ -270,6 +275,8 @@ class RendezvousMachine:
                 return self._on_leave(node, reason[:REASON_CHARS_MAX], now)
             case CloseRendezvous():
                 return self._on_close(node_id, message)
+            case NodeHeartbeat(NodeNews(step_times=StepTimes() as times)):
+                self._round.note_step_times(times)
             case RankReport():
                 return [event_of(message, node_id, self._config.group)]
         return []
@@ -356,6 +363,7 @@ class RendezvousMachine:
         if was_lost and spec.is_of_replica_group:
             self._wait_for_the_others(node, hello, now)
         node.restarts = max(node.restarts, hello.restarts)
+        self._round.note_step_times(hello.step_times)
         welcome = NodeWelcome(
             self._config.life, self._config.heartbeat_interval_s, judges_ends=True, has_clock=True
         )

@@ -28,4 +28,8 @@ class StopAssigning(msgspec.Struct, frozen=True):
     why: str
 
 
-RendezvousEvent = NodeMessage | LinkClosed | AdmitNode | StopAssigning
+class NewRun(msgspec.Struct, frozen=True):
+    """The job is started again after all its agents have gone, perhaps with another script."""
+
+
+RendezvousEvent = NodeMessage | LinkClosed | AdmitNode | StopAssigning | NewRun

@@ -10,9 +10,12 @@ A job may be started again under the same id after all its agents have gone. Tha
 
 import collections
 import dataclasses
+import math
+from collections.abc import Iterable
 
 import msgspec
 
+from everstep.core.hangs.learning import WARM_UP
 from everstep.core.messages import Heartbeat
 from everstep.core.node_news import Launched, NodeNews, Stall
 from everstep.core.rendezvous.node_messages import NodeSpec
@@ -37,7 +40,7 @@ class _Node:
     group: str
     spec: NodeSpec
     news: NodeNews = dataclasses.field(default_factory=NodeNews)
-    heard_at: float = 0.0
+    heard_at: float = -math.inf
     # The last report with a stall. It is kept until the next step or rendezvous round, because the
     # reports no longer show the stall once the workers have ended.
     last_stall_news: NodeNews | None = None
@@ -90,13 +93,13 @@ class NodeBook:
         self._do_limits_differ = bool(differing)
         return sorted({option for option, _ in differing})
 
-    def came(self, link: int, group: str, spec: NodeSpec) -> None:
-        """Note an agent that has connected.
+    def came(self, link: int, group: str, spec: NodeSpec) -> bool:
+        """Note an agent that has connected, and return whether it begins a new run.
 
         Agents that do not say what they have launched (Everstep 0.2.0, torchrun) are ignored.
         """
         if spec.launched is None:
-            return
+            return False
         launched = msgspec.structs.replace(
             spec.launched,
             script=spec.launched.script[:TEXT_CHARS_MAX],
@@ -118,6 +121,7 @@ class NodeBook:
         known = self._groups.get(group)
         self._groups[group] = _Group(launched, known.links if known is not None else OrderedSet())
         self._groups[group].links.add(link)
+        return is_new_run
 
     def _begin_run(self, launched: Launched) -> None:
         self._first_launch = launched
@@ -140,7 +144,8 @@ class NodeBook:
             node.news = news
             node.heard_at = now
             self._note_stall(node, news)
-            self._note_steps(node.group, news, now)
+            if news.steps:
+                self._note_steps(node.group, news, now)
             return
         if group.ended is None:
             self.last_stall = self._stall_at_end(group) or self.last_stall
@@ -155,7 +160,7 @@ class NodeBook:
 
     def _note_stall(self, node: _Node, news: NodeNews) -> None:
         before = node.last_stall_news
-        if news.stall is not None:
+        if news.stall is not None and not news.stall.has_no_limit:
             node.last_stall_news = news
         elif before is not None and (news.round != before.round or news.steps > before.steps):
             node.last_stall_news = None
@@ -221,25 +226,30 @@ class NodeBook:
         """If this link's group hangs, return its name and the link of the node that is to blame.
 
         The group hangs if all its nodes report a stall that is overdue. Nodes without a recent
-        report of steps are ignored.
+        report are ignored.
         """
         node = self._nodes.get(link)
         if node is None:
             return None
         stalls = {}
-        for other in self.links_of(node.group):
-            news = self._fresh_news(other, now)
-            if news is None:
-                continue
+        for other, news in self._fresh_news(self.links_of(node.group), now).items():
             if news.stall is None or not news.stall.is_overdue:
                 return None
             stalls[other] = news.stall
         return (node.group, _most_to_blame(stalls)) if stalls else None
 
-    def _fresh_news(self, link: int, now: float) -> NodeNews | None:
-        """Return the link's latest report, or None if that has no steps or is too old."""
-        node = self._nodes[link]
-        return node.news if node.news.steps and now < node.heard_at + NEWS_MAX_AGE_S else None
+    def _fresh_news(self, links: Iterable[int], now: float) -> dict[int, NodeNews]:
+        """Return the recent reports of a group's nodes, by link.
+
+        Once a node is through its start, the nodes without a step are left out. Their ranks may be
+        such as never step.
+        """
+        nodes = {link: self._nodes[link] for link in links}
+        fresh = {
+            link: node.news for link, node in nodes.items() if now < node.heard_at + NEWS_MAX_AGE_S
+        }
+        is_starting = all(news.steps < WARM_UP for news in fresh.values())
+        return {link: news for link, news in fresh.items() if news.steps or is_starting}
 
     # ---- for people
 
@@ -263,8 +273,7 @@ class NodeBook:
         }
 
     def _row(self, group: _Group, alive: set[str], now: float) -> dict[str, object]:
-        fresh = {link: self._fresh_news(link, now) for link in group.links}
-        news_by_link = {link: news for link, news in fresh.items() if news is not None}
+        news_by_link = self._fresh_news(group.links, now)
         stalls = {link: news.stall for link, news in news_by_link.items() if news.stall is not None}
         has_several_nodes = len(group.links) > 1
         stall = self._group_stall(stalls, has_several_nodes=has_several_nodes) if stalls else None
@@ -273,7 +282,7 @@ class NodeBook:
             "command": group.launched.command,
             "node_command": group.launched.node_command,
             "can_restart": bool(group.links) or not alive.isdisjoint(group.ended_on),
-            "step": max((news.steps for news in news_by_link.values()), default=None),
+            "step": max((news.steps for news in news_by_link.values()), default=0) or None,
             "stall": stall,
             "exit_code": ended.exit_code if ended is not None else None,
             "why": ended.why if ended is not None else "",
@@ -291,6 +300,7 @@ class NodeBook:
             "for_s": round(max(other.for_s for other in stalls.values()), 1),
             "where": (on_node + stall.where)[:TEXT_CHARS_MAX],
             "is_busy": stall.is_busy,
+            "has_no_limit": stall.has_no_limit,
             "stacks": "".join([stall.stacks, *others])[:STACKS_CHARS_MAX],
         }
 
@@ -298,7 +308,8 @@ class NodeBook:
 def _most_to_blame(stalls: dict[int, Stall]) -> int:
     """Return the link of the node that most likely causes the stall.
 
-    A node whose ranks only wait for others is the least likely. Among the rest, a busy node (see
+    A node that knows no limit for its ranks comes last, and before it a node whose ranks only wait
+    for others. Among the rest, a busy node (see
     `Stall.is_busy`) is the most likely. After that, the line of code with the fewest ranks decides:
     if 15 ranks are at one line and 1 is at another, the 15 probably wait for that one. Last, a
     rank that lacks a step which the others have made is the likelier.
@@ -307,9 +318,9 @@ def _most_to_blame(stalls: dict[int, Stall]) -> int:
     for stall in stalls.values():
         ranks_at[stall.line] += stall.ranks
 
-    def blame_order(link: int) -> tuple[bool, bool, int, int]:
+    def blame_order(link: int) -> tuple[bool, bool, bool, int, int]:
         stall = stalls[link]
         only_waits = not stall.line
-        return only_waits, not stall.is_busy, ranks_at[stall.line], stall.steps
+        return stall.has_no_limit, only_waits, not stall.is_busy, ranks_at[stall.line], stall.steps
 
     return min(stalls, key=blame_order)

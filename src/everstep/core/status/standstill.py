@@ -44,6 +44,8 @@ def of_group(
             **as_entries(advice("unless that is a long validation or upload, ", remedy)),
             "stacks": stall["stacks"],
         }
+    if stall is not None and stall["has_no_limit"] and member is None:
+        return {"why": _sentence(stall), "stacks": stall["stacks"]}
     # No agent reports a hang. That leaves one case: the group has to finish a step of its own
     # before it can join the others, and that step takes long.
     is_joining = record.state in (GroupState.WAITING, GroupState.STARTING, GroupState.RECOVERING)
@@ -165,8 +167,17 @@ def _place_clause(member: Row, separator: str) -> str:
 
 
 def _is_hang(stall: Row) -> bool:
+    if stall["has_no_limit"]:
+        return False
     return not stall["is_busy"] or bool(stall["for_s"] >= BUSY_S)
 
 
+def before_first_step(for_s: float, where: str) -> str:
+    """Say where the ranks are while nobody knows how long their first step may take."""
+    return f"no optimizer step in the first {for_s:.0f} s: {where}"
+
+
 def _sentence(stall: Row) -> str:
+    if stall["has_no_limit"]:
+        return before_first_step(stall["for_s"], stall["where"])
     return f"no step for {stall['for_s']:.0f} s: {stall['where']}"

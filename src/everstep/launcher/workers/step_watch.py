@@ -6,6 +6,9 @@ the web page. It kills no worker, unless `--restart-on-hang` is given.
 A stall may be harmless, such as a long validation, so at first it is only reported.
 `--restart-on-hang` acts once the stall is overdue: no rank has been busy for a while, or it has
 lasted very long. See core/hangs/stalls.py.
+
+What the watch learns goes to the lighthouse with its reports. The next rendezvous round brings it
+to every node, a spare too.
 """
 
 import dataclasses
@@ -20,10 +23,10 @@ import msgspec
 
 from everstep.core.hangs.clocks import Clock, Mechanism
 from everstep.core.hangs.findings import Hung
-from everstep.core.hangs.stalls import StallJudge, StallPolicy
+from everstep.core.hangs.stalls import LastStep, StallJudge, StallPolicy
 from everstep.core.node_news import NodeNews, Stall
 from everstep.core.rendezvous.node_messages import RankNews, RankReport, RoundInfo
-from everstep.core.status.standstill import BUSY_S
+from everstep.core.status.standstill import BUSY_S, before_first_step
 from everstep.launcher.config.settings import JobSettings
 from everstep.link.node import NodeClient
 from everstep.monitor.reader import Monitor
@@ -88,9 +91,12 @@ class StepWatch:
             safety_factor=options.ft_safety_factor,
             timeout_s=options.hang_timeout,
         )
-        self._judge = StallJudge(policy)
+        self._judge = StallJudge(policy, client.step_times)
+        # This guards the judge, which also learns from a worker's end, on that worker's thread.
+        self._judge_lock = threading.Lock()
+        self._launched_at = 0.0
         # A learned limit is at least `floor_s`, but `--hang-timeout` can make `limit_s` shorter.
-        shortest_limit_s = min(policy.floor_s, self._judge.limit_s)
+        shortest_limit_s = min(policy.floor_s, policy.timeout_s or policy.floor_s)
         wanted_poll_s = max(shortest_limit_s / POLLS_PER_LIMIT_MIN, FASTEST_POLL_S)
         self._poll_s = min(wanted_poll_s, POLL_S)
         self._ranks: dict[str, _Rank] = {}
@@ -101,6 +107,8 @@ class StepWatch:
         self._is_stopping = False
         self._stall: Stall | None = None
         self._has_logged_stacks = False
+        # A stall without a limit is logged again when it has lasted this long.
+        self._log_again_at_s = 0.0
         # True once the script has made a step without a Manager.
         self.has_stepped_without_manager = False
         # This is called once, when the script has made STEPS_OF_TRAINING steps without a Manager.
@@ -123,6 +131,10 @@ class StepWatch:
 
     def start(self) -> None:
         self._has_started = True
+        self._launched_at = time.monotonic()
+        with self._judge_lock:
+            launched = dict.fromkeys(self._ranks, LastStep(0, self._launched_at))
+            self._judge.note(launched, self._launched_at)
         if self._have_all_ended:
             self._is_over.set()
         if self._ranks:
@@ -135,9 +147,18 @@ class StepWatch:
             return
         self._ended.add(name)
         # Report the final step count, since a short script may run entirely between two polls.
-        self._report_steps(rank, rank.probe.stepped().steps)
+        last = rank.probe.stepped()
+        if last.steps and not self._has_connected_manager(rank):
+            self._learn_from_end(name, last)
+            self._report_steps(last.steps)
         if self._has_started and self._have_all_ended:
             self._is_over.set()
+
+    def _learn_from_end(self, name: str, last: LastStep) -> None:
+        with self._judge_lock:
+            if last.steps > self._judge.steps and not self._is_stopping:
+                # A script that exits takes back the time of its last step, which was just now.
+                self._judge.learn(name, LastStep(last.steps, last.at or time.monotonic()))
 
     @property
     def _have_all_ended(self) -> bool:
@@ -148,12 +169,14 @@ class StepWatch:
         self._is_stopping = True
 
     def end_hung(self) -> None:
-        """End the rank that is most to blame for the stall, if there is a stall."""
+        """End the rank that is most to blame for the stall, if there is one that is overdue."""
         stall = self._stall
         rank = self._ranks.get(self._judge.suspect)
-        if stall is None or rank is None or self._is_stopping:
+        if stall is None or not stall.is_overdue or rank is None or self._is_stopping:
             return
         self.mark_stopping()
+        self._client.note_step_times(self._judge.times_if_ended)
+        self._report_steps(self._judge.steps)
         since = time.monotonic() - stall.for_s
         # The monitor ends the rank as if its heartbeat had been missing since the stall began.
         clock = Clock(Mechanism.HEARTBEAT, since, self._judge.limit_s)
@@ -171,30 +194,36 @@ class StepWatch:
 
     def _poll(self) -> None:
         running = {name: rank for name, rank in self._ranks.items() if name not in self._ended}
-        # A script with a Manager is left to the lighthouse, which knows what the script waits for.
-        if self._is_stopping or any(map(self._has_connected_manager, running.values())):
+        if self._is_stopping:
             return
-        stepped = {name: rank.probe.stepped() for name, rank in running.items()}
-        # Skip ranks that have made no step, and those whose script has ended (`at` is then 0).
-        stepped = {name: last for name, last in stepped.items() if last.steps and last.at}
+        # A script with a Manager is left to the lighthouse, which knows what the script waits for.
+        if any(map(self._has_connected_manager, running.values())):
+            if self._stall is not None:
+                self._stall = None
+                self._client.tell(NodeNews(round=str(self._round.round)))
+            return
+        stepped = {name: self._last_step_of(rank) for name, rank in running.items()}
+        # Skip the ranks whose script has ended (`at` is then 0).
+        stepped = {name: last for name, last in stepped.items() if last.at}
         if not stepped:
             return
-        stall = None
-        if any(rank.probe.is_in_debugger for rank in running.values()):
-            self._judge.excuse()
-        # `note` returns True once a rank has made no step for half the limit. Only then are the
-        # ranks' stacks and I/O counters fetched (`samples_of`), which may take a second.
-        if self._judge.note(stepped, time.monotonic()):
-            stall = self._judge.judge(samples_of({name: running[name].probe for name in stepped}))
+        with self._judge_lock:
+            if any(rank.probe.is_in_debugger for rank in running.values()):
+                self._judge.excuse()
+            needs_samples = self._judge.note(stepped, time.monotonic())
+        # Without a limit the ranks are looked at only now and then, and the last look stands.
+        stall = None if self._judge.has_limit else self._stall
+        if needs_samples:
+            # This fetches the ranks' stacks and I/O counters, which may take a second.
+            samples = samples_of({name: running[name].probe for name in stepped})
+            with self._judge_lock:
+                stall = self._judge.judge(samples)
         # An overdue stall gets a rank killed, so no stall is overdue without `--restart-on-hang`.
         if stall is not None and not self._restarts_on_hang:
             stall = msgspec.structs.replace(stall, is_overdue=False)
         self._log(stall)
         self._stall = stall
-        # All ranks run the same script, so any rank shows whether the script has a Manager.
-        any_rank = running[next(iter(stepped))]
-        highest_step_count = self._judge.steps
-        self._report_steps(any_rank, highest_step_count)
+        self._report_steps(self._judge.steps)
         if stall is None or not stall.is_overdue:
             return
         # Stalled ranks on this node may just be waiting for busy ranks on another. So with several
@@ -203,13 +232,22 @@ class StepWatch:
         if self._round.size == 1 or self._judge.is_overdue_even_if_busy(stall):
             self.end_hung()
 
-    def _report_steps(self, rank: _Rank, steps: int) -> None:
-        """Send the step count and any stall to the lighthouse, unless the script has a Manager."""
-        if not steps or self._has_connected_manager(rank):
-            return
-        self.has_stepped_without_manager = True
-        stall = None if self._have_all_ended else self._stall
-        self._client.tell(NodeNews(round=str(self._round.round), steps=steps, stall=stall))
+    def _last_step_of(self, rank: _Rank) -> LastStep:
+        last = rank.probe.stepped()
+        return last if last.steps else LastStep(0, self._launched_at)
+
+    def _report_steps(self, steps: int) -> None:
+        """Send the step count, any stall, and what has been learned to the lighthouse."""
+        if steps:
+            self.has_stepped_without_manager = True
+        self._client.note_step_times(self._judge.times)
+        news = NodeNews(
+            round=str(self._round.round),
+            steps=steps,
+            stall=None if self._have_all_ended else self._stall,
+            step_times=self._client.step_times,
+        )
+        self._client.tell(news)
         on_training = self.on_training
         if steps >= STEPS_OF_TRAINING and on_training is not None:
             self.on_training = None
@@ -220,16 +258,23 @@ class StepWatch:
 
         `stall` is what this poll has found, and `self._stall` is still that of the previous poll.
         """
+        if stall is not None and stall.has_no_limit:
+            self._log_where_ranks_are(stall)
+            return
         suspect = self._judge.suspect
+        was_stalled = self._stall is not None and not self._stall.has_no_limit
         if stall is None:
-            if self._stall is not None:
+            if self._stall is not None and was_stalled:
                 detail = f"the steps continue, after a pause of {self._stall.for_s:.0f} s"
                 log.info("%s", detail)
                 self._client.report(RankReport(news=RankNews.CLEARED, rank=suspect, detail=detail))
             self._has_logged_stacks = False
             return
-        is_new_stall = self._stall is None
-        detail = f"no step for {stall.for_s:.0f} s after step {self._judge.steps}: {stall.where}"
+        is_new_stall = not was_stalled
+        when = f"after step {self._judge.steps}"
+        if self._judge.is_in_timed_start:
+            when = f"in a start that has taken {self._judge.times.start_s:.0f} s before"
+        detail = f"no step for {stall.for_s:.0f} s {when}: {stall.where}"
         # The stacks are logged once for each stall: at once if the ranks are idle, and only after
         # BUSY_S if they are busy, since busy ranks probably do useful work.
         if not self._has_logged_stacks and (not stall.is_busy or stall.for_s >= BUSY_S):
@@ -251,6 +296,12 @@ class StepWatch:
                 stacks=stall.stacks,
             )
             self._client.report(suspected)
+
+    def _log_where_ranks_are(self, stall: Stall) -> None:
+        """Log a stall that has no limit, at doubling intervals, since it may last for good."""
+        if stall is not self._stall and stall.for_s >= self._log_again_at_s:
+            self._log_again_at_s = 2 * stall.for_s - self._judge.limit_s / 2
+            log.info("%s", before_first_step(stall.for_s, stall.where))
 
     def _has_connected_manager(self, rank: _Rank) -> bool:
         """Return whether the worker has made a Manager that talks to the lighthouse."""
