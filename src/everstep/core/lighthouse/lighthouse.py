@@ -430,7 +430,8 @@ class LighthouseMachine:
         if shows_pace and beat.step:
             self._books.note_step(peer.member.replica_id, beat.step)
         out += self._incidents.lines.heard(beat.pause, now)
-        out += self._recoveries.heard(peer.member, beat.recovery)
+        is_in_quorum = peer.member in state.quorums.known_members
+        out += self._recoveries.heard(peer.member, beat.recovery, is_in_quorum=is_in_quorum)
         out += self._stuck.judge(peer, beat, now)
         if beat.is_preempted:
             out += self._pass_on_preemption(peer.member)

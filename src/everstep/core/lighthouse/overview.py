@@ -39,7 +39,9 @@ class RecoveryBook:
     def __init__(self) -> None:
         self._reports: dict[MemberId, RecoveryReport] = BoundedDict(MEMBERS_MAX)
 
-    def heard(self, member: MemberId, report: RecoveryReport | None) -> list[Effect]:
+    def heard(
+        self, member: MemberId, report: RecoveryReport | None, *, is_in_quorum: bool
+    ) -> list[Effect]:
         """Note the report that a heartbeat carries, and return its events. This is O(1).
 
         While steps go well, `report` is None. That makes no event, unless a recovery was under way.
@@ -48,6 +50,9 @@ class RecoveryBook:
             return self.gone(member, "the member no longer reports this recovery")
         out: list[Effect] = []
         before = self._reports.get(member)
+        if before is None and report.outcome is RecoveryOutcome.DONE and not is_in_quorum:
+            # An evicted process repeats how it once got its state. That does not make it back.
+            return []
         # A report's `quorum_id` tells which of the member's recoveries it is about.
         if before is None or report.quorum_id > before.quorum_id:
             out += self.gone(member, "the member began another recovery")
