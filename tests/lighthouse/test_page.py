@@ -234,3 +234,22 @@ def test_the_page_asks_for_a_key_and_shows_buttons_to_operators_alone(tmp_path: 
                 await page.read_until("Let node gpu07 join again?")
 
         in_browser(tmp_path, look)
+
+
+def test_the_page_names_a_lost_node_and_counts_the_spares(spawn: Spawner, tmp_path: Path) -> None:
+    path = script(tmp_path, "import signal; print('up', flush=True); signal.pause()")
+    with lighthouse() as running:
+        options = ("--lighthouse", running.url, "--rdzv-id", "night", "--no-standby")
+        first = start_agent(spawn, tmp_path, *options, "--node-name", "birch", path)
+        first.expect_line("up")
+        spare = start_agent(spawn, tmp_path, *options, path)
+
+        async def look(page: Page) -> None:
+            await page.go(f"{running.url}/jobs/night")
+            await page.read_until("1 spare left", "No group has failed")
+            first.kill()
+            await page.read_until("no spare left", "node birch was lost")
+
+        in_browser(tmp_path, look)
+        spare.kill(signal.SIGTERM)
+        spare.wait()

@@ -69,6 +69,8 @@ def test_a_kill_a_hang_and_the_first_nodes_loss_of_power_change_no_weight(
 
         nodes.until_halted("node0", 70)
         nodes.lose_power("node0")
+        # The lighthouse has died with it.
+        nodes.until_logged("node1", "node node0 was lost")
 
         for agent in nodes.agents.values():
             assert agent.wait(DEADLINE_S) == 0, agent.output()

@@ -63,7 +63,8 @@ class EventKind(str, enum.Enum):
     GROUP_SLOW = "group-slow"
     # A member is going to leave at a step boundary.
     DRAIN_ASKED = "drain-asked"
-    # A group's agent reports why the group failed, and in `action` what it does about that.
+    # A group has failed. The event says why, and in `action` what is done about that. With
+    # `is_node_lost`, the cause is the loss of a node.
     GROUP_FAILED = "group-failed"
     # A member has left on purpose, and no step is aborted for it.
     MEMBER_LEFT = "member-left"
@@ -173,6 +174,8 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     log: str = ""
     # In RENDEZVOUS_CLOSED: the group was given up, and its agents end with this code.
     exit_code: int | None = None
+    # In GROUP_FAILED: a node is gone, which `node` names if that is known. No agent reports this.
+    is_node_lost: bool = False
 
     @property
     def member(self) -> str:

@@ -31,6 +31,8 @@ METRICS = {
     ),
     "seconds_since_checkpoint": ("gauge", "Age of the newest checkpoint."),
     "failures_total": ("counter", "Members that failed, since this lighthouse knows the job."),
+    "node_failures_total": ("counter", "Those of the failures in which nodes were lost."),
+    "spares": ("gauge", "Nodes that wait to replace a lost one."),
     # This falls when a job resumes from a checkpoint, so it is no counter, despite its name.
     "seconds_total": ("gauge", "Where the job's time went since its first step, by account."),
     "voter_leads": (
@@ -70,6 +72,7 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
     yield "loss", job_labels, summary["loss"]
     yield "goodput", job_labels, summary["goodput"]
     yield "failures_total", job_labels, summary["failures"]
+    yield "node_failures_total", job_labels, summary["node_failures"]
     # "missing" is the time lost to absent groups, and "disturbed" that lost to failures and waits.
     for account in ("training", "missing", "disturbed"):
         yield (
@@ -79,12 +82,12 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
         )
 
     # The remaining metrics describe the current state. Jobs and groups that have ended get none.
-    present = [
-        group for group in summary["groups"] if GroupState(group["state"]) not in ENDED_STATES
-    ]
+    # A row's state may be one that is no GroupState, such as "stalled".
+    present = [group for group in summary["groups"] if group["state"] not in ENDED_STATES]
     have_all_ended = bool(summary["groups"]) and not present
     if job["ended"] or have_all_ended:
         return
+    yield "spares", job_labels, summary["spares"]
     yield "steps_per_second", job_labels, summary["steps_per_s"]
     yield "seconds_since_step", job_labels, summary["step_s_ago"]
     yield "seconds_since_checkpoint", job_labels, summary["saved_s_ago"]
@@ -94,7 +97,7 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
         yield "voter_leads", job_labels | {"address": proxy}, int(is_leader)
     for group in present:
         group_labels = job_labels | {"group": group["name"]}
-        yield "group_up", group_labels, int(GroupState(group["state"]) in UP_STATES)
+        yield "group_up", group_labels, int(group["state"] in UP_STATES)
         yield "group_restarts", group_labels, group["restarts"]
 
 

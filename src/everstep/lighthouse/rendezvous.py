@@ -18,6 +18,7 @@ from typing import NamedTuple, Protocol
 import msgspec
 
 from everstep.compat.releases import exit_code_in_reason
+from everstep.core.events import JobEvent
 from everstep.core.lighthouse.lighthouse import LinkMessage
 from everstep.core.messages import LinkClosed, Refused
 from everstep.core.rendezvous.exclusions import Exclusions
@@ -25,6 +26,7 @@ from everstep.core.rendezvous.node_messages import (
     CloseRendezvous,
     FromAgent,
     FromNode,
+    Incident,
     LogsShown,
     NodeHeartbeat,
     NodeHello,
@@ -35,7 +37,7 @@ from everstep.core.rendezvous.node_messages import (
 from everstep.core.rendezvous.rendezvous import RendezvousConfig, RendezvousMachine
 from everstep.core.rendezvous.rendezvous_events import AdmitNode, NewRun, NodeMessage, StopAssigning
 from everstep.core.rendezvous.vacancies import Vacancies
-from everstep.core.status.explanation import one_line
+from everstep.core.status.explanation import one_line, spares_left
 from everstep.core.types import REPLICA_ID_CHARS_MAX
 from everstep.lighthouse.event_stream import EventStreams
 from everstep.lighthouse.job import Job
@@ -100,7 +102,7 @@ class RendezvousServer:
         self._worker_reports: dict[int, WorkersRunning] = {}
         # The requests for logs that are not answered yet, by link and number of the request.
         self._pending_logs: dict[tuple[int, int], asyncio.Future[str]] = {}
-        # This numbers the requests for logs.
+        # This numbers the requests for logs, and the lines about lost nodes.
         self._numbers = itertools.count()
 
     def attach(self, links: LinkServer) -> None:
@@ -338,12 +340,31 @@ class RendezvousServer:
             config = msgspec.structs.replace(config, has_run_before=True)
         assert self._server is not None
         shared = self._shared.setdefault(job_id, _SharedByGroups(Exclusions(), Vacancies()))
-        publish = functools.partial(self._jobs.streams.publish, job_id)
+        publish = functools.partial(self._publish, job_id)
         machine = RendezvousMachine(config, shared.exclusions, shared.vacancies)
         rendezvous = Job(job_id, machine, self._server, self._crashed, publish)
         self._by_job_and_group[job_id, group] = rendezvous
         rendezvous.start()
         return rendezvous
+
+    def _publish(self, job_id: str, event: JobEvent) -> None:
+        """Append an event of a rendezvous to the job's log. Have all agents log a lost node."""
+        self._jobs.streams.publish(job_id, event)
+        if not event.is_node_lost:
+            return
+        everyone = self._all_of(job_id)
+        spares = {node_id for each in everyone for node_id in each.machine.spares()}
+        group = event.replica_id
+        text = f"{event.evidence}; {event.action}; {spares_left(len(spares))}"
+        incident = Incident(
+            one_line(f"group {group}: {text}" if group else text),
+            number=next(self._numbers),
+            group=group,
+            # The job's state machine announces a replica group's failure. This line names the node.
+            is_afterword=bool(group),
+        )
+        assert self._server is not None
+        self._server.send(incident, [link for each in everyone for link in each.open_links])
 
     def _drop_idle_rendezvous(self) -> bool:
         """Drop one idle rendezvous that has no links, and return False if there is none."""

@@ -164,3 +164,20 @@ def test_steps_of_minutes_are_no_low_goodput():
         step = second // 320
         job = {"step": step, "wall_s": 1.0 + 320 * step, "usual_steps_per_s": 1 / 320}
         assert night.ask(job).alarms == ()
+
+
+def test_a_lost_node_and_the_use_of_the_last_spare_are_told_once_to_those_who_can_read_that():
+    night = Night()
+
+    def told(seconds, **state):
+        night.at += seconds
+        assert not night.ask(state, receiver="of an old agent").alarms
+        return causes(night.ask(state, knows_failing_groups=True).alarms)
+
+    assert told(0, has_had_spares=False, spares=0) == []
+    lost = {"has_had_spares": True, "incidents": [{"at": 5.0, "group": "", "is_node_lost": True}]}
+    assert told(60, **lost, spares=1) == [AlarmCause.NODE_LOST]
+    # The spare's connection breaks for a moment.
+    assert told(60, **lost, spares=0) + told(5, **lost, spares=1) == []
+    assert told(60, **lost, spares=0) + told(10, **lost, spares=0) == [AlarmCause.NO_SPARE]
+    assert told(2 * HOUR_S, **lost, spares=0, usual_steps_per_s=None, wall_s=0) == []

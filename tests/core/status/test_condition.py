@@ -14,6 +14,7 @@ from everstep.core.status import explanation
 from everstep.core.status.node_book import NodeBook
 from everstep.core.status.summary import stall_of_members
 from everstep.engine.member.job_time import JobTimes
+from everstep.lighthouse.metrics import exposition
 from everstep.lighthouse.orders import Orders
 from tests.core.lighthouse.split_brain import test_strangers
 from tests.core.status import test_summary
@@ -318,3 +319,75 @@ def test_a_failed_job_has_lost_its_unsaved_steps_and_the_time_after_them(saved_s
 def test_a_failed_job_without_a_known_checkpoint_claims_no_goodput():
     assert ended_with(1, saved_s_ago=None)["goodput"] is None
     assert ended_with(0, saved_s_ago=None)["goodput"] == 1.0
+
+
+@pytest.mark.parametrize(
+    ("silence_s", "usual_s", "says"),
+    [
+        (50.0, 60.0, "All is well"),
+        (90.0, 60.0, "The last step was 1 min 30 s ago, which is longer than usual"),
+        (8.0, 0.25, "The last step was 8 s ago, which is longer than usual"),
+        (8.0, None, "it is not known yet how long one takes"),
+    ],
+)
+def test_all_is_well_only_while_the_steps_come_on_time(silence_s, usual_s, says):
+    speed = usual_s and 1 / usual_s
+    pace = PACE | {"step_s_ago": silence_s, "steps_per_s": speed, "usual_steps_per_s": speed}
+    text = explanation.of_job(seen(job(member("0"), member("1"), pace=pace)), HERE)
+    assert says in text.splitlines()[-1]
+
+
+def plain_job(book, *events, now=1.0):
+    return seen(job(pace=NO_PACE, expected_groups=0, agents=book.status(now)), *events)
+
+
+def test_the_steps_of_an_earlier_attempt_are_no_evidence():
+    book = book_of("")
+    book.heard(0, NodeNews(round="1", steps=60), 0.5)
+    assert "All is well" in explanation.of_job(plain_job(book, WORLD_RUNS), HERE)
+    book.heard(0, NodeNews(round="2"), 0.9)
+    assert "No step of the running workers" in explanation.of_job(plain_job(book, WORLD_RUNS), HERE)
+
+
+def test_a_new_lighthouse_knows_that_an_unchanged_script_runs():
+    book = book_of("")
+    book.heard(0, NodeNews(round="1", steps=60), 0.5)
+    assert plain_job(book)["state"] == "running"
+
+
+def test_a_node_without_steps_hangs_only_while_no_other_is_through_its_start():
+    book = book_of("", "", one_agent=False)
+    waits = Stall(for_s=99.0, where="waits", is_overdue=True)
+    hangs = Stall(for_s=99.0, where="hangs", line="train.py:9", is_overdue=True)
+    book.heard(0, NodeNews(round="2", steps=1, stall=waits), 0.5)
+    book.heard(1, NodeNews(round="2", stall=hangs), 0.5)
+    assert book.link_of_hung(1, 1.0) == ("", 1)
+    book.heard(0, NodeNews(round="2", steps=50), 0.6)
+    assert book.link_of_hung(1, 1.0) is None
+    assert plain_job(book, WORLD_RUNS)["why"] == ""
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_lost_nodes_and_the_workers_that_fail_for_them_are_one_failure(order):
+    failed = {"kind": EventKind.GROUP_FAILED, "at": 90.0, "is_restarted": True, "action": "waits"}
+    peer = JobEvent(**failed, evidence="connection reset", node="alder")
+    lost = [
+        JobEvent(**failed, evidence=f"node {name} was lost", node=name, is_node_lost=True)
+        for name in ("birch", "cedar")
+    ]
+    events = [event for part in [[peer], lost][::order] for event in part]
+    forming = {"": {"stage": "forming", "closed": None, "here": 1, "nodes": 1}}
+    status = job(pace=NO_PACE, agents=book_of("").status(1.0), rendezvous=forming)
+    shown = seen(status, WORLD_RUNS, *events)
+    assert (shown["state"], shown["failures"], shown["node_failures"]) == ("waiting", 1, 1)
+    assert shown["incidents"][0]["text"] == "node birch was lost, and 1 more; waits"
+    assert shown["groups"][0]["failure"] == "node birch was lost, and 1 more"
+
+
+def test_the_metrics_show_a_stalled_script_as_down():
+    book = book_of("")
+    book.heard(0, NodeNews(round="1", steps=60, stall=Stall(for_s=99.0, where="hangs")), 0.5)
+    status = job(doors=[]) | {"summary": plain_job(book, WORLD_RUNS)}
+    assert 'everstep_group_up{job="night",job_id="night",group=""} 0' in exposition(
+        {"night": status}
+    )

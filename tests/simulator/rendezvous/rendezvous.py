@@ -10,8 +10,9 @@ from collections.abc import Callable
 
 from everstep.core.events import Publish
 from everstep.core.messages import Close, Effect, SendToNodes
+from everstep.core.node_news import NodeNews, StepTimes
 from everstep.core.rendezvous.node import NodeStage
-from everstep.core.rendezvous.node_messages import FromNode, NodeSpec, ToNode
+from everstep.core.rendezvous.node_messages import FromNode, NodeHeartbeat, NodeSpec, ToNode
 from everstep.core.rendezvous.rendezvous import LinkClosed, RendezvousConfig, RendezvousMachine
 from everstep.core.rendezvous.rendezvous_events import NodeMessage
 from everstep.core.types import Log
@@ -69,6 +70,8 @@ class RendezvousWorld:
         self.trace: Callable[[str], None] | None = None
         self.is_lighthouse_up = False
         self.done: list[str] = []
+        # The nodes of whose loss people have been told.
+        self.told_lost: list[str] = []
         self._count = nodes
         self._faults = faults
         self._spares = self.rng.choice((0, 0, 1, 2))
@@ -142,6 +145,8 @@ class RendezvousWorld:
 
     def _perform(self, effects: list[Effect]) -> None:
         for effect in effects:
+            if isinstance(effect, Publish) and effect.event.is_node_lost:
+                self.told_lost.append(effect.event.node)
             match effect:
                 case SendToNodes(message, links):
                     for link in links:
@@ -341,6 +346,8 @@ class OutageWorld(RendezvousWorld):
             after = {node.name: node.machine.last for node in self.living()}
             if after != before or not self._all_arrived():
                 raise Violation("workers were ended: " + "; ".join(map(_described, self.living())))
+            if self.told_lost:
+                raise Violation(f"people were told that {self.told_lost} were lost")
 
     def _fall_silent(self) -> None:
         """What the lighthouse sends meanwhile arrives afterwards."""
@@ -374,3 +381,57 @@ def _described(node: SimNode) -> str:
         else "none"
     )
     return f"{node.name} {machine.stage.value} link {node.link} last {last} closed {machine.closed is not None}"
+
+
+class SpareWorld(RendezvousWorld):
+    """A job with spares loses one node after another, each perhaps together with the lighthouse.
+
+    Every loss must be told once, by the node's name. And all nodes of the next round must know what
+    any node had learned of the script's pace, if anybody who knew it is left.
+    """
+
+    def __init__(self, seed: int, machine_type: type[RendezvousMachine] = RendezvousMachine):
+        super().__init__(seed, machine_type=machine_type)
+        self._min = self._max = 1 + seed % 4
+
+    def _run_schedule(self) -> None:
+        self._is_peaceful = True
+        self.start_lighthouse()
+        for i in range(self._max + 3):
+            self.start_node(f"node{i}")
+        self._until(10.0)
+        lost = []
+        for pauses in (1, 2, 3):
+            learned = StepTimes(pauses=pauses, start_s=60.0)
+            for node in self._members():
+                node.machine.note_step_times(learned)
+                node.send([NodeHeartbeat(NodeNews(step_times=learned))])
+            self._until(self.clock.now + 1.0)
+            lost.append(self._lose_one())
+            self._until(self.clock.now + 3 * SILENT_S)
+            if not self._all_arrived() or self.told_lost != lost:
+                raise Violation(f"{lost} were lost, and people were told of {self.told_lost}")
+            if any(node.machine.step_times != learned for node in self._members()):
+                raise Violation("a node does not know what the job has learned")
+
+    def _members(self) -> list[SimNode]:
+        return [node for node in self.living() if node.machine.stage is NodeStage.MEMBER]
+
+    def _lose_one(self) -> str:
+        victim = self.rng.choice(self._members())
+        fault = self.rng.choice(("kill", "power", "leave", "with the lighthouse"))
+        if fault == "with the lighthouse" and self._max > 1:
+            self.kill_lighthouse()
+            self.clock.after(1.0, self._lighthouse_again)
+        self.done.append(fault)
+        if fault == "leave":
+            victim.leave()
+        elif fault == "power":
+            victim.is_alive = False
+        else:
+            victim.kill()
+        # The workers of another node may fail before the lighthouse has noticed anything.
+        if fault != "leave" and self._members() and self.rng.random() < 0.5:
+            peer = self.rng.choice(self._members())
+            peer.send(peer.machine.join())
+        return victim.node_id

@@ -62,6 +62,7 @@ class CurrentRound:
         self.host_deadline: float | None = None
         self._store_address = ""
         self._workers_by_rank: dict[int, WorkerRanks | None] = {}
+        self._next_machine_by_rank: dict[int, str] = {}
         # How often the workers were restarted after failures: the highest count of any node.
         self._restarts = 0
         # How many nodes wait for the next round, as last told to this round's nodes (NodesWaiting).
@@ -91,6 +92,8 @@ class CurrentRound:
         in_rank_order = [self._roster.nodes[node_id] for node_id in self.ranks]
         workers_of_each_node = worker_ranks([node.spec for node in in_rank_order])
         self._workers_by_rank = dict(enumerate(workers_of_each_node))
+        machines = [node.spec.machine_name for node in in_rank_order]
+        self._next_machine_by_rank = dict(enumerate([*machines[1:], machines[0]]))
         self._restarts = max(node.restarts for node in in_rank_order)
         for node in in_rank_order:
             node.health = NodeHealth.HEALTHY
@@ -127,6 +130,7 @@ class CurrentRound:
         """Give a node the rank and the workers' ranks that it had before."""
         self.ranks[node_id] = last.rank
         self._workers_by_rank[last.rank] = last.workers
+        self._next_machine_by_rank[last.rank] = last.next_machine
         self.restored_ranks.add(last.rank)
 
     # ---- its nodes
@@ -192,7 +196,10 @@ class CurrentRound:
         assert self.id is not None
         rank = self.ranks[node_id]
         workers = self._workers_by_rank.get(rank)
-        info = RoundInfo(self.id, rank, self.size, self._store_address, self._restarts, workers)
+        next_machine = self._next_machine_by_rank.get(rank, "")
+        info = RoundInfo(
+            self.id, rank, self.size, self._store_address, self._restarts, workers, next_machine
+        )
         return RoundComplete(info, self.step_times)
 
     def status(self, waiting: int) -> dict[str, object]:

@@ -84,11 +84,14 @@ class Exclusions:
             return ""
         return f"{len(recent)} failures within an hour, the last: {recent[-1].why}"
 
+    def reason_of(self, name: str) -> str:
+        return self._excluded[name].reason
+
     def why_excluded(self, name: str) -> str:
         """Return the error text for an excluded machine's agent, or "" if it is not excluded."""
         if name not in self._excluded:
             return ""
-        return f"node {name} is excluded: {self._excluded[name].reason}"
+        return f"node {name} is excluded: {self.reason_of(name)}"
 
     @property
     def nodes(self) -> tuple[ExcludedNode, ...]:

@@ -45,6 +45,10 @@ class GroupAssignments:
     def is_assigned(self, node_id: str) -> bool:
         return node_id in self._group_of
 
+    @property
+    def has_ended(self) -> bool:
+        return self._end is not None
+
     def come(self, spec: NodeSpec, wish: SeatWish) -> list[Effect]:
         """Handle a node that connects: it keeps its earlier group if that is free, or waits."""
         node_id = spec.node_id

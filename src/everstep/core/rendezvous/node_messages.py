@@ -150,6 +150,9 @@ class RoundInfo(msgspec.Struct, frozen=True, array_like=True):
     restarts: int = 0
     # This node's workers have these ranks.
     workers: WorkerRanks | None = None
+    # The machine of the node with the next rank, or with rank 0 after the last. A lighthouse that
+    # takes over learns from this which node it misses.
+    next_machine: str = ""
 
 
 class ExcludedNode(msgspec.Struct, frozen=True, array_like=True):
@@ -434,6 +437,8 @@ class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_fail
     exonerated: str = ""
     # The script was past its loop, so no training is lost.
     is_after_loop: bool = False
+    # The lighthouse has made this report itself, since the group's agent is gone too.
+    is_node_lost: bool = False
 
 
 class Vouched(msgspec.Struct, frozen=True, tag="vouched"):
@@ -527,6 +532,7 @@ class NodeMissed(msgspec.Struct, frozen=True, tag="node_missed"):
     """
 
     round: RendezvousRound
+    # This is for the log, so it is the name of the node's machine.
     node_id: str
     # A failure of the workers within this time uses up no restart.
     excuses_for_s: Seconds

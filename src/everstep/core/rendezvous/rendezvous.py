@@ -10,6 +10,7 @@ nodes are connected, have died or have come back, and leaves the rest to its par
     closure.py                    when a closed rendezvous opens again
     contenders.py                 two processes that claim one node_id
     group_exclusions.py           machines that are barred from the job
+    lost_nodes.py                 when people are told that a node is lost
 
 All nodes of a plain world meet in one rendezvous, as with torchrun. If its script asks for replica
 groups, the world is regrouped:
@@ -33,6 +34,7 @@ from everstep.core.rendezvous.current_round import CurrentRound, Stage
 from everstep.core.rendezvous.exclusions import Exclusions
 from everstep.core.rendezvous.group_assignments import GroupAssignments
 from everstep.core.rendezvous.group_exclusions import GroupExclusions
+from everstep.core.rendezvous.lost_nodes import LostNodes
 from everstep.core.rendezvous.node_messages import (
     CloseRendezvous,
     ExcludeNode,
@@ -105,6 +107,9 @@ class RendezvousMachine:
         self._round = CurrentRound(config, self._roster)
         self._rounds = Rounds(config, self._roster, self._round)
         self._restoration = Restoration(config, self._round, self._rounds)
+        self._lost_nodes = LostNodes(config.group, self._roster, self._round, self._rounds)
+        # A spare has waited here. Only then is it news that none does.
+        self._has_had_spares = False
         # After an outage or a restart of the lighthouse, the machine waits for nodes to reconnect.
         # The window's `deadline` is set during that wait.
         self._return_window = ReturnWindow()
@@ -127,6 +132,8 @@ class RendezvousMachine:
             out += self._group_exclusions.admit(event.node)
         elif isinstance(event, NewRun):
             self._round.step_times = StepTimes()
+            self._lost_nodes.forget()
+            self._has_had_spares = False
         elif isinstance(event, StopAssigning):
             # The operator stops the job. Pass the stop on to the assignments only while nodes are
             # here. Otherwise the assignments would remember it, and apply it to the job's next run.
@@ -153,6 +160,8 @@ class RendezvousMachine:
             out += self._redirect_waiting_node(now)
         if not self._awaits_returns and self._assignments is not None:
             out += self._assignments.assign(now)
+        out += self._lost_nodes.report(awaits_returns=self._awaits_returns)
+        self._has_had_spares |= self._spare_count > 0
         self._vacancies.set_in_use(self._config.group, not self.is_idle)
         return out + self._rounds.announce_waiting()
 
@@ -188,14 +197,41 @@ class RendezvousMachine:
         named = itertools.islice(self._round.ranks, MACHINES_MAX)
         nodes = self._roster.nodes
         specs = [nodes[node_id].spec for node_id in named if node_id in nodes]
+        machines = [spec.machine_name for spec in specs]
         return {
             **self._round.status(waiting=len(self._rounds.barrier.arrived)),
-            "machines": [spec.machine_name for spec in specs],
+            "machines": machines if nodes else self._lost_nodes.machines[:MACHINES_MAX],
             "restarts": max((node.restarts for node in nodes.values()), default=0),
             "restarts_max": max((spec.max_restarts for spec in specs), default=0),
             "nodes": len(nodes),
+            "spares": self.spares(),
+            "has_had_spares": self._has_had_spares and self._needs_spares,
             "closed": self._closure.message.reason if self._closure.message is not None else None,
         }
+
+    def spares(self) -> list[str]:
+        """Return the ids of the nodes for which there is no place until another is lost."""
+        assignments = self._assignments
+        without_place = (
+            node_id
+            for node_id in reversed(self._roster.nodes)
+            if node_id not in self._round.ranks
+            and not (assignments is not None and assignments.is_assigned(node_id))
+        )
+        return list(itertools.islice(without_place, self._spare_count))
+
+    @property
+    def _spare_count(self) -> int:
+        if not self._roster.nodes or not self._needs_spares:
+            return 0
+        return max(0, len(self._roster.nodes) - self._round.shared_spec.max_nodes)
+
+    @property
+    def _needs_spares(self) -> bool:
+        """Whether a lost node would still be replaced."""
+        if self._assignments is not None:
+            return not self._assignments.has_ended
+        return self._closure.message is None
 
     @property
     def _may_change_rounds(self) -> bool:
@@ -236,6 +272,8 @@ class RendezvousMachine:
         is_after_restart = self._return_window.is_after_restart
         after = "a restart of the lighthouse" if is_after_restart else "contact to them was lost"
         self._return_window.end(now)
+        for rank, machine in self._restoration.take_missing().items():
+            self._lost_nodes.note_missing(rank, machine)
         out: list[Effect] = []
         if self._round.has_too_few_nodes:
             missing = self._round.size - len(self._round.ranks)
@@ -261,6 +299,7 @@ class RendezvousMachine:
                 node.restarts = max(node.restarts, min(restarts, RESTART_COUNT_MAX))
                 if why := self._exclusions.why_excluded(node.spec.machine_name):
                     refusal = _refusal(link, NodeRefusal.EXCLUDED, why)
+                    self._note_exclusion(node)
                     return [refusal, *self._remove(node, "it is excluded", now)]
                 return self._join(node, last_round)
             case ExcludeNode(reason, failure):
@@ -268,13 +307,13 @@ class RendezvousMachine:
             case NodeStands(round_, health) if self._round.has(node_id, round_):
                 # The node reports its workers' health: all run, one has failed, or all are done.
                 node.health = health
-                return self._check_round(f"node {node_id} is {health.value}")
+                return self._check_round(f"node {node.spec.machine_name} is {health.value}")
             case StoreHosted(round_, address):
                 return self._rounds.hosted(node, round_, address)
             case LeaveRendezvous(reason):
                 return self._on_leave(node, reason[:REASON_CHARS_MAX], now)
             case CloseRendezvous():
-                return self._on_close(node_id, message)
+                return self._on_close(node, message)
             case NodeHeartbeat(NodeNews(step_times=StepTimes() as times)):
                 self._round.note_step_times(times)
             case RankReport():
@@ -282,8 +321,19 @@ class RendezvousMachine:
         return []
 
     def _on_leave(self, node: Node, reason: str, now: float) -> list[Effect]:
+        is_excluded = bool(self._exclusions.why_excluded(node.spec.machine_name))
+        if is_excluded:
+            self._note_exclusion(node)
+        elif not node.spec.is_of_replica_group:
+            # The other replica groups train on when one leaves. In a plain world, all restart.
+            what = f"has left ({reason})" if reason else "has left"
+            self._lost_nodes.note(node.spec, what, has_left=True)
+        is_last_spare = self._spare_count == 1 and self.spares() == [node.spec.node_id]
+        if is_last_spare and not is_excluded:
+            # Somebody has taken the spare away on purpose, or cancels the whole job.
+            self._has_had_spares = False
         out = self._remove(node, f"it left: {reason}" if reason else "it left", now)
-        if self._exclusions.why_excluded(node.spec.machine_name):
+        if is_excluded:
             # A node of another group may fill a vacancy only once the vacancy has a certain age, so
             # that the group's own node has time to come. But this node is excluded, and will not
             # come back. Record the vacancy as infinitely old, so that it can be filled at once.
@@ -295,16 +345,21 @@ class RendezvousMachine:
             self._rounds.min_nodes_wanted = 0
         return out
 
-    def _on_close(self, node_id: str, close: CloseRendezvous) -> list[Effect]:
+    def _note_exclusion(self, node: Node) -> None:
+        reason = self._exclusions.reason_of(node.spec.machine_name)
+        self._lost_nodes.note(node.spec, f"is excluded ({reason})")
+
+    def _on_close(self, node: Node, close: CloseRendezvous) -> list[Effect]:
         """Handle a node's request to close the rendezvous."""
         if close.regroups:
             return self._regroup(wants_job_ranks=close.wants_job_ranks)
         reason = close.reason[:REASON_CHARS_MAX]
-        if self._assignments is not None and self._assignments.has(node_id):
+        if self._assignments is not None and self._assignments.has(node.spec.node_id):
             # The node holds or awaits an assignment, so the world is closed already. End the whole
             # job.
             return self._assignments.end(reason)
-        return self._close(RendezvousClosed(f"node {node_id}: {reason}", exit_code=close.exit_code))
+        reason = f"node {node.spec.machine_name}: {reason}"
+        return self._close(RendezvousClosed(reason, exit_code=close.exit_code))
 
     def _join(
         self, node: Node, last_round: RendezvousRound | None, rank: int | None = None
@@ -372,6 +427,9 @@ class RendezvousMachine:
             out.append(SendToNodes(NodesExcluded(self._exclusions.nodes), (link,)))
         if self._is_from_before_restart(hello):
             self._return_window.note_restart(now)
+            # A spare may be needed at once, so that this lighthouse never sees one node too many.
+            has_assignment = hello.wish is not None and hello.wish.seat is not None
+            self._has_had_spares |= hello.last is None and not has_assignment
         if hello.wish is None:
             return out + self._restore_node(node, hello, now)
         # The node wants an assignment. The first such node turns the world into replica groups.
@@ -433,6 +491,8 @@ class RendezvousMachine:
         if node is None:
             return []
         self._exclusions.note_loss(node.spec, f"its agent was lost, {lost.detail}", now)
+        how = "its connection has closed" if lost.cause is Cause.LINK_CLOSED else lost.detail
+        self._lost_nodes.note(node.spec, f"was lost ({how})")
         out: list[Effect] = []
         is_in_round = self._round.stage is Stage.COMPLETE and lost.member in self._round.ranks
         # A node whose link has closed has gone by itself, so it is not reported as evicted.
@@ -456,7 +516,7 @@ class RendezvousMachine:
         out += self._remove(node, why, now, keeps_place=keeps_place)
         if keeps_place and is_in_round:
             others = [self._roster.nodes[node_id] for node_id in self._round.ranks]
-            out += self._restoration.tell_of_loss(lost.member, others)
+            out += self._restoration.tell_of_loss(node.spec.machine_name, others)
         return out
 
     def _keeps_place(self, node: Node, cause: Cause, now: float) -> bool:
@@ -483,8 +543,9 @@ class RendezvousMachine:
         out: list[Effect] = [
             Log("node gone", {"group": self._config.group, "node": node_id, "why": why})
         ]
-        out += self._rounds.remove(node_id, why, now, keeps_place=keeps_place)
-        out += self._check_round(f"node {node_id} is gone: {why}")
+        reason = f"node {node.spec.machine_name} is gone: {why}"
+        out += self._rounds.remove(node_id, reason, now, keeps_place=keeps_place)
+        out += self._check_round(reason)
         if self._assignments is not None and self._assignments.has(node_id):
             self._assignments.go(node_id)
             if not self._roster.nodes:
@@ -568,6 +629,7 @@ class RendezvousMachine:
         self._closure.reopen()
         self._rounds.is_closed = False
         self._assignments = None
+        self._has_had_spares = False
 
 
 def _refusal(link: int, code: NodeRefusal, detail: str) -> SendToNodes:

@@ -26,7 +26,7 @@ from everstep.core.rendezvous.current_round import CurrentRound, Stage
 from everstep.core.rendezvous.node_messages import NodeMissed, RoundDissolved, RoundInfo
 from everstep.core.rendezvous.rendezvous_nodes import Node, RendezvousConfig
 from everstep.core.rendezvous.rounds import Rounds, send_to
-from everstep.core.types import Log
+from everstep.core.types import REPLICA_ID_CHARS_MAX, Log
 
 _WENT_ON_WITHOUT = "the others continued without this node, since nothing was heard from it"
 # The loss of contact to a node excuses failures of workers for this many timeouts of a node. That
@@ -89,6 +89,8 @@ class Restoration:
         # the lighthouse. They are 0 if there is none.
         self._pre_restart_number = 0
         self._pre_restart_size = 0
+        # What the nodes of that round have reported of it, by rank.
+        self._pre_restart_reports: dict[int, RoundInfo] = {}
 
     def take_report(
         self, node: Node, last: RoundInfo, *, claims_membership: bool, awaits_returns: bool
@@ -99,6 +101,8 @@ class Restoration:
         `awaits_returns`, the lighthouse still waits for the nodes from before its restart.
         """
         self._rounds.note_round_number(last.round)
+        if awaits_returns:
+            self._note_pre_restart_report(last)
         if not claims_membership:
             if awaits_returns:
                 # The node was between two rounds when the lighthouse restarted.
@@ -113,15 +117,34 @@ class Restoration:
         if awaits_returns:
             return self._rejoin(node, last)
         if node.spec.is_of_replica_group and self._round.has_place_for(last):
-            return self._put_back(node, last) + self.tell_of_loss(node.spec.node_id, [node])
+            return self._put_back(node, last) + self.tell_of_loss(node.spec.machine_name, [node])
         # The node is out of the round without knowing it.
         return send_to(node, RoundDissolved(last.round, _WENT_ON_WITHOUT))
 
-    def tell_of_loss(self, node_id: str, nodes: Iterable[Node]) -> list[Effect]:
-        """Tell these nodes that their round goes on, although contact to `node_id` was lost."""
+    def _note_pre_restart_report(self, last: RoundInfo) -> None:
+        known = next(iter(self._pre_restart_reports.values()), last)
+        if last.round.n > known.round.n:
+            self._pre_restart_reports.clear()
+        if last.round.n >= known.round.n:
+            self._pre_restart_reports[last.rank] = last
+
+    def take_missing(self) -> dict[int, str]:
+        """Return the ranks that nobody has reported since the restart, with their machines or ""."""
+        reports = self._pre_restart_reports
+        self._pre_restart_reports = {}
+        size = max((last.size for last in reports.values()), default=0)
+        machines = {(rank + 1) % size: last.next_machine for rank, last in reports.items()}
+        return {
+            rank: machines.get(rank, "")[:REPLICA_ID_CHARS_MAX]
+            for rank in range(size)
+            if rank not in reports
+        }
+
+    def tell_of_loss(self, machine: str, nodes: Iterable[Node]) -> list[Effect]:
+        """Tell these nodes that their round goes on, although contact to `machine` was lost."""
         assert self._round.id is not None
         excuse_s = EXCUSE_TIMEOUTS * self._config.heartbeat_timeout_s
-        missed = NodeMissed(self._round.id, node_id, excuse_s)
+        missed = NodeMissed(self._round.id, machine, excuse_s)
         # An agent of an earlier release does not know this message.
         receivers = (node for node in nodes if node.spec.is_of_replica_group)
         return [effect for node in receivers for effect in send_to(node, missed)]

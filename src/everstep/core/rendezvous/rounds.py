@@ -83,7 +83,8 @@ class Rounds:
                 self.barrier.arrive(node_id)
                 if rank is not None:
                     self._keep_rank(node_id, rank)
-                return self.dissolve(f"node {node_id} asks for the next round", asked_by=node_id)
+                why = f"node {node.spec.machine_name} asks for the next round"
+                return self.dissolve(why, asked_by=node_id)
             if last_round == self.deserted:
                 self.deserted = None
         # `ranks` maps each node of the current round to its rank.
@@ -235,13 +236,12 @@ class Rounds:
 
     # ---- ending a round
 
-    def remove(self, node_id: str, why: str, now: float, *, keeps_place: bool) -> list[Effect]:
+    def remove(self, node_id: str, reason: str, now: float, *, keeps_place: bool) -> list[Effect]:
         """Go on without a node that is lost or has left. With `keeps_place` its round stands."""
         self.barrier.remove(node_id)
         was_in_round = self._round.take_out(node_id)
         if not was_in_round:
             return []
-        reason = f"node {node_id} is gone: {why}"
         if self._round.stage is not Stage.COMPLETE:
             # The round was HOSTING, and must be formed again. Forming normally includes the last
             # call. The other nodes have waited once already, so the new last call ends at once.

@@ -40,6 +40,8 @@ GOODPUT_MIN = 0.8
 SPEED_SHARE_MIN = 0.55
 # A group that is restarted is reported once it has failed this often in a row.
 FAILURES_IN_A_ROW = 3
+# The lack of spares is reported after this time, in which nodes come back from a broken connection.
+NO_SPARE_S = 10.0
 RECEIVERS_MAX = 100
 ASKERS_MAX = 10_000
 _OCCURRENCES_MAX = 10_000
@@ -57,6 +59,8 @@ class AlarmCause(str, enum.Enum):
 
     GIVEN_UP = "group-given-up"
     KEEPS_FAILING = "group-keeps-failing"
+    NODE_LOST = "node-lost"
+    NO_SPARE = "no-spare-left"
     STANDS_STILL = "stands-still"
     LOW_GOODPUT = "low-goodput"
     CHECKPOINTS_FAIL = "checkpoints-fail"
@@ -90,7 +94,7 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True):
     is_last: bool = False
     # An agent of release 0.3.0 cannot read the causes CHECKPOINTS_FAIL, DIVERGED and TWO_JOBS.
     knows_checkpoints: bool = False
-    # An agent before release 0.6.0 cannot read the cause KEEPS_FAILING.
+    # An agent before release 0.6.0 cannot read the causes KEEPS_FAILING, NODE_LOST and NO_SPARE.
     knows_failing_groups: bool = False
 
 
@@ -147,6 +151,8 @@ class Alarms:
         self._started_at: float | None = None
         # When the job's current standstill began. It is None while the job steps or is finished.
         self._standstill_since: float | None = None
+        # Since when a job that has had spares has none.
+        self._no_spare_since: float | None = None
         self._samples: collections.deque[_Sample] = collections.deque()
         self._last_step: int | None = None
         self._total_steps = 0
@@ -192,6 +198,10 @@ class Alarms:
             # A job is called "stalled" only some time after its last step, so count from that step.
             silence_s = summary["step_s_ago"] if summary["state"] == OverallState.STALLED else 0.0
             self._standstill_since = at - (silence_s or 0.0)
+        if not summary.get("has_had_spares") or summary["spares"]:
+            self._no_spare_since = None
+        elif self._no_spare_since is None:
+            self._no_spare_since = at
         if summary["step_s_ago"] is not None:
             self._sample(summary, at)
 
@@ -235,6 +245,8 @@ class Alarms:
         if ask.knows_failing_groups and (failing := _failing_groups(summary)):
             title = "a group keeps failing" if len(failing) == 1 else "groups keep failing"
             raised.append((Alarm(AlarmCause.KEEPS_FAILING, title), failing))
+        if ask.knows_failing_groups:
+            raised += self._alarms_about_nodes(summary, at)
         if resumed := summary["resumed"]:
             alarm = Alarm(AlarmCause.RESUMED, _resumed_title(resumed["step"]))
             raised.append((alarm, [_Occurrence(AlarmCause.RESUMED, resumed["at"])]))
@@ -254,6 +266,24 @@ class Alarms:
                 raised.append((Alarm(AlarmCause.STANDS_STILL, title), []))
         elif title := self._low_goodput_title(ask, summary):
             raised.append((Alarm(AlarmCause.LOW_GOODPUT, title), []))
+        return raised
+
+    def _alarms_about_nodes(
+        self, summary: Summary, at: float
+    ) -> list[tuple[Alarm, list[_Occurrence]]]:
+        """Return the alarms that ask for a repair, even if the job has recovered by itself."""
+        raised = []
+        losses = [
+            _Occurrence(AlarmCause.NODE_LOST, incident["at"], incident["group"])
+            for incident in summary.get("incidents", ())
+            if incident.get("is_node_lost") and incident["at"] >= (summary["started_at"] or 0.0)
+        ]
+        if losses:
+            raised.append((Alarm(AlarmCause.NODE_LOST, "a node was lost"), losses))
+        since = self._no_spare_since
+        if since is not None and at >= since + NO_SPARE_S:
+            alarm = Alarm(AlarmCause.NO_SPARE, "no spare node is left")
+            raised.append((alarm, [_Occurrence(AlarmCause.NO_SPARE, since)]))
         return raised
 
     def _low_goodput_title(self, ask: Ask, summary: Summary) -> str:

@@ -139,6 +139,14 @@ class Incident(msgspec.Struct):
     # The failure round after which the others went on, and how long they stood still.
     round: str = ""
     pause_s: float | None = None
+    is_node_lost: bool = False
+    # This many of the lost nodes are known by name. `cause` then tells of the first.
+    named_nodes: int = 0
+
+    @property
+    def whole_cause(self) -> str:
+        more = self.named_nodes - 1
+        return f"{self.cause}, and {more} more" if more > 0 else self.cause
 
     @property
     def sentence(self) -> str:
@@ -146,7 +154,9 @@ class Incident(msgspec.Struct):
             whom = f"group {self.group}" if self.group else "the workers"
             return f"an operator restarted {whom}"
         who = f"group {self.group}" if self.group else "a worker"
-        failed = f"{who} failed: {self.cause or 'cause unknown'}"
+        failed = f"{who} failed: {self.whole_cause or 'cause unknown'}"
+        if self.named_nodes and not self.group:
+            failed = self.whole_cause
         afterwards = self.agent_action
         if self.back_after_s is not None:
             afterwards = f"back after {self.back_after_s:.1f} s"
@@ -179,6 +189,8 @@ class Chronicle:
         self.began_at = 0.0
         self.resumed: Resumed | None = None
         self.failures = 0
+        # This many of the failures were the loss of one node, or of several together.
+        self.node_failures = 0
         # The incidents of the groups that are in the quorum again, and may yet fetch the state.
         self._returning: dict[str, Incident] = BoundedDict(GROUPS_MAX)
         # When the current history began, if this lighthouse has seen that.
@@ -204,6 +216,8 @@ class Chronicle:
                 self._is_history_lost = not is_discarded
             case EventKind.MEMBER_FAILED:
                 self._member_failed(event)
+            case EventKind.GROUP_FAILED if event.is_node_lost and event.node:
+                self._node_lost(event)
             case EventKind.GROUP_FAILED:
                 self._group_failed(event)
             case EventKind.RECOVERY_ENDED:
@@ -366,7 +380,11 @@ class Chronicle:
         incident = self._open_incidents.get(name)
         if incident is None:
             incident = self._add_incident(Incident(event.at, name, event.evidence))
-        incident.cause = event.evidence
+        if event.is_node_lost:
+            self._blame_node(incident)
+        # Workers that fail after the loss of a node have only lost their peers.
+        if not incident.named_nodes:
+            incident.cause = event.evidence
         incident.agent_action = event.action
         incident.log = f"{event.node}:{event.log}" if event.log else ""
         if event.at > record.last_reported_at + IN_A_ROW_WITHIN_S:
@@ -374,7 +392,7 @@ class Chronicle:
             record.failing_since = event.at
         record.failures_in_a_row += 1
         record.last_reported_at = event.at
-        record.failure = event.evidence
+        record.failure = incident.whole_cause
         record.failed_at = incident.at
         record.agent_action = event.action
         record.log = event.log
@@ -394,6 +412,34 @@ class Chronicle:
             record.enter(state, event.at, event.evidence)
             # Count from the failure itself, which the lighthouse may have seen before this report.
             record.since = incident.at
+
+    def _node_lost(self, event: JobEvent) -> None:
+        """Name the node whose loss is the cause of the group's failure."""
+        name = event.replica_id
+        record = self._record_of(name)
+        incident = self._open_incidents.get(name)
+        if incident is None and record.state is GroupState.TRAINING:
+            # The group's processes decide when it fails, and a later event tells of that.
+            return
+        if incident is None:
+            incident = self._add_incident(Incident(event.at, name, event.evidence))
+        self._blame_node(incident)
+        if not incident.named_nodes:
+            incident.cause = event.evidence
+        incident.named_nodes += 1
+        incident.agent_action = event.action
+        record.failure = incident.whole_cause
+        record.failed_at = incident.at
+        record.log = ""
+        record.last_words = ""
+        if event.is_restarted and (not name or record.state is GroupState.RUNNING):
+            record.agent_action = event.action
+            record.enter(GroupState.RESTARTING, event.at, event.evidence)
+
+    def _blame_node(self, incident: Incident) -> None:
+        if not incident.is_node_lost:
+            incident.is_node_lost = True
+            self.node_failures += 1
 
     def _rendezvous_completed(self, event: JobEvent) -> None:
         """Note that the group's nodes have met, and now start their workers."""

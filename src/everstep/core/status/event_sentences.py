@@ -91,6 +91,8 @@ def sentence(event: JobEvent) -> str:
         text = "{who} has not finished its copy of the state{why}"
     elif event.kind is EventKind.ROUND_OPENED and event.cause is Cause.COLLECTIVE_FAILED:
         text = "the groups connect to each other again{why}"
+    elif event.is_node_lost and event.node:
+        text = "{evidence}{action}"
     elif event.exit_code:
         text = "{workers} are no longer restarted{why}"
     elif event.kind is EventKind.RENDEZVOUS_CLOSED and not event.member_count:
@@ -118,6 +120,7 @@ def _words_of(event: JobEvent) -> dict[str, str]:
         "donors": f" from {name_groups(event.donors)}" if event.donors else "",
         "culprit": f"; the others wait for {event.culprit}" if event.culprit else "",
         "seconds": f"{event.seconds:.2f}",
+        "evidence": event.evidence,
         "node": event.node,
         "rank": event.rank,
     }

@@ -17,6 +17,8 @@ TROUBLES_SHOWN_MAX = 5
 INCIDENTS_SHOWN_MAX = 3
 # A cause of lost time is shown if it took at least this part of the job's time.
 LOST_SHOWN_MIN = 0.001
+# The news of a step may take this long to reach the lighthouse, however long a step takes.
+NEWS_DELAY_S = 3.0
 
 # A job's `summary` in /api/v1/status, or a row of that summary, such as one of its `groups`.
 Summary = Mapping[str, Any]
@@ -53,7 +55,7 @@ def _failed_save(summary: Summary) -> str:
 
 
 def _progress(summary: Summary) -> list[str]:
-    """Return the parts of the first line: the state, groups, epoch, step, speed and time left."""
+    """Return the parts of the first line: the state, groups, epoch, step, speed, time and spares left."""
     words = [summary.get("headline") or summary["state"].upper()]
     # If groups are missing, `summary["headline"]` already says how many train, as in
     # "DEGRADED: 3 of 4 groups".
@@ -74,7 +76,13 @@ def _progress(summary: Summary) -> list[str]:
         words.append(pace)
     if summary.get("done_in_s") is not None:
         words.append(f"done in {exact_span(summary['done_in_s'])}")
+    if summary.get("has_had_spares") and not summary.get("ending"):
+        words.append(spares_left(summary["spares"]))
     return words
+
+
+def spares_left(count: int) -> str:
+    return {0: "no spare left", 1: "1 spare left"}.get(count, f"{count} spares left")
 
 
 def _figures(summary: Summary) -> list[str]:
@@ -175,13 +183,30 @@ def of_job(summary: Summary, lighthouse_options: str) -> str:
 def _what_to_do(summary: Summary, lighthouse_options: str) -> str:
     """Return the last words on a job in which all groups train."""
     if not summary["slow"]:
-        return "All is well, and there is nothing to do."
+        return _doubt(summary) or "All is well, and there is nothing to do."
     name = summary["slow"][0]["group"]
     drain = lighthouse_options.join(command_for_group("drain", summary["job"], name)).strip()
     return one_line(
         f"The job runs at the pace of group {name}. Check its machine and its data, "
         f"or continue without it: `{drain}`"
     )
+
+
+def _doubt(summary: Summary) -> str:
+    """Say what evidence of the job's health is missing, or return "" if its steps come on time."""
+    silence_s = summary["step_s_ago"]
+    if silence_s is None or not summary.get("has_stepped", True):
+        return (
+            "No step of the running workers has been seen, so it is not known whether they train."
+        )
+    usual = summary["usual_steps_per_s"]
+    usual_s = 1 / usual if usual else 0.0
+    if silence_s <= usual_s + NEWS_DELAY_S:
+        return ""
+    last = f"The last step was {exact_span(silence_s)} ago"
+    if not usual:
+        return f"{last}, and it is not known yet how long one takes."
+    return f"{last}, which is longer than usual. The script may validate, save or hang."
 
 
 def title(summary: Summary) -> str:

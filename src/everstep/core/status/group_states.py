@@ -44,6 +44,9 @@ def known_states(
     for name, report in job.get("agents", {}).get("groups", {}).items():
         if name in chronicle.groups and name not in missed:
             states[name] = _state_by_agents(report, chronicle.groups[name].state)
+        elif report["step"] is not None and name not in missed:
+            # The workers have started under an earlier lighthouse, so no event has told of them.
+            states[name] = GroupState.RUNNING
     for row in job["strangers"]:
         # `job["choice"]` is a text that asks the operator which of the rival weights to keep. It is
         # "" if there is nothing to choose.
@@ -64,14 +67,14 @@ def failed_if_without_nodes(record: GroupRecord, job: Job) -> GroupRecord:
     """
     is_starting = record.state in (GroupState.STARTING, GroupState.RESTARTING)
     rendezvous = job["rendezvous"].get(record.name)
-    if not record.name or not is_starting or rendezvous is None or rendezvous["nodes"]:
+    if not is_starting or rendezvous is None or rendezvous["nodes"]:
         return record
     lost_at = max(record.since, record.dissolved_at)
     return msgspec.structs.replace(
         record,
         state=GroupState.FAILED,
         since=lost_at,
-        failure="its node cannot be reached",
+        failure="its node cannot be reached" if record.name else record.failure,
         failed_at=lost_at,
         agent_action="",
     )

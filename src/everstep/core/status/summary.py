@@ -83,7 +83,6 @@ def summary(
         died_at = [r.step for r in records if r.step and r.failed_at > chronicle.founded_at]
         pace["step"] = max([pace["step"], *died_at])
     chronicle.note_pauses(job.get("pauses", {}))
-    newest_incidents = list(reversed(chronicle.incidents))[:INCIDENTS_MAX]
     entries = {
         "job": job_id,
         "at": round(at, 3),
@@ -93,6 +92,9 @@ def summary(
         "training": training,
         "wanted": 0 if is_finished else max(len(wanted), job["expected_groups"]),
         "failures": chronicle.failures,
+        "node_failures": chronicle.node_failures,
+        **_spares(job),
+        "has_stepped": _has_stepped(job, training),
         "is_busy": standstill.is_busy(state, job),
         "has_twin": job.get("has_twin", False),
         "resumed": msgspec.to_builtins(chronicle.resumed),
@@ -101,17 +103,7 @@ def summary(
         "known": len(records),
         "excluded_nodes": job["excluded_nodes"],
         "groups": rows,
-        "incidents": [
-            {
-                "at": incident.at,
-                "group": incident.group,
-                "text": incident.sentence,
-                "log": incident.log,
-                "pause_s": incident.pause_s,
-                "is_ordered": incident.is_ordered,
-            }
-            for incident in newest_incidents
-        ],
+        "incidents": _newest_incidents(chronicle),
         "incidents_since": chronicle.began_at,
     }
     entries |= condition(entries, job, {record.state for record in records})
@@ -127,6 +119,38 @@ def summary(
     elif state not in (OverallState.TRAINING, OverallState.FINISHED) and not job_time.is_stopped:
         until += pace["step_s_ago"] or 0.0
     return entries | _goodput_entries(job_time, until)
+
+
+def _spares(job: Job) -> dict[str, object]:
+    """Return how many spare nodes are left, and whether the job has had any."""
+    everyone = job["rendezvous"].values()
+    # A node that could run several groups waits in the rendezvous of each.
+    spares = {node_id for rendezvous in everyone for node_id in rendezvous.get("spares", ())}
+    is_ending = job["ended"] or job.get("agents", {}).get("is_stopped")
+    has_had_spares = any(rendezvous.get("has_had_spares") for rendezvous in everyone)
+    return {"spares": len(spares), "has_had_spares": has_had_spares and not is_ending}
+
+
+def _has_stepped(job: Job, training: int) -> bool:
+    """Return whether the workers that run now are known to have come to their steps."""
+    if training:
+        return bool(job["pace"]["step"] > 0)
+    return any(report["step"] for report in job.get("agents", {}).get("groups", {}).values())
+
+
+def _newest_incidents(chronicle: Chronicle) -> list[dict[str, object]]:
+    return [
+        {
+            "at": incident.at,
+            "group": incident.group,
+            "text": incident.sentence,
+            "log": incident.log,
+            "pause_s": incident.pause_s,
+            "is_ordered": incident.is_ordered,
+            "is_node_lost": incident.is_node_lost,
+        }
+        for incident in list(reversed(chronicle.incidents))[:INCIDENTS_MAX]
+    ]
 
 
 def _goodput_of_failed_job(
@@ -205,7 +229,8 @@ def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[Ove
             why = f"groups that have not come: {missing} of {job['expected_groups']}"
             return OverallState.TRAINING, why
         return OverallState.TRAINING, ""
-    if any(record.state is GroupState.RUNNING for record in records):
+    does_world_restart = any(not it.name and it.state is GroupState.RESTARTING for it in records)
+    if does_world_restart or any(record.state is GroupState.RUNNING for record in records):
         # The script has no Manager. That is called a *plain* job.
         return standstill.of_plain_job(job)
     on_their_way = (GroupState.STARTING, GroupState.RECOVERING, GroupState.WAITING)

@@ -126,6 +126,9 @@ function headline(summary) {
     summary.done_in_s !== null &&
       h("span", {}, "done in ", h("b", {}, exactDuration(summary.done_in_s)),
         h("span", { class: "dim" }, ` ${dayAndTime(summary.at + summary.done_in_s)}`)),
+    summary.has_had_spares && !summary.ending &&
+      h("span", { class: summary.spares === 0 && "bad" }, h("b", {}, summary.spares ? formatCount(summary.spares) : "no"),
+        summary.spares > 1 ? " spares left" : " spare left"),
     summary.loss !== null &&
       h("span", { class: typeof summary.loss === "string" && "bad" }, "loss ", h("b", {}, short(summary.loss))),
     summary.saved_s_ago !== null && summary.state !== "finished" &&

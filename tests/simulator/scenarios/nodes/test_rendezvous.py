@@ -10,7 +10,7 @@ from everstep.core.rendezvous.node_messages import RoundComplete, RoundDissolved
 from everstep.core.rendezvous.rendezvous import RendezvousConfig, RendezvousMachine
 from everstep.core.rendezvous.rendezvous_events import RendezvousEvent
 from tests.simulator.__main__ import main
-from tests.simulator.rendezvous.rendezvous import OutageWorld, RendezvousWorld
+from tests.simulator.rendezvous.rendezvous import OutageWorld, RendezvousWorld, SpareWorld
 from tests.simulator.rendezvous.rendezvous_scale import ScaleRounds
 
 SEEDS_FILE = Path(__file__).with_name("seeds_rendezvous.txt")
@@ -160,3 +160,46 @@ class GoesOnWithTheFirstBack(RendezvousMachine):
 )
 def test_a_lighthouse_that_ends_workers_for_its_own_outage_is_caught(sabotaged) -> None:
     assert any("workers were ended" in OutageWorld(s, sabotaged).run().verdict for s in range(60))
+
+
+def test_each_lost_node_is_told_once_and_its_spare_knows_what_the_job_has_learned() -> None:
+    for seed in range(60):
+        outcome = SpareWorld(seed).run()
+        assert outcome.is_ok, str(outcome)
+
+
+class MissesNodesOfAnEndedRound(RendezvousMachine):
+    def _declare_dead(self, lost, now):
+        self._rounds.barrier.previous_ranks.pop(lost.member, None)
+        return super()._declare_dead(lost, now)
+
+
+class MissesTheLighthousesNode(RendezvousMachine):
+    def __init__(self, config):
+        super().__init__(config)
+        self._restoration.take_missing = dict
+
+
+class PassesNothingOn(RendezvousMachine):
+    def __init__(self, config):
+        super().__init__(config)
+        self._round.note_step_times = lambda times: None
+
+
+class TellsWithoutProof(RendezvousMachine):
+    def tick(self, now):
+        out = super().tick(now)
+        return out + self._lost_nodes.report(awaits_returns=False)
+
+
+@pytest.mark.parametrize(
+    ("world", "sabotaged", "says"),
+    [
+        (SpareWorld, MissesNodesOfAnEndedRound, "people were told"),
+        (SpareWorld, MissesTheLighthousesNode, "people were told"),
+        (SpareWorld, PassesNothingOn, "has learned"),
+        (OutageWorld, TellsWithoutProof, "people were told"),
+    ],
+)
+def test_a_lighthouse_that_forgets_or_invents_is_caught(world, sabotaged, says) -> None:
+    assert any(says in world(seed, sabotaged).run().verdict for seed in range(60))

@@ -110,9 +110,10 @@ class Incidents:
         return has_said_hello or is_silent_since_failover
 
     def _report_node_lost(self, group: str) -> None:
-        what = f"group {group} died (its node cannot be reached)"
+        cause = "its node cannot be reached"
+        what = f"group {group} died ({cause})"
         self._pending_failures.append(
-            WorkersFailed(group=group, what=what, then="", cause="its node cannot be reached")
+            WorkersFailed(group=group, what=what, then="", cause=cause, is_node_lost=True)
         )
 
     def link_closed(self, closed: int) -> None:
@@ -264,5 +265,6 @@ def _event_of(failed: WorkersFailed) -> Publish:
         step=failed.step or None,
         log=failed.log[:TEXT_CHARS_MAX],
         stacks=failed.last_words[-LAST_WORDS_CHARS_MAX:],
+        is_node_lost=failed.is_node_lost,
     )
     return Publish(event)
