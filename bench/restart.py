@@ -2,6 +2,7 @@
 
     python bench/restart.py [--times 5] [--rival-times 3] [--without-torchrun] [--json]
     python bench/restart.py --example fsdp|zero3
+    python bench/restart.py --spare
 
 Two workers on one node; one is killed by SIGKILL, both start again. From the kill until the first line of the restarted
 script, and until the first working allreduce (Gloo) of the restarted workers, of the later of the two; from a new start
@@ -9,10 +10,13 @@ of the launcher each time, since both pace restarts that follow one another. Mil
 Death: a worker of one of three replica groups that holds 4 GB is killed; until a subscriber on this host has the
 notice. Memory: the agent's own and its standbys' with 8 workers, proportional set size, MB. Kills wait for standbys.
 --example measures only the restart, of a script in examples/restart, until it has resumed and made its first step.
+--spare runs the FSDP2 example on two nodes beside a spare, and kills the second node's launcher and worker. It measures
+until both ranks have resumed and made a step. The nodes are processes on loopback, whose connections close at once.
 """
 
 import argparse
 import contextlib
+import functools
 import json
 import os
 import platform
@@ -20,10 +24,11 @@ import shutil
 import signal
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from workers.figures import spread
-from workers.job import EVERSTEP, Job, JobFailed, Process, Report
+from workers.job import EVERSTEP, Job, JobFailed, Process, Report, free_port
 
 QUIET = {"OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR", "GLOO_SOCKET_IFNAME": "lo"}
 
@@ -59,6 +64,24 @@ if "zero3" in os.environ["EXAMPLE"]:
 os.chdir(os.path.dirname(sys.argv[0]))
 runpy.run_path(os.environ["EXAMPLE"], run_name="__main__")
 """
+# This one reports its first step, and trains on. torch's checkpoint functions step without a learning rate.
+ON_SPARE = """
+import json, os, runpy, sys, time
+first_at = time.monotonic()
+from torch.optim.optimizer import register_optimizer_step_post_hook
+said = {}
+def after_step(optimizer, *_):
+    if optimizer.param_groups[0]["lr"] and not said:
+        said.update(pid=os.getpid(), first_at=first_at, reduced_at=time.monotonic())
+        os.write(1, json.dumps(said).encode() + b"\\n")
+    time.sleep(0.1)
+register_optimizer_step_post_hook(after_step)
+os.chdir(os.path.dirname(sys.argv[0]))
+sys.argv += ["--steps", "1000000"]
+runpy.run_path(os.environ["EXAMPLE"], run_name="__main__")
+"""
+# In this time a spare has started, the standbys have loaded, and the job has saved.
+SETTLE_S = 30.0
 HOLDER = """
 import json, os, time
 import torch
@@ -122,20 +145,49 @@ def restart(command: list[str], example: str | None) -> tuple[float, float]:
         killed_at = time.monotonic()
         os.kill(victim["pid"], signal.SIGKILL)
         again = next_reports(job, launcher, 2)
-    first_at = max(report["first_at"] for report in again)
-    reduced_at = max(report["reduced_at"] for report in again)
+    return _milliseconds_since(killed_at, again)
+
+
+def restart_on_spare(command: list[str]) -> tuple[float, float]:
+    """Milliseconds from the kill of a node to the restarted script's first line, and to its step."""
+    meeting = ["--rdzv-backend", "c10d", "--rdzv-endpoint", f"127.0.0.1:{free_port()}"]
+    command = [*command[: command.index("--standalone")], "--nnodes", "2", *meeting]
+    command += ["--max-restarts", "3", "--local-addr", "127.0.0.1"]
+    variables = {"EXAMPLE": str(Path(__file__).resolve().parents[1] / "examples/restart/fsdp.py")}
+    if "everstep.cli" not in command:
+        variables["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
+    with Job(patience_s=300.0) as job:
+        first = launch(job, command, ON_SPARE, **variables)
+        # The first node must be the one that hosts the rendezvous.
+        job.pause(SETTLE_S / 3)
+        lost = launch(job, command, ON_SPARE, **variables)
+        job.next_report(first)
+        worker = job.next_report(lost)
+        spare = launch(job, command, ON_SPARE, **variables)
+        job.pause(SETTLE_S)
+        lost.may_end = True
+        killed_at = time.monotonic()
+        for pid in (worker["pid"], lost.pid):
+            os.kill(pid, signal.SIGKILL)
+        again = [job.next_report(first), job.next_report(spare)]
+    return _milliseconds_since(killed_at, again)
+
+
+def _milliseconds_since(killed_at: float, reports: list[Report]) -> tuple[float, float]:
+    first_at = max(report["first_at"] for report in reports)
+    reduced_at = max(report["reduced_at"] for report in reports)
     return 1e3 * (first_at - killed_at), 1e3 * (reduced_at - killed_at)
 
 
 def _repeat(
-    command: list[str], times: int, example: str | None
+    command: list[str], times: int, measure: Callable[[list[str]], tuple[float, float]]
 ) -> tuple[list[tuple[float, float]], int]:
     """What the runs took, and how many did not come back at all."""
     pairs: list[tuple[float, float]] = []
     failed = 0
     while len(pairs) + failed < times:
         with contextlib.suppress(JobFailed):
-            pairs.append(restart(command, example))
+            pairs.append(measure(command))
             continue
         failed += 1
     if not pairs:
@@ -197,7 +249,9 @@ def main() -> None:
     parser.add_argument("--rival-times", type=int, default=3)
     parser.add_argument("--held-gb", type=float, default=4.0)
     parser.add_argument("--without-torchrun", action="store_true", help="measure everstep alone")
-    parser.add_argument("--example", choices=["fsdp", "zero3"])
+    only = parser.add_mutually_exclusive_group()
+    only.add_argument("--example", choices=["fsdp", "zero3"])
+    only.add_argument("--spare", action="store_true", help="measure a restart onto a spare node")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
     # nothing of either launcher stays
@@ -205,7 +259,8 @@ def main() -> None:
     result: dict[str, object] = {"cores": os.cpu_count(), "machine": platform.machine()}
     if not args.json:
         print(f"{platform.machine()}, {os.cpu_count()} cores; ms, min / median / max")
-    goal = "step" if args.example else "allreduce"
+    goal = "step" if args.example or args.spare else "allreduce"
+    measure = restart_on_spare if args.spare else functools.partial(restart, example=args.example)
     for name, command in launchers().items():
         times = (
             args.times
@@ -216,7 +271,7 @@ def main() -> None:
         )
         if not times:
             continue
-        pairs, failed = _repeat(command, times, args.example)
+        pairs, failed = _repeat(command, times, measure)
         first, reduced = (spread([pair[i] for pair in pairs]) for i in (0, 1))
         result[name] = {"first_line_ms": first, f"{goal}_ms": reduced, "failed": failed}
         if not args.json:
@@ -224,7 +279,7 @@ def main() -> None:
                 f"{name:14} kill to first line {_shown(first)}   to first {goal} {_shown(reduced)}"
                 + (f"   ({failed} of {times} runs failed)" if failed else "")
             )
-    if args.example:
+    if args.example or args.spare:
         if args.json:
             print(json.dumps(result))
         return
