@@ -72,7 +72,7 @@ def summary(
     uncounted = (GroupState.RUNNING, GroupState.LEFT, GroupState.FINISHED)
     wanted = [record for record in records if record.state not in uncounted]
     training = sum(record.state in (GroupState.TRAINING, GroupState.LEAVING) for record in records)
-    state, why = _job_state(job, records, training)
+    state, why = _job_state(job, records, training, chronicle.groups.get(""))
     is_finished = state is OverallState.FINISHED
     pace = dict(_pace_of(job))
     # The summary leaves out the points of the graph. Readers get them from `history()` below.
@@ -206,8 +206,13 @@ def _groups_of(chronicle: Chronicle) -> list[GroupRecord]:
     return [record for record in records if record.name or record.state is not GroupState.FINISHED]
 
 
-def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[OverallState, str]:
-    """Return the job's state in a word, and the reason for it."""
+def _job_state(
+    job: Job, records: list[GroupRecord], training: int, world: GroupRecord | None
+) -> tuple[OverallState, str]:
+    """Return the job's state in a word, and the reason for it.
+
+    `world` is the chronicle's record of a job without replica groups.
+    """
     if job["ended"] or (records and all(record.state is GroupState.FINISHED for record in records)):
         return OverallState.FINISHED, ""
     if job["waits"]:
@@ -229,7 +234,7 @@ def _job_state(job: Job, records: list[GroupRecord], training: int) -> tuple[Ove
             why = f"groups that have not come: {missing} of {job['expected_groups']}"
             return OverallState.TRAINING, why
         return OverallState.TRAINING, ""
-    does_world_restart = any(not it.name and it.state is GroupState.RESTARTING for it in records)
+    does_world_restart = world is not None and world.state is GroupState.RESTARTING
     if does_world_restart or any(record.state is GroupState.RUNNING for record in records):
         # The script has no Manager. That is called a *plain* job.
         return standstill.of_plain_job(job)
