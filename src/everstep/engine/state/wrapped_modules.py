@@ -131,7 +131,7 @@ class WrappedModules:
     def refuse_early_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Raise ConfigError if this optimizer, which is about to step, trains a wrapped module.
 
-        The ScriptLoop calls this if a torch optimizer's `step()` comes before the vote. Only the
+        PlainSteps calls this if a torch optimizer's `step()` comes before the vote. Only the
         optimizer's first parameter is checked. `_is_inner_optimizer` explains the one exception.
         """
         first = next(_parameters_of(optimizer), None)
