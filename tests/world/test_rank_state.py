@@ -47,7 +47,8 @@ def results_of(start, tmp_path, *, setup, each_step, result, deaths, **layout):
     job = start(script(tmp_path, source), **layout).wait()
     assert len(list(tmp_path.glob("died-*"))) == len(deaths), job.log
     paths = sorted(tmp_path.glob("result-*"))
-    return [json.loads(path.read_text()) for path in paths], job.log
+    in_order = "\n".join(sorted(it for it in job.log.splitlines() if it[:4].isdecimal()))
+    return [json.loads(path.read_text()) for path in paths], in_order
 
 
 RECORDS = {
