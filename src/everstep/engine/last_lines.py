@@ -254,16 +254,17 @@ class LastLines(Listener):
         """Tell the agent how the training has ended. `error` is the script's exception, if any."""
         participant = self._participant
         view = participant.session.runtime.view()
+        is_refused = self.begins_job and not participant.commits and isinstance(error, ConfigError)
         self._note(
-            has_joined=view.holds_state or participant.commits > 0,
+            # The agent must not take a refused worker for one that has come too late.
+            has_joined=view.holds_state or participant.commits > 0 or is_refused,
+            is_refused_at_start=is_refused,
             is_main=self._is_main(),
             is_too_late=view.is_too_late,
             was_signalled=self.was_signalled,
         )
         if error is not None and is_failure(error):
-            is_at_start = self.begins_job and not participant.commits
             self._note(
-                is_refused_at_start=is_at_start and isinstance(error, ConfigError),
                 raised_in_step=participant.known_step(),
                 had_batch=had_batch or is_from_data_loader(error),
                 was_within_step=was_within_step,
