@@ -1,4 +1,5 @@
 # Every target makes .venv first when it is missing or out of date; nothing but Python, make and gcc is assumed.
+# The longer recipes are in scripts/, and run from this directory.
 SHELL := bash
 # Tests start hundreds of processes: each would compile all of our modules anew.
 export PYTHONDONTWRITEBYTECODE :=
@@ -40,24 +41,7 @@ endif
 endif
 
 $(STAMP): pyproject.toml constraints.txt
-	@if ! { $(PY) -c pass && grep -qxF '$(CURDIR)' $(STAMP); } >/dev/null 2>&1; then \
-	  python=; \
-	  for candidate in python3.11 python3; do \
-	    if $$candidate -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 10))' >/dev/null 2>&1; then \
-	      python=$$candidate; break; \
-	    fi; \
-	  done; \
-	  if [ -z "$$python" ]; then \
-	    echo "error: Everstep needs Python 3.10 or newer with venv and pip (python3.11 is what it is tested with)." >&2; \
-	    echo "       Install it, e.g. 'apt install python3.11 python3.11-venv', and run make again." >&2; \
-	    exit 1; \
-	  fi; \
-	  echo "Making $(VENV) with $$($$python --version); torch is large, this can take a few minutes the first time."; \
-	  rm -rf $(VENV); \
-	  $$python -m venv $(VENV); \
-	fi; \
-	$(PY) -m pip install --quiet --disable-pip-version-check -c constraints.txt -e '.[dev]'; \
-	printf '%s\n' '$(CURDIR)' >$(STAMP)
+	@scripts/venv.sh $(VENV) $(STAMP)
 
 demo: $(STAMP) ## train three replica groups through the kill of one, and say what it cost
 	@$(VENV)/bin/everstep demo
@@ -87,24 +71,14 @@ release-check: $(STAMP) ## all that a release must pass, in parts; stop it at an
 
 # Its venv has the oldest releases itself, and takes all else from .venv. `make compat` tries the oldest torch.
 test-oldest: $(STAMP) ## of those, the tests that use our dependencies, with the oldest release of each that pyproject.toml allows
-	rm -rf $(OLDEST)
-	$(PY) -m venv $(OLDEST)
-	$(PY) -m tests.oldest_releases >$(OLDEST)/requirements.txt
-	$(OLDEST)/bin/python -m pip install --quiet --disable-pip-version-check -r $(OLDEST)/requirements.txt
-	$(PY) -c 'import site; print(f"import site; site.addsitedir({site.getsitepackages()[0]!r})")' \
-	  >"$$($(OLDEST)/bin/python -c 'import site; print(site.getsitepackages()[0])')/rest.pth"
+	scripts/venv-oldest.sh $(PY) $(OLDEST)
 	$(OLDEST)/bin/python -m pytest $(OLDEST_TESTS)
 
 test-clusters: $(STAMP) extra-programs ## of those, only Slurm, Kubernetes and the Containerfile; needs root
 	$(PY) -m pytest -m extra -o faulthandler_timeout=600 tests/clusters
 
-# Debian's packages; elsewhere the tests say what is missing.
 extra-programs: build/kubernetes/.installed
-	@for program in chromium:chromium slurmctld:slurm-wlm munged:munge etcd:etcd-server tmux:tmux \
-	    bwrap:bubblewrap prometheus:prometheus ip:iproute2 openssl:openssl; do \
-	  command -v $${program%:*} >/dev/null || apt-get install -y --no-install-recommends $${program#*:} || \
-	    { echo "error: $${program%:*} is missing: install it, and run make again" >&2; exit 1; }; \
-	done
+	@scripts/extra-programs.sh
 
 # Debian has neither a control plane of Kubernetes nor Helm, and conda-forge has both.
 build/kubernetes/.installed:
@@ -117,30 +91,12 @@ build/kubernetes/.installed:
 
 # An environment of its own: a trainer or a loader must never become a dependency. It sees what .venv has, since torch is large.
 $(TRAINERS)/.installed: $(STAMP) bench/rivals/constraints.txt
-	rm -rf $(TRAINERS)
-	$(PY) -m venv $(TRAINERS)
-	packages="import sysconfig; print(sysconfig.get_path('purelib'))"; \
-	  echo "import site; site.addsitedir('$$($(PY) -c "$$packages")')" \
-	    >"$$($(TRAINERS)/bin/python -c "$$packages")/everstep.pth"
-	sed '1s,.*,#!$(CURDIR)/$(TRAINERS)/bin/python,' $(VENV)/bin/everstep >$(TRAINERS)/bin/everstep
-	chmod +x $(TRAINERS)/bin/everstep  # it starts scripts with the trainers
-	$(TRAINERS)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt \
-	  transformers accelerate peft bitsandbytes lightning torchdata datasets webdataset tyro einops tensorboard triton wandb \
-	  deepspeed expecttest s3fs 'moto[s3]' flask flask-cors
-	$(TRAINERS)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -c bench/rivals/constraints.txt \
-	  --no-deps torchtitan spmd_types torch_checkpointing torchft  # by what they declare they do not go with the others
+	scripts/venv-trainers.sh $(VENV) $(TRAINERS)
 	touch $@
 
-# No wheel has torch's own tests, but Debian has its source. Without that their test is skipped.
-APT := apt-get -o Dir::Etc::sourcelist=/dev/null -o Dir::Etc::sourceparts=$(CURDIR)/build/apt/ \
-  -o Dir::State::Lists=$(CURDIR)/build/apt/lists -o Dir::Cache=$(CURDIR)/build/apt/cache
+# If this fails, the test that needs these files is skipped.
 $(TRAINERS)/torch-tests: $(TRAINERS)/.installed
-	-mkdir -p build/apt/lists/partial build/apt/cache/archives/partial && cd build/apt && \
-	  sed 's/^Types:.*/Types: deb-src/; s/^Suites:.*/Suites: trixie/; /^$$/q' /etc/apt/sources.list.d/debian.sources \
-	    >debian.sources && \
-	  $(APT) update && $(APT) source --download-only pytorch && mkdir -p $(abspath $@) && \
-	  tar xf pytorch_*.orig.tar.xz -C $(abspath $@) --transform 's,.*/,,' --wildcards \
-	    '*/server/test/local_elastic_agent_test.py' '*/test/distributed/test_store.py'
+	-scripts/torch-tests.sh $@
 
 lint: $(STAMP) ## ruff (rules and format) on all code, and strict mypy on src
 	$(PY) -m ruff check
@@ -158,25 +114,7 @@ soak: $(STAMP) ## the soak tests, the others in both join modes, and beside them
 
 # Each gets a venv in .compat. Where torch has no CPU build for one, that is several GB of CUDA wheels.
 compat: ## the tests on each of COMPAT_PYTHONS that is installed (pythonX.Y, or under pyenv)
-	@ran=; failed=; \
-	for version in $(COMPAT_PYTHONS); do \
-	  python=; \
-	  for candidate in python$$version "$${PYENV_ROOT:-$$HOME/.pyenv}"/versions/$$version.*/bin/python; do \
-	    if "$$candidate" -c 'import venv, ensurepip' >/dev/null 2>&1; then python=$$candidate; break; fi; \
-	  done; \
-	  if [ -z "$$python" ]; then echo "== Python $$version is not installed: skipped"; continue; fi; \
-	  venv=.compat/$$version$(addprefix -torch,$(COMPAT_TORCH)); \
-	  mkdir -p .compat; \
-	  sed '$(addprefix s/^torch==.*/torch==,$(addsuffix /,$(COMPAT_TORCH)))' constraints.txt >$$venv.constraints; \
-	  [ -x $$venv/bin/python ] || "$$python" -m venv $$venv; \
-	  $$venv/bin/python -m pip install --quiet --disable-pip-version-check -c $$venv.constraints -e '.[dev]'; \
-	  echo "== $$($$venv/bin/python --version), torch $$($$venv/bin/python -c 'import torch; print(torch.__version__)')"; \
-	  ran="$$ran $$version"; \
-	  $$venv/bin/python -m pytest $(COMPAT_TESTS) || failed="$$failed $$version"; \
-	done; \
-	if [ -z "$$ran" ]; then echo "error: none of Python $(COMPAT_PYTHONS) is installed" >&2; exit 1; fi; \
-	if [ -n "$$failed" ]; then echo "error: the tests failed on Python$$failed" >&2; exit 1; fi; \
-	echo "== the tests pass on Python$$ran"
+	@scripts/compat.sh '$(COMPAT_PYTHONS)' '$(COMPAT_TORCH)' $(COMPAT_TESTS)
 
 BENCHES := converted steady_state node_cost step_calls checkpoints comparison sharded recovery live_recovery failures failover lighthouse scale rendezvous restart monitor step_watch inprocess
 bench: $(STAMP) ## measure the tables of docs/benchmarks.md again; `make bench-rival` beside torchft
@@ -243,27 +181,8 @@ site: .venv-site/.installed ## the documentation as a web site with search, in b
 	NO_MKDOCS_2_WARNING=1 .venv-site/bin/mkdocs build --strict --quiet
 	@echo "build/site is ready: python3 -m http.server -d build/site"
 
-# The three share an environment, since torch is large. pip judges markers by this machine, so for arm64 it
-# would ask for the CUDA libraries of x86-64: torch is looked up without its dependencies.
-TRY_PIP := build/try/bin/python -m pip --quiet --disable-pip-version-check
-FOR_ARM64 := install --dry-run --target build/try/arm64 --only-binary :all: \
-  --platform manylinux_2_28_aarch64 --platform manylinux2014_aarch64
 dist: $(STAMP) ## wheel and source distribution in dist/; they and the git URL are tried in an empty environment
-	rm -rf dist build/try
-	$(PY) -m hatchling build
-	$(DIST_PYTHON) -m venv build/try
-	@for source in dist/*.whl dist/*.tar.gz git+file://$(CURDIR); do \
-	  echo "== $$source"; \
-	  $(TRY_PIP) install -c constraints.txt $$source; \
-	  (cd build/try && bin/everstep demo); \
-	  $(TRY_PIP) uninstall --yes everstep; \
-	done
-	@echo "== wheels of the dependencies for arm64"
-	$(TRY_PIP) $(FOR_ARM64) --no-deps torch
-	$(PY) -m zipfile --extract dist/*.whl build/try/wheel
-	sed -n '/^Requires-Dist: torch\|extra ==/d; s/^Requires-Dist: //p' build/try/wheel/*/METADATA >build/try/others.txt
-	$(TRY_PIP) $(FOR_ARM64) -r build/try/others.txt
-	rm -rf build/try
+	@scripts/dist.sh $(PY) $(DIST_PYTHON)
 
 clean: ## remove caches and build output, keep .venv
 	rm -rf build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -22,6 +22,7 @@ DOCS = [
     ROOT / "CHANGELOG.md",
     ROOT / "CONTRIBUTING.md",
     ROOT / "SECURITY.md",
+    ROOT / "bench/README.md",
     *sorted((ROOT / "docs").rglob("*.md")),
     *sorted((ROOT / "examples").rglob("README.md")),
 ]
@@ -280,6 +281,7 @@ def test_every_shell_command_is_one_that_this_file_knows() -> None:
     known = (
         r"make \w+",  # the Makefile's targets: checked above; `test` and `lint` are what runs this
         r"pip install \.(\[uvloop\])?",  # the wheel is built by test_packaging
+        r"\.venv/bin/python bench/converted\.py",  # test_bench
         r"everstep demo( --json)?",  # tests of the demo
         r"everstep campaign .*train\.py .*",  # campaigns/test_campaigns
         r"everstep lighthouse( --[\w-]+ \S+)*",  # the flags: below
