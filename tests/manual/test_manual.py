@@ -1,5 +1,7 @@
 """`everstep help` prints the manual, from a checkout and from a wheel."""
 
+import ast
+import re
 from pathlib import Path
 
 import pytest
@@ -87,6 +89,46 @@ def test_a_moved_heading_leads_to_one_that_exists():
 )
 def test_a_topic_that_a_message_names_or_a_newcomer_tries_has_the_answer(topic, answer):
     assert answer in pages.look_up(topic, WIDTH)
+
+
+@pytest.mark.parametrize(
+    ("word", "page"),
+    [
+        ("torchrun", "from-torchrun-and-nvidia"),
+        ("NCCL", "reference/gpu"),
+        ("oom", "memory-and-traffic"),
+        ("DeepSpeed", "restart-on-spares"),
+    ],
+)
+def test_a_word_of_the_field_prints_its_page(word, page):
+    assert pages.look_up(word, WIDTH) == pages.look_up(page, WIDTH)
+
+
+def test_a_word_that_is_in_no_heading_gets_the_pages_that_have_it():
+    with pytest.raises(ConfigError, match="These pages mention it: log-and-validate"):
+        pages.look_up("wandb", WIDTH)
+
+
+def test_every_topic_that_a_message_names_is_a_page_or_a_heading_of_today():
+    topics = set()
+    for file in (ROOT / "src").rglob("*.py"):
+        source = file.read_text(encoding="utf-8")
+        if "help" not in source:
+            continue
+        # The parser joins a message that is split over several lines.
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.Constant) and isinstance(node.value, str):
+                text = " ".join(node.value.split())
+                topics |= set(re.findall(r"`everstep help ([a-z][^`]*)`", text))
+    assert {"convert", "ema", "after the loop"} <= topics
+    listed = [line.split()[0] for line in pages.contents().splitlines()[2:]]
+    for topic in topics:
+        found = pages.look_up(topic, WIDTH)
+        if topic in listed or f"reference/{topic}" in listed:
+            continue
+        headings = re.findall(r"^From `everstep help .*`:\n\n#+ (.*)", found, flags=re.MULTILINE)
+        word = re.findall(r"\w+", topic)[0]
+        assert any(word in heading.lower() for heading in headings), topic
 
 
 def test_the_command_names_the_nearest_topic(spawn):

@@ -21,6 +21,16 @@ from everstep.errors import ConfigError
 HEADING = re.compile(r"(#+) (.+)")
 # This matches the `|` between two cells of a table. An escaped `\|` is part of a cell's text.
 CELL_BORDER = re.compile(r"(?<!\\)\|")
+# People ask for these words, whose page has another name.
+PAGE_BY_WORD = {
+    "torchrun": "from-torchrun-and-nvidia",
+    "nccl": "reference/gpu",
+    "cuda": "gpu",
+    "oom": "memory-and-traffic",
+    "out-of-memory": "memory-and-traffic",
+    "deepspeed": "restart-on-spares",
+}
+MENTIONS_SHOWN_MAX = 3
 
 
 @dataclass(frozen=True)
@@ -55,7 +65,7 @@ def look_up(topic: str, width: int) -> str:
     """
     pages = _pages()
     file, _, anchor = topic.partition("#")
-    moves = _moves()
+    moves = _moves() | PAGE_BY_WORD
     typed_name = _page_name(file, {*pages, *moves})
     name = moves.get(typed_name, typed_name)
     if name in pages and not anchor:
@@ -70,12 +80,27 @@ def look_up(topic: str, width: int) -> str:
     ]
     found = found or _moved(anchor or topic, typed_name if name in pages else None, pages)
     if not found:
-        nearest = difflib.get_close_matches(name, pages, n=1)
-        guess = f"; did you mean `everstep help {nearest[0]}`?" if nearest else "."
+        if mentions := _pages_that_mention(topic, pages):
+            guess = f". These pages mention it: {', '.join(mentions)}."
+        elif nearest := difflib.get_close_matches(name, pages, n=1):
+            guess = f"; did you mean `everstep help {nearest[0]}`?"
+        else:
+            guess = "."
         raise ConfigError(f"the manual has no topic {topic!r}{guess} `everstep help` lists them")
     return "\n\n".join(
         f"From `everstep help {section.page}`:\n\n{_render(section, width)}" for section in found
     )
+
+
+def _pages_that_mention(topic: str, pages: dict[str, Path]) -> list[str]:
+    """Return the pages that have these words most often."""
+    phrase = f" {' '.join(_words(topic))} "
+    counts = {
+        name: f" {' '.join(_words(path.read_text(encoding='utf-8')))} ".count(phrase)
+        for name, path in pages.items()
+    }
+    found = sorted(filter(counts.get, counts), key=counts.__getitem__, reverse=True)
+    return found[:MENTIONS_SHOWN_MAX]
 
 
 def _moves() -> dict[str, str]:
