@@ -262,6 +262,41 @@ def test_a_file_that_is_no_toml_is_named_with_its_line(tmp_path: Path) -> None:
         options.read(["--config", str(tmp_path / "job.toml")], {})
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "max-restarts = 2\rnnodes = 3\r",
+        "max-restarts\xa0=\xa02\xa0\n\xa0\xa0nnodes = 3\n",
+    ],
+)
+def test_toml_may_have_bare_returns_and_pasted_spaces(tmp_path: Path, text: str) -> None:
+    (tmp_path / "job.toml").write_bytes(text.encode())
+    read = options.read(["--config", str(tmp_path / "job.toml")], {})
+    assert (read.max_restarts, read.nnodes) == (2, (3, 3))
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("term-timeout = 10s", "single quotes"),
+        ('log-dir = "C:\\Users"', "single quotes"),
+        ("nnodes: 2", "key = value"),
+        ("script-args = ['a',\xa0'b']", "no-break space"),
+        ("log-dir = \u201clogs\u201d", "typographic quotes"),
+        ("max-restarts = 3", None),
+        ("[fault_tolerance", None),
+    ],
+)
+def test_the_advice_on_a_toml_error_fits_its_line(
+    tmp_path: Path, line: str, advice: str | None
+) -> None:
+    (tmp_path / "job.toml").write_text(f"max-restarts = 2\n{line}\n", encoding="utf-8")
+    with pytest.raises(es.ConfigError, match="line 2") as raised:
+        options.read(["--config", str(tmp_path / "job.toml")], {})
+    kinds = ("single quotes", "key = value", "no-break space", "typographic quotes")
+    assert [kind for kind in kinds if kind in str(raised.value)] == ([advice] if advice else [])
+
+
 def test_the_settings_are_shown_as_json(capsys: pytest.CaptureFixture[str]) -> None:
     show(["--json", "--nnodes", "1:4", "--preload", "a,b", "s.py", "--json"], {})
     shown = json.loads(capsys.readouterr().out)

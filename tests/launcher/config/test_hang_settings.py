@@ -212,3 +212,15 @@ def test_nvidias_switch_for_group_ranks_means_a_value_of_rdzv_conf(value, ranks)
     by_switch = settings(f"--ft-use-infra-group-rank {value} x.py", {"GROUP_RANK": "0"})
     by_value = settings(f"--rdzv-conf ranks={ranks} x.py", {"GROUP_RANK": "0"})
     assert by_switch.node == by_value.node
+
+
+@pytest.mark.parametrize("text", ["", "# fault_tolerance:\n"])
+def test_an_empty_file_of_ft_cfg_path_is_named(
+    tmp_path: Path, text: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    path = tmp_path / "ft.yaml"
+    path.write_text(text)
+    settings(f"--ft-cfg-path {path} --ft-ignore-missing-cfg x.py")
+    assert not caplog.text
+    assert settings(f"--ft-cfg-path {path} x.py").monitor == settings().monitor
+    assert f"--ft-cfg-path {path} is empty" in caplog.text

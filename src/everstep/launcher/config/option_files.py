@@ -70,6 +70,8 @@ def ft_file(path: str, may_lack_section: bool) -> dict[str, Written]:
                 f"{where} has no section {SECTION}, at any depth: add one, or give "
                 "--ignore-missing-fault-tol-cfg"
             )
+        if not may_lack_section:
+            log.warning("%s is empty, so it sets nothing: add a section %s", where, SECTION)
         return {}
     return _section_values(section, where)
 
