@@ -61,7 +61,7 @@ def test_the_status_shows_the_epoch_and_the_scripts_step_and_keeps_the_jobs_for_
     with job_that_reports(Heartbeat(step=43, last_step=3503, loop=RESUMED)) as running:
         text = printed_status(running, capsys)
         summary = json.loads(printed_status(running, capsys, "--json"))["summary"]
-    assert "epoch 3 (last 9), batch 41 of 500  step 1,540 of 5,000" in text
+    assert "epoch 3 (6 more to go), batch 41 of 500  step 1,540 of 5,000" in text
     assert "`everstep rollback` count without them: for those this is step 43" in text
     assert [line for line in text.splitlines() if line.startswith("a ") and " 1,540" in line]
     assert (summary["step"], summary["last_step"]) == (43, 3503)
@@ -79,7 +79,7 @@ def test_top_and_the_list_of_jobs_show_the_same_and_the_expected_end():
     beats = [Heartbeat(step=step, last_step=163, loop=RESUMED) for step in range(40, 44)]
     summary = summary_after(*beats)
     first, *_ = view(summary, 200, 24)
-    assert "epoch 3 (last 9), batch 41 of 500  step 1,540 of 1,660" in first
+    assert "epoch 3 (6 more to go), batch 41 of 500  step 1,540 of 1,660" in first
     assert first.endswith("done in 2 h")
     assert "1,540" in jobs_table([summary], 200)
 
@@ -87,8 +87,8 @@ def test_top_and_the_list_of_jobs_show_the_same_and_the_expected_end():
 @pytest.mark.parametrize(
     ("loop", "words"),
     [
-        (LoopProgress(epoch=1, epochs=6), "groups  epoch 1 (last 5)  step 7"),
-        (LoopProgress(epochs=1, batch=6), "groups  epoch 0 (last 0), batch 7  step 7"),
+        (LoopProgress(epoch=1, epochs=6), "groups  epoch 1 (4 more to go)  step 7"),
+        (LoopProgress(epochs=1, batch=6), "groups  epoch 0 (the last), batch 7  step 7"),
         (None, "groups  step 7"),
     ],
 )

@@ -54,13 +54,19 @@ SUMMARY = {
 }
 
 
+def test_each_cause_of_lost_time_has_its_duration() -> None:
+    lost = {"missing groups": 0.15, "failures and waits": 0.1}
+    line = view(SUMMARY | {"goodput": 0.75, "wall_s": 40.0, "lost": lost}, 200, 50)[1]
+    assert line.endswith("75.0% of 40 s (lost 6 s to missing groups, 4 s to failures and waits)")
+
+
 @pytest.mark.parametrize("size", [(80, 24), (200, 50)])
 def test_top_shows_the_group_in_trouble_and_fits_into_the_terminal(size: tuple[int, int]) -> None:
     width, height = size
     lines = view(SUMMARY, width, height)
     assert lines[0].startswith("TRAINING  39 of 40 groups  step 12,345  4.1 steps/s (usual 4.3)")
     assert (
-        lines[1] == "loss 2.346  checkpoint 6 min ago  goodput 98.7%; lost to missing groups 1.3%"
+        lines[1] == "loss 2.346  checkpoint 6 min ago  goodput 98.7% (lost 1.3% to missing groups)"
     )
     assert lines[2].startswith("group 3 is slow (a straggler): it computes for 130 ms a step")
     assert lines[4].split() == [

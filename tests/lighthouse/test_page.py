@@ -75,7 +75,12 @@ async def read_axes(page: Page) -> None:
     await page.read_until("Speed in steps/", "a failure")
     levels = await page.evaluate("document.querySelector('.y-axis').innerText")
     assert float(levels.split()[0]) > float(levels.split()[-1]) == 0
-    assert ":" in await page.evaluate("document.querySelector('.x-axis').innerText")
+    axes = await page.evaluate(
+        "[...document.querySelectorAll('.x-axis')].map(it => [it.innerText, it.offsetLeft, it.offsetWidth])"
+    )
+    # The timeline, the speed and the loss have one time axis.
+    assert axes == [axes[0]] * 3
+    assert ":" in axes[0][0]
 
 
 def test_the_page_alone_says_why_a_group_does_not_train(tmp_path: Path, spawn: Spawner) -> None:
@@ -192,7 +197,7 @@ def test_the_page_shows_the_epoch_the_scripts_step_and_a_replay(tmp_path: Path) 
         async def look(page: Page) -> None:
             await page.go(f"{running.url}/jobs/job")
             text = await page.read_until(
-                "epoch 3 (last 9), batch 41 of 500",
+                "epoch 3 (6 more to go), batch 41 of 500",
                 "step 1,540 of 5,000",
                 "computes 40 steps again",
                 "manager.enumerate(loader)",
@@ -228,8 +233,8 @@ def test_the_page_asks_for_a_key_and_shows_buttons_to_operators_alone(tmp_path: 
                 url=running.url, credentials=Credentials(job_id="job", role="node", token=TOKEN)
             )
             with NodeClient(target, "b", NodeSpec(node_id="gpu07", nonce="n")) as node:
-                node.report(ExcludeNode("a broken GPU"))
-                await page.read_until("Node gpu07: excluded", "a broken GPU")
+                node.report(ExcludeNode("`nvidia-smi` sees no GPU"))
+                await page.read_until("Node gpu07: excluded", "nvidia-smi sees no GPU")
                 await page.press("admit")
                 await page.read_until("Let node gpu07 join again?")
 

@@ -105,23 +105,22 @@ def _figures(summary: Summary) -> list[str]:
 def _goodput(summary: Summary) -> str:
     """Format the *goodput*: the share of the job's time that went into training.
 
-    The lost time is also given as a duration, since a few seconds weigh much in a young job. Each
-    cause of lost time follows with its share. With the single cause "failures and waits", the text
-    is `goodput 90.0%: 4 s of 40 s lost to failures and waits 10.0%`.
+    The lost time follows for each cause, as a duration, since a few seconds weigh much in a young
+    job: `goodput 75.0% of 40 s (lost 6 s to missing groups, 4 s to failures and waits)`.
     """
+    # An older lighthouse sends only the shares.
+    wall_s = summary.get("wall_s")
     lost = [
-        f"{why} {100 * part:.1f}%"
+        f"{exact_span(part * wall_s) if wall_s else f'{part:.1%}'} to {why}"
         for why, part in summary["lost"].items()
         if part >= LOST_SHOWN_MIN
     ]
-    text = f"goodput {100 * summary['goodput']:.1f}%"
+    text = f"goodput {summary['goodput']:.1%}"
     if not lost:
         return text
-    if summary.get("wall_s"):
-        text += f": {exact_span(summary['lost_s'])} of {exact_span(summary['wall_s'])}"
-    else:
-        text += ";"
-    return f"{text} lost to {', '.join(lost)}"
+    if wall_s:
+        text += f" of {exact_span(wall_s)}"
+    return f"{text} (lost {', '.join(lost)})"
 
 
 def of_group(summary: Summary, group: Summary, lighthouse_options: str) -> str:

@@ -59,14 +59,16 @@ def as_script_counts(summary: Summary, step: int) -> int:
 
 
 def epoch_and_batch(summary: Summary) -> str:
-    """Return words such as "epoch 3 (last 9), batch 41 of 500", or "" if no epoch is known.
+    """Return words such as "epoch 3 (6 more to go), batch 41 of 500", or "" if no epoch is known.
 
     The epoch has the script's own number, whether its range begins at 0 or at 1.
     """
     loop = summary.get("loop")
     if not loop or loop["epoch"] >= loop["epochs"]:
         return ""
-    words = f"epoch {loop['epoch']:,} (last {loop['epochs'] - 1:,})"
+    later_epochs = loop["epochs"] - 1 - loop["epoch"]
+    rest = f"{later_epochs:,} more to go" if later_epochs else "the last"
+    words = f"epoch {loop['epoch']:,} ({rest})"
     if loop["batches"]:
         return f"{words}, batch {min(loop['batch'] + 1, loop['batches']):,} of {loop['batches']:,}"
     return f"{words}, batch {loop['batch'] + 1:,}" if loop["batch"] else words

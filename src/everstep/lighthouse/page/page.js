@@ -17,6 +17,14 @@ let proxies = [];
 // ---- building what is shown. Every text becomes a text node: names and errors are never read as HTML.
 
 const SVG = new Set(["svg", "rect", "path", "title"]);
+const VERBATIM = new Set(["pre", "code", "title"]);
+const CODE_SPAN = /`([^`]+)`/g;
+
+// In a text, what stands between backticks becomes code.
+function withCodeSpans(child) {
+  if (typeof child !== "string") return child;
+  return child.split(CODE_SPAN).map((part, i) => (i % 2 ? h("code", { title: "a click selects it" }, part) : part));
+}
 
 function h(tag, attributes, ...children) {
   const element = SVG.has(tag) ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
@@ -24,7 +32,8 @@ function h(tag, attributes, ...children) {
     if (name === "onclick") element.onclick = value;
     else if (value !== undefined && value !== null && value !== false) element.setAttribute(name, value);
   }
-  element.append(...children.flat(9).filter((child) => child !== null && child !== undefined && child !== false));
+  const shown = children.flat(9).filter((child) => child !== null && child !== undefined && child !== false);
+  element.append(...(VERBATIM.has(tag) ? shown : shown.flatMap(withCodeSpans)));
   return element;
 }
 
@@ -77,8 +86,6 @@ const formatCount = (number) => (number ?? 0).toLocaleString("en");
 const speed = (rate) => (rate >= 1 || rate === 0 ? rate.toFixed(1) + " steps/s" : `${(1 / rate).toFixed(1)} s/step`);
 const percent = (part) => `${(part * 100).toFixed(1)}%`;
 const short = (number) => (typeof number === "string" ? number : String(Number(number.toPrecision(4))));
-const withCodeSpans = (text) =>
-  text.split("`").map((part, i) => (i % 2 ? h("code", { title: "a click selects it" }, part) : part));
 const groupName = (name) => (name === "" ? "all workers" : name);
 const titleOf = (name) => (name === "" ? "The workers" : `Group ${name}`);
 
@@ -105,7 +112,9 @@ const reasonOf = (summary) => (summary.ending ? summary.ending.why : summary.why
 function epochAndBatch({ loop }) {
   if (!loop || loop.epoch >= loop.epochs) return null;
   const batch = loop.batches ? Math.min(loop.batch + 1, loop.batches) : loop.batch + 1;
-  return h("span", {}, "epoch ", h("b", {}, formatCount(loop.epoch)), ` (last ${formatCount(loop.epochs - 1)})`,
+  const laterEpochs = loop.epochs - 1 - loop.epoch;
+  return h("span", {}, "epoch ", h("b", {}, formatCount(loop.epoch)),
+    laterEpochs ? ` (${formatCount(laterEpochs)} more to go)` : " (the last)",
     (loop.batches > 0 || loop.batch > 0) && `, batch ${formatCount(batch)}`,
     loop.batches > 0 && ` of ${formatCount(loop.batches)}`);
 }
@@ -138,9 +147,10 @@ function headline(summary) {
 // Where the time since the job's first step went.
 function goodput(summary) {
   if (summary.goodput === null) return null;
-  const lost = Object.entries(summary.lost).filter(([, part]) => part >= 0.001).map(([why, part]) => `${why} ${percent(part)}`);
+  const lost = Object.entries(summary.lost).filter(([, part]) => part >= 0.001)
+    .map(([why, part]) => `${exactDuration(part * summary.wall_s)} to ${why}`);
   return h("p", { class: "dim" }, "goodput ", h("b", {}, percent(summary.goodput)),
-    lost.length > 0 && `: ${exactDuration(summary.lost_s)} of ${exactDuration(summary.wall_s)} lost to ${lost.join(", ")}`);
+    lost.length > 0 && ` of ${exactDuration(summary.wall_s)} (lost ${lost.join(", ")})`);
 }
 
 function detailsButton(group, summary) {
@@ -161,8 +171,8 @@ function trouble(group, summary) {
   const mayNeedRestart = ["failed", "stalled", "waiting", "restarting"].includes(group.state);
   return h("div", { class: `trouble ${toneOf(group.state)}` },
     h("p", {}, h("b", {}, `${titleOf(group.name)}: ${group.state}`),
-      withCodeSpans(` for ${duration(summary.at - group.since)}${why}`)),
-    group.next && h("p", { class: "dim" }, "Next: ", withCodeSpans(group.next)),
+      ` for ${duration(summary.at - group.since)}${why}`),
+    group.next && h("p", { class: "dim" }, "Next: ", group.next),
     h("p", {}, detailsButton(group, summary), " ", mayNeedRestart && restartButton(group, summary)),
     group.stacks && h("pre", { tabindex: 0 }, group.stacks));
 }
@@ -207,24 +217,35 @@ function lane(group, from, now) {
   const bars = group.turns.map(([at, state], i) => {
     if (["finished", "left"].includes(state)) return null; // it ended on purpose, so it is not drawn as absent
     const until = i + 1 < group.turns.length ? group.turns[i + 1][0] : now;
-    const scale = 1000 / Math.max(now - from, 1);
+    const scale = 1000 / (now - from);
     return h("rect", { class: laneOf(state), x: ((at - from) * scale).toFixed(1), y: 0, height: 10,
       width: Math.max(2, (until - at) * scale).toFixed(1) });
   });
-  return [h("span", {}, groupName(group.name)),
+  return [h("span", { title: groupName(group.name) }, groupName(group.name)),
     h("svg", { viewBox: "0 0 1000 10", preserveAspectRatio: "none", role: "img",
       "aria-label": `group ${group.name} is ${group.state}` }, bars)];
 }
 
+// The timeline and the curves share one time axis. Return how many seconds it reaches back.
+function shownSeconds({ at, groups, history }) {
+  const turns = groups.filter((group) => group.turns.length).map((group) => at - group.turns[0][0]);
+  return Math.max(1, history[0]?.[0] ?? 0, ...turns);
+}
+
+const axisTimes = (seconds) => [seconds, seconds / 2, 0];
+const timeAxis = (seconds, now) =>
+  h("div", { class: "x-axis" }, axisTimes(seconds).map((ago) => h("span", {}, clock(now - ago, now))));
+
 function timeline(summary) {
   const groups = summary.groups.filter((group) => group.turns.length);
   if (!groups.length) return [];
-  const from = Math.min(...groups.map((group) => group.turns[0][0]));
+  const seconds = shownSeconds(summary);
   const legend = [["training", "training"], ["recovering", "copies the state"], ["waiting", "starts or waits"],
     ["detecting", "silent"], ["absent", "absent"]];
   return [
-    h("h2", {}, `Timeline: ${duration(summary.at - from)}`),
-    h("div", { class: "lanes" }, groups.map((group) => lane(group, from, summary.at))),
+    h("h2", {}, `Timeline: ${duration(seconds)}`),
+    h("div", { class: "lanes" }, groups.map((group) => lane(group, summary.at - seconds, summary.at)),
+      timeAxis(seconds, summary.at)),
     h("p", { class: "legend" }, legend.map(([name, text]) =>
       h("span", {}, h("svg", { viewBox: "0 0 1 1" }, h("rect", { class: name, width: 1, height: 1 })), text)))];
 }
@@ -240,19 +261,18 @@ function ticks(low, high) {
   return Array.from({ length: last - first + 1 }, (_, i) => Number(((last - i) * distance).toPrecision(10)));
 }
 
-// Draw a curve. `points` are pairs [seconds before `now`, number], oldest first, and `marks` are such pairs with a text.
+// Draw a curve. `points` are pairs [seconds ago, number], oldest first, and `marks` are such pairs with a text.
 // The y axis begins at `bottom`, or without one near the lowest number.
-function chart(title, points, now, bottom, marks = []) {
+function chart(title, points, summary, bottom, marks = []) {
   if (points.length < 3) return [];
-  const [oldest, numbers] = [points[0][0], points.map(([, number]) => number)];
+  const [oldest, numbers] = [shownSeconds(summary), points.map(([, number]) => number)];
   const levels = ticks(bottom ?? Math.min(...numbers), Math.max(...numbers));
   const [low, high] = [levels.at(-1), levels[0]];
   // The picture is 1000 wide and 100 high. It is stretched to fit, so the labels are HTML beside it.
   const x = (ago) => (1000 * (1 - ago / oldest)).toFixed(1);
   const y = (number) => (100 * (high - number) / (high - low)).toFixed(1);
   const path = points.map(([ago, number], i) => `${i ? "L" : "M"}${x(ago)} ${y(number)}`);
-  const times = [oldest, oldest / 2, 0];
-  const grid = [...levels.map((level) => `M0 ${y(level)}H1000`), ...times.map((ago) => `M${x(ago)} 0V100`)];
+  const grid = [...levels.map((level) => `M0 ${y(level)}H1000`), ...axisTimes(oldest).map((ago) => `M${x(ago)} 0V100`)];
   const shown = marks.filter(([ago]) => ago <= oldest);
   return h("div", { class: "chart" },
     h("h2", {}, title, shown.length > 0 && h("small", { class: "bad" }, "┆ a failure")),
@@ -260,8 +280,8 @@ function chart(title, points, now, bottom, marks = []) {
     h("svg", { viewBox: "0 0 1000 100", preserveAspectRatio: "none", role: "img", "aria-label": `${title} over time` },
       h("path", { class: "grid", d: grid.join("") }),
       h("path", { d: path.join("") }),
-      shown.map(([ago, text]) => h("path", { class: "mark", d: `M${x(ago)} 0V100` }, h("title", {}, text)))),
-    h("div", { class: "x-axis" }, times.map((ago) => h("span", {}, clock(now - ago, now)))));
+      shown.map(([ago, text]) => h("path", { class: "mark", d: `M${x(ago)} 0V100` }, h("title", {}, text.replace(CODE_SPAN, "$1"))))),
+    timeAxis(oldest, summary.at));
 }
 
 function charts(summary) {
@@ -271,8 +291,8 @@ function charts(summary) {
   const fastest = Math.max(...summary.history.map(([, rate]) => rate));
   const [size, unit] = UNITS.findLast(([size]) => fastest * size >= 1) ?? [1, "s"];
   const speeds = summary.history.map(([ago, rate]) => [ago, rate * size]);
-  return h("div", { class: "charts" },
-    chart(`Speed in steps/${unit}`, speeds, summary.at, 0, failures), chart("Loss", losses, summary.at));
+  return h("div", {},
+    chart(`Speed in steps/${unit}`, speeds, summary, 0, failures), chart("Loss", losses, summary));
 }
 
 function incidents(summary) {
@@ -297,10 +317,10 @@ function showJob(summary) {
   show(
     headline(summary),
     summary.script && h("p", { class: "dim" }, h("code", {}, summary.script), `, started ${dayAndTime(summary.started_at)}`),
-    reasonOf(summary) && h("p", { class: isStepping(summary) ? "busy" : toneOfJob(summary) }, withCodeSpans(reasonOf(summary))),
+    reasonOf(summary) && h("p", { class: isStepping(summary) ? "busy" : toneOfJob(summary) }, reasonOf(summary)),
     summary.save_failure && summary.state !== "finished" &&
       h("p", { class: "bad" }, `The latest checkpoint was not written: ${summary.save_failure}`),
-    ...(summary.about_steps || []).map((line) => h("p", { class: summary.diverged ? "bad" : "" }, withCodeSpans(line))),
+    ...(summary.about_steps || []).map((line) => h("p", { class: summary.diverged ? "bad" : "" }, line)),
     goodput(summary),
     summary.slow.slice(0, 5).map(({ group, why: how }) => h("p", { class: "busy" }, `Group ${group} is slow (a straggler): ${how}`)),
     summary.state !== "finished" && inTrouble.slice(0, 5).map((group) => trouble(group, summary)),
@@ -316,7 +336,8 @@ function showJobs({ jobs, count: total }) {
   document.title = "Everstep";
   if (!jobs.length) {
     show(h("h1", {}, "No job yet"), h("p", {}, "Nobody has connected to this lighthouse. Start a job with ",
-      h("code", {}, `everstep run --replica-groups auto --lighthouse ${location.host} …`), "; the dashboard shows it then."));
+      h("code", {}, `everstep run --job-ranks --lighthouse ${location.host} …`), ", and the dashboard shows it. ",
+      "For a native loop or a trainer, write `--replica-groups auto` in place of `--job-ranks`."));
     return;
   }
   const head = ["job", "started", "state", "groups", "step", "speed", "goodput", "lost", ""].map((name) => h("th", {}, name));
