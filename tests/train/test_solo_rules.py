@@ -333,3 +333,12 @@ def test_the_goodput_goes_on_from_a_checkpoint_and_counts_the_time_without_a_job
     with again:
         assert again.should_commit()
         assert again.metrics()["everstep/goodput"] < 0.1
+
+
+def test_register_state_dict_fn_says_what_to_do_with_a_plain_number():
+    with es.Manager() as manager:
+        with pytest.raises(es.ConfigError, match=r"takes two functions.*in a dict"):
+            manager.register_state_dict_fn("best", 0.5, 0.5)
+        manager.register_state_dict_fn("best", lambda _: None, lambda: 0.5)
+        with pytest.raises(es.ConfigError, match=r"'best' returns a float.*must return a dict"):
+            engine_of(manager).registry.parts["best"].save()

@@ -48,6 +48,18 @@ def _replace_entries(own: dict[str, Any], loaded: Mapping[str, Any]) -> None:
     own.update(loaded)
 
 
+def _saved(key: str, state_dict: Callable[[], Any]) -> Mapping[str, object]:
+    """Return what the script's `state_dict()` does. Raises ConfigError if that has no keys."""
+    values = state_dict()
+    try:
+        return values if isinstance(values, Mapping) else dict(values)
+    except (TypeError, ValueError):
+        raise ConfigError(
+            f"the function that saves {key!r} returns a {type(values).__name__}, and must return "
+            f"a dict, as in `lambda: {{{key!r}: value}}` (`everstep help ema`)"
+        ) from None
+
+
 def engine_of(manager: "Manager", call: str = "") -> EngineApi:
     """Return the engine behind a Manager. Raises ConfigError if `manager` is not a Manager.
 
@@ -412,9 +424,15 @@ class Manager(FormerMethods):
 
         `state_dict()` returns the values, and `load_state_dict(values)` sets them.
         """
+        if not all(map(callable, (load_state_dict, state_dict))):
+            raise ConfigError(
+                f"register_state_dict_fn({key!r}, load, save) takes two functions. Keep a plain "
+                "value in a dict, and give that to manager.register() (`everstep help ema`)"
+            )
         # Given `model.state_dict`, the model's weights are compared, as they are by `register`.
         owner = getattr(state_dict, "__self__", None)
-        part = Part(key, state_dict, load_state_dict, owner, is_scripts=True)
+        save = functools.partial(_saved, key, state_dict)
+        part = Part(key, save, load_state_dict, owner, is_scripts=True)
         engine_of(self).register(part, loads_at_once=True)
 
     def state_dict(self) -> dict[str, Any]:
