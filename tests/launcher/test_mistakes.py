@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import re
 import threading
 import time
 from collections.abc import Iterator
@@ -163,3 +164,23 @@ def test_the_last_line_says_what_is_wrong_and_what_to_do(spawn: Spawner, tmp_pat
             assert took_s < LIMIT_S, said
         first.kill()
         first.wait()
+
+
+REGISTERS_A_NUMBER = """
+import everstep as es
+es.Manager().register("best", 0.5)
+"""
+
+
+@pytest.mark.soak
+def test_a_config_error_has_none_of_our_frames_and_is_not_repeated_at_the_end(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    path = script(tmp_path, REGISTERS_A_NUMBER)
+    agent = start_agent(spawn, tmp_path, "--job-ranks", "--no-standby", path)
+    assert agent.wait(4 * DEADLINE_S) == 93
+    said = stderr_of(agent)
+    assert re.findall(r'File "(.*)", line', said) == [str(path)]
+    # These are the worker's traceback, the first death, and the last line.
+    assert said.count("Keep plain values in a dict") == 3
+    assert "Keep plain values in a dict" in said.splitlines()[-1]

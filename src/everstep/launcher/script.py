@@ -42,7 +42,7 @@ from everstep.launcher.cut_checkpoint import advice_on_cut_checkpoint
 from everstep.launcher.main_first import cover_other_groups
 from everstep.monitor.agent_notes import was_shown_before
 from everstep.monitor.debugger import excuse_sessions
-from everstep.monitor.error_file import write_error
+from everstep.monitor.error_file import shown_frames, write_error
 from everstep.monitor.life_mutex import hold_for_life
 from everstep.monitor.lost_peer import line_for_lost_peer
 from everstep.monitor.page import show_stacks_on_request
@@ -412,6 +412,7 @@ def _show_with_traceback(
     # must end the process by SIGINT.
     is_repeated = sys.stderr is sys.__stderr__ and was_shown_before(error)
     advice = advice_on_cut_checkpoint(error)
+    script_traceback = shown_frames(error, script_traceback)
 
     def hook(
         kind: type[BaseException], value: BaseException, _: types.TracebackType | None

@@ -33,7 +33,7 @@ def write_error(error: BaseException | None, trace: TracebackType | None) -> Non
 
     # The time is stored on the exception, so that a later call for it finds the same time.
     raised_at_ns = vars(error).setdefault("_everstep_raised_at", time.time_ns())
-    stack = "".join(traceback.format_exception(type(error), error, trace))
+    stack = "".join(traceback.format_exception(type(error), error, shown_frames(error, trace)))
     reported = error
     # "SystemExit: 2" says little, so look for the reason: argparse's message, or the exception that
     # the script was handling when it called `sys.exit`.
@@ -51,17 +51,40 @@ def write_error(error: BaseException | None, trace: TracebackType | None) -> Non
     _write_file(path, reported, stack, raised_at_ns)
 
 
+def shown_frames(error: BaseException, trace: TracebackType | None) -> TracebackType | None:
+    """Return the part of the traceback that helps the user.
+
+    A ConfigError says what to change in the script, so Everstep's own frames are left out.
+    """
+    from everstep.errors import ConfigError
+
+    if not isinstance(error, ConfigError):
+        return trace
+    entries = []
+    while trace is not None:
+        module = str(trace.tb_frame.f_globals.get("__name__"))
+        if not module.startswith("everstep."):
+            entries.append(trace)
+        trace = trace.tb_next
+    shown = None
+    for entry in reversed(entries):
+        shown = TracebackType(shown, entry.tb_frame, entry.tb_lasti, entry.tb_lineno)
+    return shown
+
+
 def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) -> None:
     """Replace the file atomically, in torch's format."""
     import json
 
     from everstep.core.error_kinds import judge_error
+    from everstep.errors import ConfigError
 
     extra = {
         "py_callstack": stack,
         "timestamp": str(raised_at_ns // 10**9),
-        # This key is ours, and torch ignores it.
+        # These keys are ours, and torch ignores them.
         "everstep_kind": judge_error(error).name,
+        "everstep_is_config_error": isinstance(error, ConfigError),
     }
     content = {"message": {"message": f"{type(error).__name__}: {error}", "extraInfo": extra}}
     new_path = f"{path}.new"

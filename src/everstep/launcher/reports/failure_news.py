@@ -89,6 +89,8 @@ class FailureNews:
         if incident in self._logged_incidents:
             return False
         self._logged_incidents.append(incident)
-        if incident.text != self._logged_failure:
+        # A mistake at the start has been spelled out already, and the final report follows at once.
+        is_left_to_final_report = bool(incident.ends_with and self._reported_causes)
+        if incident.text != self._logged_failure and not is_left_to_final_report:
             log.log(logging.INFO if incident.is_afterword else logging.WARNING, "%s", incident.text)
         return True

@@ -157,9 +157,9 @@ class FinalReport:
             for why, groups in self._ended_groups_by_reason.items()
             if why not in self._secondhand_reasons
         }
-        if self._why_job_ends and not firsthand:
+        if self._why_job_ends and self._why_job_ends not in firsthand:
             write_line(logging.ERROR, self._why_job_ends)
-        else:
+        if firsthand or not self._why_job_ends:
             for why, groups in (firsthand or self._ended_groups_by_reason).items():
                 who = f"{_group_names(groups)}: " if groups[0] else ""
                 write_line(logging.ERROR, f"{who}{why}")

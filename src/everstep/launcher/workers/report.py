@@ -50,6 +50,8 @@ class Raised:
     # This is the same without the exception's message, which may differ each time.
     type_and_line: str
     kind: ErrorKind
+    # A ConfigError's message is a paragraph with a remedy, which the table need not repeat.
+    is_config_error: bool = False
     stack: str
     at: float  # seconds since the epoch
 
@@ -142,16 +144,19 @@ def read_error(path: str) -> Raised | None:
                 extra = {}
             stack = extra.get("py_callstack") or type_and_text or NOT_AVAILABLE
             kind = ErrorKind.__members__.get(str(extra.get("everstep_kind")))
+            is_config_error = extra.get("everstep_is_config_error") is True
         else:
             exception_text = ""
             stack = entry
             kind = None
+            is_config_error = False
         printed, where = _last_exception(_without_quoted_frames(str(stack), exception_text))
         return Raised(
             cause=_cause_line(printed, where),
             type_and_line=f"{printed.partition(':')[0]}, {where}",
             # Only the worker has seen the exception itself. Another writer leaves just its text.
             kind=judge_error(str(stack)) if kind is None else kind,
+            is_config_error=is_config_error,
             stack=str(stack),
             at=at,
         )
@@ -252,8 +257,14 @@ def _table_entry(number: int, failure: Failure, root: Failure) -> str:
     stack = ""
     if is_root and failure.raised is not None and not failure.files.is_shown:
         stack = failure.raised.stack.strip()
+    cause = failure.cause
+    if not is_root and cause == root.cause:
+        cause = "the same"
+    elif is_root and failure.raised is not None and failure.raised.is_config_error:
+        # The traceback, on the console or in this table, has the message.
+        cause = failure.raised.type_and_line
     fields = {
-        "cause": "the same" if not is_root and failure.cause == root.cause else failure.cause,
+        "cause": cause,
         "time": datetime.datetime.fromtimestamp(int(failure.began_at)).isoformat(sep="_"),
         "host": socket.gethostname(),
         "group": failure.group,
