@@ -115,7 +115,9 @@ def test_an_unconverted_script_is_pointed_to_the_conversion_and_does_not_hang(
     options = ("--job-ranks", f"--nnodes={nodes}", "--nproc-per-node=2", "--no-standby", plain)
     for node in [start(spawn, tmp_path, lighthouse, *options) for _ in range(nodes)]:
         assert node.wait(PATIENCE_S) == 90
-        assert "everstep help convert" in stderr_of(node).splitlines()[-1]
+        last_line = stderr_of(node).splitlines()[-1]
+        assert "everstep help convert" in last_line
+        assert "as for FSDP, write --replica-groups auto in place of --job-ranks" in last_line
 
 
 @pytest.mark.soak

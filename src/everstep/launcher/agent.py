@@ -102,8 +102,9 @@ WORLD = ""
 _TOO_LATE = "the other nodes have finished the job while this one was starting"
 _SEPARATE_MODELS = (
     "the replica groups do NOT train one model: none has made an es.Manager, so each has a model of "
-    "its own. Convert the script as `everstep help convert` shows, and start it with --job-ranks. To "
-    "run it as it is, leave --job-ranks and --replica-groups out"
+    "its own. Convert a DDP script as `everstep help convert` shows, and start it with --job-ranks. "
+    "For a trainer, see `everstep help trainers`. To run the script as it is, leave --job-ranks and "
+    "--replica-groups out"
 )
 _NO_CLOCK = (
     "the lighthouse is older than release 0.6, and would never end a job whose groups all keep "

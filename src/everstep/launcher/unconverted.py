@@ -21,9 +21,11 @@ from everstep.settings.worker_environment import steps_path
 LOOK_EVERY_S = 1.0
 
 _UNCONVERTED = (
-    "the script calls dist.init_process_group(), which cannot connect replica groups. Call "
-    "es.init_process_group() in its place or before it, as `everstep help convert` shows. To run "
-    "the script as it is, leave --job-ranks and --replica-groups out"
+    "the script calls dist.init_process_group(), which cannot connect replica groups, and "
+    "--job-ranks is only for a script with es.init_process_group(). If it has a trainer's adapter "
+    "or es.Manager(), as for FSDP, write --replica-groups auto in place of --job-ranks. If it is a "
+    "DDP script, convert it as `everstep help convert` shows. To run a script without Everstep's "
+    "calls, leave both options out"
 )
 
 

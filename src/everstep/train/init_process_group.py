@@ -12,6 +12,7 @@ from everstep.errors import ConfigError
 from everstep.settings.worker_environment import local_rank, show_job_ranks
 from everstep.train.manager import Manager, engine_of
 from everstep.train.object_collectives import keep_object_collectives_whole
+from everstep.train.unprotected import say_if_unprotected
 from everstep.train.world.functions import check_numbers, install
 from everstep.train.world.own_checkpoints import keep_checkpoints_whole
 from everstep.train.world.world_group import WorldGroup
@@ -76,6 +77,7 @@ def _start(
     start_again_with_job_ranks(max(timeout_s, TIMEOUT_S))
     if backend == "nccl" and torch.cuda.is_available():
         _choose_gpu(device)
+    say_if_unprotected(engine_of(manager).settings(), "--job-ranks")
     manager.start()
     manager.leave_with_script()
     engine = engine_of(manager)

@@ -35,6 +35,8 @@ def described(world: JobSettings) -> str:
     if has_several_nodes(world):
         ranks = "ranks" if workers > 1 else "rank"
         return f"each node is a replica group of {workers} {ranks}"
+    if workers == 1:
+        return "the only worker is the only replica group, so nothing trains on when it fails"
     return f"each of the {workers} workers is a replica group"
 
 

@@ -1,0 +1,27 @@
+"""Tells the user of a script that runs without fault tolerance how to start it with that."""
+
+import logging
+
+from everstep.logs import announce
+from everstep.settings.config import ManagerSettings
+
+log = logging.getLogger("everstep")
+
+_has_said_it = False
+
+
+def say_if_unprotected(settings: ManagerSettings, option: str) -> None:
+    """Log a line if there is no lighthouse, as under `python` or torchrun, once for all ranks.
+
+    `option` is the one that `everstep run` needs for this kind of script.
+    """
+    global _has_said_it
+    if settings.lighthouse is not None or settings.group.rank != 0 or _has_said_it:
+        return
+    _has_said_it = True
+    announce(
+        log,
+        "this script runs without fault tolerance, since it has no lighthouse. To train through "
+        "failures, start it with `everstep run %s`",
+        option,
+    )
