@@ -1,5 +1,6 @@
 #!/bin/bash
-# sbatch --nodes=4 --time=8:00:00 train.sbatch my.py --args
+# For a converted script:          sbatch --nodes=4 --time=8:00:00 train.sbatch --job-ranks my.py --args
+# For a native loop or a trainer:  sbatch --nodes=4 --time=8:00:00 train.sbatch my.py --args
 #SBATCH --job-name=everstep
 #SBATCH --nodes=2-4
 #SBATCH --gpus-per-node=8
@@ -25,7 +26,7 @@ unset EVERSTEP_LIGHTHOUSE
 
 [ $# -gt 0 ] || set -- examples/train.py --epochs 1000 --checkpoints "$folder/checkpoints"
 
-train() { # the script; each node is a replica group, with a worker for each GPU
+train() { # more options and the script; each node is a replica group, with a worker for each GPU
   nodes=$SLURM_STEP_NUM_NODES
   # The job expects all nodes, but a bad one must not keep the majority from starting.
   [ "$nodes" = 1 ] || export NUM_REPLICA_GROUPS=$nodes

@@ -26,6 +26,7 @@ These stand alone:
     <!-- exits: job 0 -->           Wait for its end, with this exit code.
     <!-- power-off: node1 -->       The node vanishes. The next command on it switches it on.
     <!-- hidden: COMMAND -->        Run a command that the page does not show.
+    <!-- token: FILE -->            Make a job token, with the command that security.md shows.
     <!-- replace: "OLD" "NEW" -->   Replace a text in all later files and commands.
     <!-- needs: extra -->           The page needs more than Python, such as a trainer.
     <!-- tested-by: tests/FILE -->  That file tests the page, which then needs no ```console block.

@@ -8,6 +8,7 @@
 import argparse
 import contextlib
 import os
+import re
 import shlex
 import signal
 import subprocess
@@ -134,6 +135,10 @@ class Reader:
                 self._run_block(step)
             case "hidden":
                 self._run(guide.Command(step.argument), {})
+            case "token":
+                manual = (ROOT / "docs/security.md").read_text(encoding="utf-8")
+                (command,) = re.findall(r"^\(umask .*", manual, flags=re.MULTILINE)
+                self._run(guide.Command(command.replace("> token", f"> {step.argument}")), {})
             case "output":
                 self._expect(self._called(step.argument)[0], block.splitlines())
             case "wait":

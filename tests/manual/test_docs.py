@@ -152,6 +152,27 @@ def test_a_guide_teaches_one_command_line(name: str) -> None:
             assert not re.search(r"--replica-groups[ =]\d", fence.text)
 
 
+# Trainers have their adapters, and a job that restarts on spares has an unchanged script.
+WITH_ANOTHER_WAY = ("huggingface", "accelerate", "lightning", "torchtitan", "restart-on-spares")
+
+
+@pytest.mark.parametrize("name", [it for it in GUIDES if Path(it).stem not in WITH_ANOTHER_WAY])
+def test_a_guide_begins_with_the_readmes_way_or_says_that_it_needs_the_native_loop(
+    name: str,
+) -> None:
+    text = (ROOT / name).read_text(encoding="utf-8")
+    first_paragraph = " ".join(text.split("\n\n")[1].split())
+    first_option = re.search(r"--job-ranks|--replica-groups auto", text)
+    if first_option is None or first_option[0] != "--job-ranks":
+        assert re.search(r"native loop|converted script", first_paragraph)
+
+
+def test_only_the_readme_and_the_page_on_security_show_how_to_make_a_token() -> None:
+    manual = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
+    showing = {page.name for page in manual if "/dev/urandom" in page.read_text(encoding="utf-8")}
+    assert showing == {"README.md", "security.md"}
+
+
 def test_every_make_target_of_the_readme_exists() -> None:
     targets = set(re.findall(r"^(\w+):", (ROOT / "Makefile").read_text(), flags=re.MULTILINE))
     mentioned = {

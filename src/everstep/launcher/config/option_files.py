@@ -48,6 +48,8 @@ def config_file(path: str) -> dict[str, Written]:
             f"{where} must be a table of options (`nnodes: 2`), not {found}. A file is read as "
             "TOML only if its name ends with .toml"
         )
+    if not table:
+        log.warning("%s is empty, so it sets nothing", where)
     options = {key: value for key, value in table.items() if spelling.key(key) != SECTION}
     section = _top_level_section(table)
     known = {*BY_NAME, *(option.name for option in FORMER_OPTIONS), SCRIPT, SCRIPT_ARGS}
