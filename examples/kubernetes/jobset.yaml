@@ -14,7 +14,7 @@ spec:
           completions: 2 # --nnodes
           parallelism: 2
           backoffLimit: 10 # a pod that fails is replaced, but a job that gets nowhere must end
-          # With this policy the pod of a node that has lost its power waits for an operator: docs/reference/kubernetes.md.
+          # With this policy the pod of a node that has lost its power waits for an operator: docs/kubernetes.md.
           podFailurePolicy:
             rules:
               - action: Ignore

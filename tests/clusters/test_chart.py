@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 import yaml
 
+from everstep.launcher.workers.worker_variables import place_in_job
 from everstep.link.operate import ask, job_status
 from everstep.link.websocket.dial import LinkTarget
 from tests.clusters.kubernetes import EXAMPLES, Kubernetes
 from tests.clusters.typed_commands import type_commands
-from everstep.launcher.workers.worker_variables import place_in_job
 from tests.launcher.config.typed import settings
 from tests.manual import guide
 
@@ -72,7 +72,9 @@ def test_the_guides_values_give_a_converted_script_its_ranks_at_the_first_start(
     rendered = subprocess.check_output([*command, "-f", tmp_path / "mine.yaml"], timeout=60)
     jobs = [it for it in yaml.safe_load_all(rendered) if it and it["kind"] == "Job"]
     (agent,) = jobs[2]["spec"]["template"]["spec"]["containers"]
-    environ = {entry["name"]: entry.get("value", "a value of the cluster") for entry in agent["env"]}
+    environ = {
+        entry["name"]: entry.get("value", "a value of the cluster") for entry in agent["env"]
+    }
     words = [word.replace("$(POD_IP)", "10.1.2.3") for word in agent["args"]]
     found = settings(shlex.join(words), environ | {"EVERSTEP_NODE_NAME": "n1"}, devices=8)
     assert found.has_job_ranks
@@ -178,7 +180,7 @@ def test_an_excluded_node_is_tainted_and_its_group_moves_to_another(cluster: Kub
     assert list(job_status(job)["excluded_nodes"]) == ["n1"]
 
     (undo,) = re.findall(r"`(kubectl taint .*)`", "".join(pod.log for pod in cluster.pods("")))
-    manual = (EXAMPLES.parent / "docs/reference/kubernetes.md").read_text()
+    manual = (EXAMPLES.parent / "docs/kubernetes.md").read_text()
     (unset,) = re.findall(r"^kubectl patch node .*", manual, flags=re.MULTILINE)
     cluster.plane.run("sh", "-c", f"{undo} && {unset.replace('NODE', 'n1')}")
     node = cluster.plane.request("GET", "/api/v1/nodes/n1")

@@ -12,7 +12,7 @@ from tests.inprocess import functions
 from tests.inprocess.world import World, one_world, replica_groups
 from tests.support.ports import reserved_port
 
-DOCUMENT = Path(__file__).parents[2] / "docs/reference/restart-in-process.md"
+DOCUMENT = Path(__file__).parents[2] / "docs/restart-in-process.md"
 
 
 def test_four_ranks_go_through_exceptions_hangs_and_a_killed_rank_in_the_same_processes() -> None:
@@ -179,7 +179,7 @@ def test_ranks_do_not_wait_for_a_store_that_has_gone() -> None:
 
 
 def test_the_documented_script_goes_on_where_its_checkpoint_is(tmp_path: Path) -> None:
-    (source,) = re.findall(r"```python\n(.*?)```", DOCUMENT.read_text(), flags=re.DOTALL)
+    _, source = re.findall(r"```python\n(.*?)```", DOCUMENT.read_text(), flags=re.DOTALL)
     source = source.replace("checkpoint.pt", str(tmp_path / "checkpoint.pt"))
     with World(one_world(2), functions.run_source, source=source) as world:
         world.until_all_end()
