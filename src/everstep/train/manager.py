@@ -32,6 +32,7 @@ from everstep.train.object_collectives import keep_object_collectives_whole
 from everstep.train.optim.registered_optimizer import register_optimizer
 from everstep.train.positions import load_positions, save_positions
 from everstep.train.script_loop import Batches, IsMain, Iterations, Steps
+from everstep.train.unprotected import say_if_unprotected
 
 STEPS_MAX = 1 << 48
 
@@ -217,6 +218,7 @@ class Manager(FormerMethods):
         The group joins the job only at its first step, so the lighthouse may still refuse it then.
         """
         engine_of(self).start()
+        say_if_unprotected(engine_of(self).settings(), "--replica-groups auto")
         return self
 
     def shutdown(self) -> None:
