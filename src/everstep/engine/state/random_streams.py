@@ -36,7 +36,7 @@ class RandomStreams:
         self._shared = {name for name, (lowest, negated) in rows if lowest == -negated}
 
     def state_dict(self) -> dict[str, object]:
-        return {each.name: each.get_state() for each in generators()}
+        return {each.name: _without_arrays(each.get_state()) for each in generators()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         for generator in generators():
@@ -46,6 +46,13 @@ class RandomStreams:
                 generator.set_state(state[generator.name])
             else:
                 generator.seed(_digest((self._rank, state[generator.name])))
+
+
+def _without_arrays(state: object) -> object:
+    """`torch.load` refuses NumPy's arrays, and users open converted checkpoints with it."""
+    if not isinstance(state, tuple):
+        return state
+    return tuple(part.tolist() if hasattr(part, "tolist") else part for part in state)
 
 
 def _digest(state: object) -> int:
