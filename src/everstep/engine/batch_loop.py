@@ -52,8 +52,8 @@ _TOO_SHORT = (
     "that. All ranks need equally many batches in each epoch, also after a restart"
 )
 _ADVICE = (
-    "Give manager.enumerate() a DataLoader or a loader with a complete state_dict(), and put loggers "
-    "and other wrappers around the call (`everstep help reference/convert`)"
+    "Give manager.enumerate() torch's own DataLoader or a loader with a complete state_dict(), and "
+    "put loggers and other wrappers around the call (`everstep help reference/convert`)"
 )
 _CANNOT_SKIP = f"the loader has failed on its way to the job's batch: %s. {_ADVICE}"
 _WAITS = f"this group joins in the next epoch, since its loader cannot skip batches: %s. {_ADVICE}"
@@ -241,8 +241,9 @@ class BatchLoop:
     def _pass_through(self, reader: Reader, *, has_prepared: bool) -> Iterator[tuple[int, Any]]:
         """Get the script through a call that the job has left behind.
 
-        Its lines after the loop may need a loss, so it makes one iteration, which has no effect. A
-        loop without gradients is a validation, and gets all its batches.
+        Its lines after the loop may need a loss, or a score from the last iteration. So it makes
+        one iteration with the last index, which has no effect. A loop without gradients is a
+        validation, and gets all its batches.
         """
         if has_prepared and not self._cannot_skip:
             self._warn(_TOO_SLOW)
@@ -251,7 +252,7 @@ class BatchLoop:
                 yield reader.position - 1, batch[0]
             return
         for batch in reader.first_batch():
-            yield 0, batch
+            yield max(0, reader.length - 1), batch
         self._loop.drop_gradients()
 
     # ---- a group that has yet to join

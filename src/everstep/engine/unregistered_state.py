@@ -35,7 +35,8 @@ NAMED_MAX = 10
 _NOT_REGISTERED = (
     "%s (%s) changes during training and is not registered, so it starts over when a group "
     'restarts. Before the loop, on every rank, write manager.register("%s", %s). If the script '
-    "rebuilds it before each use, ignore this warning (`everstep help ema`)"
+    "rebuilds it before each use, or only rank 0 has it and loads it from the script's checkpoint, "
+    "ignore this warning (`everstep help ema`)"
 )
 
 log = logging.getLogger("everstep")

@@ -30,6 +30,9 @@ class Stuck(ShuffledStream):
         super().__init__(BATCHES, saves_buffer=False)
         self._first_loaded = None
 
+    def __len__(self):
+        return len(BATCHES)
+
     def load_state_dict(self, state):
         self._first_loaded = self._first_loaded or state
         super().load_state_dict(self._first_loaded)
@@ -71,6 +74,7 @@ class Job:
             participant = manager._engine.participant
             wait_until(lambda: participant.ask_for_job().loop.slow_call, DEADLINE_S)
         for epoch in manager.epochs(3):
+            score = None
             if life == "returned":
                 self._is_in_epoch.set()
             for i, x in manager.enumerate(kept or self._make_loader(self)):
@@ -82,6 +86,10 @@ class Job:
                 self.meters[threading.current_thread()] = 1
                 if life == 0:
                     self._await_other(manager, epoch, i)
+                if i == len(BATCHES) - 1:
+                    score = 1
+            # A script can validate in its last iteration only if its loader has a length.
+            assert score or self._make_loader is not Stuck
             counts["epochs"] += 1
         return net.state_dict(), counts
 
