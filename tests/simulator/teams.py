@@ -227,6 +227,11 @@ class Script:
         """Whether it issues all of its reductions before it waits for the first."""
         return step % 8 > 4
 
+    def is_of_gradients(self, step: int, unit: int) -> bool:
+        """Whether that unit is a backward pass. The script waits for one before it issues more."""
+        is_last = unit == self.units_of(step) - 1
+        return is_last or (unit == 1 and not self.is_burst(step))
+
     def skips(self) -> bool:
         """This rank votes no: a GradScaler found infinities on it alone, say."""
         return self.divides and not self._faults.is_calm and self._rng.random() < 0.05

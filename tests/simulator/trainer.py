@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from tests.simulator.world import World
 
 COLLECTIVE_TIMEOUT_S = 30.0  # where no notice ends them: longer than anybody computes
+# What is left of averaged gradients once the script has them: it may write to their very buffer.
+CLIPPED = ("clipped", 0)
 
 
 def _batches(quorum: Quorum, values: Sequence[object]) -> tuple[Batch, ...]:
@@ -53,6 +55,7 @@ class Trainer(Party):
     def __init__(self, world: "World", name: str, replica_id: str, initial: Weights) -> None:
         super().__init__(world, name, replica_id, initial)
         self._settling: QuorumId | None = None  # past its own barrier; what comes of it is next
+        self._last_barrier: QuorumId | None = None
         self.offer: Offer | None = None  # while others may believe what they read here
         self.arrived: Arrived | None = None  # of its newest fetch
         self.is_torn = False  # what it trains is neither its old state nor a new one
@@ -66,6 +69,8 @@ class Trainer(Party):
         self._reducing_in: QuorumId | None = None
         self._issued = 0  # up to which unit, in that quorum
         self._complete_here: dict[int, tuple[Batch, ...]] = {}  # in that quorum, by unit
+        # The results that have arrived in this member's own buffers, confirmed or not, by unit.
+        self._in_buffers: dict[int, Unit] = {}
         self._lost: tuple[NoAnswer | None] | None = None  # how a reduction of that quorum failed
         self._turn = 0  # the optimizer whose step it makes
         self._round = NO_ROUND  # the last failure, when it built a group last
@@ -124,9 +129,17 @@ class Trainer(Party):
         self._collect(quorum, kind, value, done)
 
     def _collect(
-        self, quorum: Quorum, kind: str, value: object, done: Callable[[Outcome], None]
+        self,
+        quorum: Quorum,
+        kind: str,
+        value: object,
+        done: Callable[[Outcome], None],
+        on_gradients: Callable[[Sequence[object]], None] | None = None,
     ) -> None:
-        """Issue a collective. Its thread sees the end once it runs."""
+        """Issue a collective. Its thread sees the end once it runs.
+
+        A reduction of gradients has `on_gradients`, which gets the result before it is confirmed.
+        """
         has_ended = False
 
         def ended(values: Outcome) -> None:
@@ -155,7 +168,10 @@ class Trainer(Party):
         is_kernel = self._world.has_gpus and kind.startswith(("reduce", "results"))
 
         def ended_here(values: Outcome) -> None:
-            if isinstance(values, Sequence) and is_kernel and self._confirms(kind):
+            if isinstance(values, Sequence) and on_gradients is not None:
+                on_gradients(values)
+            needs_confirmation = is_kernel or on_gradients is not None
+            if isinstance(values, Sequence) and needs_confirmation and self._confirms(kind):
                 collectives.confirm(
                     among,
                     member,
@@ -170,7 +186,7 @@ class Trainer(Party):
             raise Violation(collectives.mixed)
 
     def _confirms(self, kind: str) -> bool:
-        """T2a: a kernel's result counts once it has ended on every member (collectives/confirmation.py)."""
+        """T2a: gradients, and any kernel's result, count once every member has said that it holds them."""
         return True
 
     def _report_failure(self, quorum: Quorum, kind: str, outcome: NoAnswer | None) -> None:
@@ -201,7 +217,14 @@ class Trainer(Party):
             self._report_failure(quorum, "barrier", None)
             return
         claim = msgspec.structs.replace(claim, can_relay=self._world.has_relays)
-        self._issue(quorum, "barrier", claim, lambda values: self._built(quorum, values))
+
+        def built(values: Sequence[object]) -> None:
+            # One thread builds the groups in turn, so no barrier ends there after a later one.
+            if self._last_barrier is None or self._last_barrier <= quorum.id:
+                self._last_barrier = quorum.id
+                self._built(quorum, values)
+
+        self._issue(quorum, "barrier", claim, built)
 
     def _built(self, quorum: Quorum, values: Sequence[object]) -> None:
         """Past its own barrier. Who was given fewer results of the step than another receives the missing ones."""
@@ -212,23 +235,43 @@ class Trainer(Party):
             self._settle(quorum, claims)
             return
 
+        own = units[quorum.member_ids.index(self.replica.member)]
+
+        def result_of(unit: int, values: Sequence[object]) -> Unit:
+            if not self._is_copied(unit):
+                if unit not in self._in_buffers:
+                    raise Violation(f"F1 {self.name} lacks gradients that another script has")
+                return self._in_buffers[unit]
+            if RUBBISH in values:
+                return Unit(quorum.id, (RUBBISH,))
+            return next(v[unit] for v in values if isinstance(v, tuple) and len(v) > unit)
+
         def received(values: Sequence[object]) -> None:
             if (
                 self.replica.quorum == quorum
                 and not self.replica.is_frozen
                 and not self.replica.is_settled
             ):
-                longest = max(values, key=lambda v: len(v) if isinstance(v, tuple) else 0)
-                assert isinstance(longest, tuple)
-                if RUBBISH in values:
-                    missing = [Unit(quorum.id, (RUBBISH,))] * (max(units) - own)
-                    longest = (*self._results[:own], *missing)
+                missing = [result_of(unit, values) for unit in range(own, max(units))]
                 # whatever still completes there is too late
-                self._results, self._reducing_in = list(longest), None
+                self._results, self._reducing_in = [*self._results[:own], *missing], None
             self._settle(quorum, claims)
 
-        own = units[quorum.member_ids.index(self.replica.member)]
-        self._issue(quorum, "results", tuple(self._results[:own]), received)
+        if any(map(self._is_copied, range(min(units), max(units)))):
+            self._issue(quorum, "results", tuple(map(self._as_it_is_now, range(own))), received)
+        else:
+            received(())
+
+    def _is_of_gradients(self, unit: int) -> bool:
+        return self._world.script.is_of_gradients(self.replica.step, unit)
+
+    def _is_copied(self, unit: int) -> bool:
+        """T1: whether a member that lacks this result gets it from another."""
+        return not self._is_of_gradients(unit)
+
+    def _as_it_is_now(self, unit: int) -> Unit:
+        result = self._results[unit]
+        return Unit(result.quorum_id, (CLIPPED,)) if self._is_of_gradients(unit) else result
 
     def _settle(self, quorum: Quorum, claims: tuple[Claim, ...]) -> None:
         self._settling = quorum.id
@@ -267,9 +310,16 @@ class Trainer(Party):
             elif self._busy is None and unit == self.replica.units and unit in self._complete_here:
                 self._complete(quorum, unit)  # it raced with a freeze: the machine must ignore it
 
+        def note_in_buffer(values: Sequence[object]) -> None:
+            if self._reducing_in == quorum.id and unit >= self.replica.units:
+                self._in_buffers[unit] = Unit(quorum.id, _batches(quorum, values))
+
+        # The reduction overwrites what an earlier one has left in the buffer.
+        self._in_buffers.pop(unit, None)
         brought = None if self._runs_along else batch
         value = (self.replica.lineage, self.replica.attempt, unit, brought)
-        self._collect(quorum, f"reduce {unit}", value, done)
+        on_gradients = note_in_buffer if self._is_of_gradients(unit) else None
+        self._collect(quorum, f"reduce {unit}", value, done, on_gradients)
 
     def _complete(self, quorum: Quorum, unit: int) -> None:
         self._results = [*self._results[:unit], Unit(quorum.id, self._complete_here.pop(unit))]
@@ -284,6 +334,10 @@ class Trainer(Party):
                 )
             if RUBBISH in self._results[unit].batches:
                 raise Violation(f"F4 {self.name} is given what an aborted kernel has left")
+            if CLIPPED in self._results[unit].batches:
+                raise Violation(
+                    f"F5 {self.name} is given gradients that another script has changed"
+                )
             if unit == len(self._seen):
                 self._seen.append(self._results[unit])
             elif self._seen[unit] != self._results[unit]:
@@ -294,6 +348,7 @@ class Trainer(Party):
     def _forget_units(self) -> None:
         """The batch is decided."""
         self._results, self._seen, self._reducing_in = [], [], None
+        self._in_buffers.clear()
 
     def _take_turn(self, *, is_evicted: bool) -> None:
         """The next step's optimizer. Who was left out skips what is left of its iteration."""
