@@ -1,10 +1,11 @@
 """A converted script under the README's commands, beside the plain script under torchrun.
 
-    python bench/converted.py [--size 27] [--ranks 1 2] [--blocks 20] [--kills 10] [--json]
+    python bench/converted.py [--size 27] [--ranks 1 2] [--views on off] [--blocks 20] [--kills 10] [--json]
 
 Both jobs are alive at once, and take turns in short blocks of steps, as in steady_state.py. With
 one rank in each of the two groups, this is the README's command for one node. With more it is the
-command for several nodes, run twice on this machine. DDP has `gradient_as_bucket_view=True`.
+command for several nodes, run twice on this machine. Both jobs have the same
+`gradient_as_bucket_view`, which is on and then off.
 
 Then one of three groups with a small model is killed at random moments. The time runs until the
 slower survivor has completed a step without it. The exit code is 1 if a step was lost.
@@ -34,6 +35,7 @@ from workers.job import Job, Process, Report, free_port
 SCRIPT = Path(__file__).resolve().parent / "workers" / "converted_worker.py"
 EVERSTEP = ("everstep", "run", "--job-ranks")
 TORCHRUN = ("torch.distributed.run", "--standalone")
+VIEWS = ("on", "off")
 PATIENCE_S = 300.0
 GROUPS_WITH_KILLS = 3
 STEPS_AROUND_A_KILL = 60
@@ -103,7 +105,9 @@ def running(commands: Commands, *arguments: str) -> Iterator[Epochs]:
 
 
 @contextlib.contextmanager
-def both_jobs(size: str, ranks: int, *options: str) -> Iterator[dict[str, Epochs]]:
+def both_jobs(size: str, ranks: int, views: str, *options: str) -> Iterator[dict[str, Epochs]]:
+    if views == "on":
+        options = (*options, "--views")
     launchers: Commands = [(*EVERSTEP, f"--nproc-per-node={GROUPS}")]
     if ranks > 1:
         rendezvous = ("--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{free_port()}")
@@ -119,9 +123,9 @@ def both_jobs(size: str, ranks: int, *options: str) -> Iterator[dict[str, Epochs
         yield {"plain": plain, "converted": converted}
 
 
-def measure_steps(size: str, ranks: int, count: int) -> dict[str, Any]:
+def measure_steps(size: str, ranks: int, views: str, count: int) -> dict[str, Any]:
     blocks: dict[str, list[Block]] = {"plain": [], "converted": []}
-    with both_jobs(size, ranks) as jobs:
+    with both_jobs(size, ranks, views) as jobs:
         steps = max(2, round(BLOCK_S / jobs["plain"].train(1)["seconds"]))
         for number in range(count):
             for form in sorted(jobs, reverse=number % 2 == 1):
@@ -130,9 +134,9 @@ def measure_steps(size: str, ranks: int, count: int) -> dict[str, Any]:
     return {form: figures(own, blocks["plain"]) for form, own in blocks.items()}
 
 
-def measure_memory(size: str, ranks: int) -> float:
+def measure_memory(size: str, ranks: int, views: str) -> float:
     """Return by how many sizes of the model rank 0's peak exceeds that under DDP."""
-    with both_jobs(size, ranks, "--memory") as jobs:
+    with both_jobs(size, ranks, views, "--memory") as jobs:
         plain, converted = jobs["plain"].report(0), jobs["converted"].report(0)
     return round((converted["peak_bytes"] - plain["peak_bytes"]) / plain["model_bytes"], 2)
 
@@ -163,10 +167,12 @@ def measure_kills(kills: int) -> dict[str, Any]:
 def show(rows: list[dict[str, Any]], kills: dict[str, Any]) -> None:
     for row in rows:
         low, median, high = row["converted"]["percent_over_ddp"]
+        own_ms, ddps_ms = row["converted"]["processor_ms"], row["plain"]["processor_ms"]
         print(
-            f"groups of {row['ranks']}: time over DDP {median:+.1f} % ({low:+.1f} to {high:+.1f}); "
-            f"processor ms {row['converted']['processor_ms']:.0f}, DDP's "
-            f"{row['plain']['processor_ms']:.0f}; a rank's memory {row['memory']:+.2f} models"
+            f"groups of {row['ranks']}, views {row['views']}: "
+            f"time over DDP {median:+.1f} % ({low:+.1f} to {high:+.1f}); "
+            f"processor ms {own_ms:.0f}, DDP's {ddps_ms:.0f}, ratio {own_ms / ddps_ms:.3f}; "
+            f"a rank's memory {row['memory']:+.2f} models"
         )
     print(
         f"from a kill to a step without that group: {cell(kills['without_it_ms'])} ms; "
@@ -180,6 +186,7 @@ def main() -> None:
     )
     parser.add_argument("--size", choices=SIZES, default="27", help="millions of parameters")
     parser.add_argument("--ranks", type=int, nargs="+", default=[1, 2], help="of each group")
+    parser.add_argument("--views", choices=VIEWS, nargs="+", default=VIEWS)
     parser.add_argument("--blocks", type=int, default=20)
     parser.add_argument("--kills", type=int, default=10)
     parser.add_argument("--json", action="store_true")
@@ -190,9 +197,11 @@ def main() -> None:
     rows = [
         {
             "ranks": ranks,
-            **measure_steps(options.size, ranks, options.blocks),
-            "memory": measure_memory(options.size, ranks),
+            "views": views,
+            **measure_steps(options.size, ranks, views, options.blocks),
+            "memory": measure_memory(options.size, ranks, views),
         }
+        for views in options.views
         for ranks in options.ranks
     ]
     kills = measure_kills(options.kills)

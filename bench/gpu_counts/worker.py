@@ -87,7 +87,7 @@ def watch(has_group_peers):
         # The helper confirms results beside the backward pass. The host waits for its last only.
         counts["exchanges"] += threading.current_thread().name != HELPER_NAME
 
-    def note_unit(log):
+    def note_unit(log, _confirm):
         works = map(backends_work, log.units[log.given].works)
         counts["exchanges"] += any(isinstance(work, NcclWork) for work in works) + has_group_peers
 

@@ -27,21 +27,21 @@ parser = argparse.ArgumentParser()
 parser.add_argument("store_port", type=int)
 parser.add_argument("size")
 parser.add_argument("form", choices=["plain", "converted"])
+parser.add_argument("--views", action="store_true", help="gradient_as_bucket_view")
 parser.add_argument("--memory", action="store_true", help="count it; that slows allocations")
 args = parser.parse_args()
 store = dist.TCPStore("127.0.0.1", args.store_port, timeout=datetime.timedelta(seconds=PATIENCE_S))
 memory = PeakMemory() if args.memory else None
 
+net = make_model(args.size, "cpu")
 if args.form == "converted":
     manager = es.init_process_group("gloo")
-    model = es.DistributedDataParallel(manager, make_model(args.size, "cpu"))
+    model = es.DistributedDataParallel(manager, net, gradient_as_bucket_view=args.views)
     optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=LEARNING_RATE))
     epochs = manager.epochs(0, EPOCHS_MAX)
 else:
     dist.init_process_group("gloo")
-    model = torch.nn.parallel.DistributedDataParallel(
-        make_model(args.size, "cpu"), gradient_as_bucket_view=True
-    )
+    model = torch.nn.parallel.DistributedDataParallel(net, gradient_as_bucket_view=args.views)
     optimizer = torch.optim.SGD(model.parameters(), lr=LEARNING_RATE)
     epochs = range(EPOCHS_MAX)
 

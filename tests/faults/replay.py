@@ -22,7 +22,7 @@ from torch.utils.data import default_collate
 import everstep as es
 from everstep.collectives.gloo import GlooProcessGroup
 from everstep.collectives.membership import Membership
-from everstep.collectives.process_group import ReduceOp
+from everstep.collectives.process_group import ReduceOp, nothing
 from everstep.collectives.store import HostedStore
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.types import Lineage, LineageEntry, Member, MemberId, Quorum, QuorumId, genesis
@@ -152,7 +152,7 @@ class Conductor(Engine):
     def complete_reductions(self) -> None:
         self._reduction_log.close(is_awaited=True)
         while not self._reduction_log.is_given:
-            self._reduction_log.wait_next()
+            self._reduction_log.wait_next(confirm=nothing)
             self._reduction_log.hand_over(self._reduction_log.given + 1)
 
     def end_step(self) -> LineageEntry:

@@ -4,7 +4,8 @@ import pytest
 
 from tests.kit.job import Job, assert_nothing_lost, assert_same_bits
 
-POINTS = ["forward", "backward", "reduction", "clip", "vote", "voted", "optimizer", "updated"]
+POINTS = ["forward", "backward", "reduction", "confirmation", "clip"]
+POINTS += ["vote", "voted", "optimizer", "updated"]
 QUICK = ["backward", "reduction", "vote", "voted", "updated"]
 
 
@@ -26,9 +27,16 @@ def test_five_groups_lose_one_at_this_point_and_no_computed_step(point: str) -> 
     lose_one(5, point)
 
 
-def lose_one(groups: int, point: str) -> None:
+@pytest.mark.soak
+@pytest.mark.parametrize("point", POINTS)
+def test_groups_that_all_have_bucket_views_lose_one_and_no_computed_step(point: str) -> None:
+    lose_one(3, point, all_have_views=True)
+
+
+def lose_one(groups: int, point: str, **plan: object) -> None:
     with Job(groups) as job:
-        job.start_all({1: {"die_in": point, "at_step": 6}})
+        victims_plan = plan | {"die_in": point, "at_step": 6}
+        job.start_all(dict.fromkeys(range(groups), plan) | {1: victims_plan})
         victim = job.running.pop(1)
         survivors = list(job.running.values())
         job.until_gone(victim)

@@ -208,6 +208,11 @@ class ProcessGroupWithVotes(ReconfigurableProcessGroup):
         size = len(rows)
         return [rows[(own_rank - rank) % size] for rank in range(size)]
 
+    def confirm_gradients(self) -> None:
+        """Say that this member holds the averaged gradients, and wait until all have said so."""
+        if self.size > 1:
+            self._inner.wires.exchange("the confirmation of the gradients", ())
+
     def meet(self, *, is_patient: bool) -> None:
         """Wait until all members have come to this barrier."""
         self.least("the barrier", (), is_patient=is_patient)

@@ -58,10 +58,9 @@ class DistributedDataParallel(TorchsWrapper):
     in 16 bits. The default is the `reduce_dtype` of FSDP2's policy, or else their own dtype.
 
     `options` are those of torch's class. `broadcast_buffers`, `forward_sync_buffers`, `init_sync`,
-    `bucket_cap_mb` and `device_ids` work as they do there, and among copies so does
-    `gradient_as_bucket_view`. Options that only tune torch's class, such as
-    `find_unused_parameters`, are ignored. Any other option raises ConfigError, and so does a module
-    with nothing to train.
+    `bucket_cap_mb`, `device_ids` and `gradient_as_bucket_view` work as they do there. Options that
+    only tune torch's class, such as `find_unused_parameters`, are ignored. Any other option raises
+    ConfigError, and so does a module with nothing to train.
 
     This is a subclass of torch's class, so a script's `isinstance` finds it, and torch's
     `get_state_dict()` leaves `module.` out of the keys.

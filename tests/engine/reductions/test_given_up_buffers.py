@@ -98,22 +98,7 @@ def test_an_operation_that_is_given_up_keeps_its_buffer_in_later_steps(
     assert gradient_of(parameter) == [3.0] * 3
 
 
-def test_a_result_that_was_received_from_peers_leaves_no_buffer_behind(
-    parameter: torch.nn.Parameter,
-) -> None:
-    bucket, group = Bucket([parameter]), TransportOfOne()
-    lacking = reduction_of(bucket, 2.0)
-    lacking.issue(group, ALONE)
-    group.operations[0].has_ended = True
-    received = lacking.buffer_to_overwrite()
-    assert not received.any()
-    lacking.release()
-    reduction_of(bucket, 3.0).issue(group, ALONE)
-    received.fill_(GARBAGE)  # whoever received may have given up, too
-    assert group.operations[1].tensor[:3].tolist() == [3.0] * 3
-
-
-def test_a_bucket_keeps_its_buffers_from_pass_to_pass_and_step_to_step(
+def test_a_bucket_keeps_one_buffer_from_pass_to_pass_and_step_to_step(
     parameter: torch.nn.Parameter,
 ) -> None:
     bucket, group = Bucket([parameter]), TransportOfOne()
@@ -129,7 +114,7 @@ def test_a_bucket_keeps_its_buffers_from_pass_to_pass_and_step_to_step(
             passes[-1].hand_over()
         for each in passes:
             each.release()
-    assert len({operation.tensor.data_ptr() for operation in group.operations}) == 2
+    assert len({operation.tensor.data_ptr() for operation in group.operations}) == 1
 
 
 def test_a_released_buffer_has_no_memory_unless_a_borrower_may_still_read_it(parameter):
@@ -143,18 +128,32 @@ def test_a_released_buffer_has_no_memory_unless_a_borrower_may_still_read_it(par
         assert bool(group.operations[-1].tensor.untyped_storage().nbytes()) == is_lent
 
 
-@pytest.mark.parametrize("fate", ["handed over", "reduced again", "taken from a peer", "aborted"])
+@pytest.mark.parametrize("fate", ["handed over", "reduced again", "aborted"])
 def test_a_lent_result_is_final_only_if_that_very_result_was_handed_over(parameter, fate):
     reduction, group = reduction_of(Bucket([parameter]), 2.0), TransportOfOne()
+    reduction._may_lend_later = True
     reduction.issue(group, ALONE).has_ended = True
     reduction.lend_result()
     if fate == "reduced again":
         reduction.issue(group, ALONE)
-    if fate == "taken from a peer":
-        reduction.buffer_to_overwrite()
     if fate != "aborted":
         reduction.hand_over()
     assert reduction.take_result_back() == (fate == "handed over")
+
+
+def test_a_second_pass_into_a_view_is_reduced_again_from_what_the_script_has_left(parameter):
+    bucket, group = Bucket([parameter]), TransportOfOne()
+    parameter.grad = torch.full_like(parameter, 2.0)
+    for addend in (0.0, 3.0):
+        parameter.grad += addend
+        reduction = GradientReduction(bucket, gives_views=True)
+        given_up = reduction.issue(group, ALONE)
+        given_up.write()
+        reduction.issue(group, ALONE).has_ended = True
+        reduction.hand_over()
+        reduction.release()
+        given_up.write()
+    assert gradient_of(parameter) == [5.0] * 3
 
 
 def test_a_scripts_tensor_is_reduced_again_out_of_reach_of_an_operation_that_was_given_up() -> None:

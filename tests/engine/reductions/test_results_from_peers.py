@@ -28,6 +28,10 @@ class RankOf(LocalProcessGroup):
     def rank(self) -> int:
         return self._rank
 
+    def allreduce(self, tensor, *arguments):
+        self.reduced = tensor
+        return super().allreduce(tensor, *arguments)
+
 
 def one_has_it_and_gives_it_to_the_other(has: Reduction, lacks: Reduction) -> None:
     for rank, reduction in enumerate((has, lacks)):
@@ -37,6 +41,17 @@ def one_has_it_and_gives_it_to_the_other(has: Reduction, lacks: Reduction) -> No
     received = lacks.buffer_to_overwrite().view(torch.uint8)
     torch.maximum(received, has.result().view(torch.uint8), out=received)
     lacks.hand_over()
+
+
+def both_hold_the_sum(reductions: list[GradientReduction]) -> None:
+    """No member gets gradients from another: each has confirmed that it holds them."""
+    groups = [RankOf(rank) for rank in range(2)]
+    for reduction, group in zip(reductions, groups, strict=True):
+        reduction.issue(group, PAIR)
+    total = groups[0].reduced + groups[1].reduced
+    for reduction, group in zip(reductions, groups, strict=True):
+        group.reduced.copy_(total)
+        reduction.hand_over()
 
 
 def parameters(
@@ -57,15 +72,15 @@ def sparse(like: torch.Tensor) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.complex64])
-def test_gradients_of_any_kind(dtype: torch.dtype) -> None:
+def test_gradients_of_any_kind_are_the_same_as_views_and_as_copies(dtype: torch.dtype) -> None:
     here = parameters(dtype, [dense, None, dense, None, dense])
     there = parameters(dtype, [dense, dense, None, None, dense])
-    has, lacks = GradientReduction(Bucket(here)), GradientReduction(Bucket(there))
+    has, lacks = GradientReduction(Bucket(here), gives_views=True), GradientReduction(Bucket(there))
     headers = [StepHeader(Contribution(digest=7 + rank)) for rank in range(2)]
     carries = [
         reduction.carry(header) for reduction, header in zip((has, lacks), headers, strict=True)
     ]
-    one_has_it_and_gives_it_to_the_other(has, lacks)
+    both_hold_the_sum([has, lacks])
     for one, other in zip(here, there, strict=True):
         assert (one.grad is None) == (other.grad is None)
         assert one.grad is None or other.grad is None or torch.equal(one.grad, other.grad)
@@ -79,8 +94,8 @@ def test_sparse_gradients_stay_sparse_where_nobody_has_a_dense_one() -> None:
         parameters(torch.float32, [sparse, sparse]),
         parameters(torch.float32, [None, dense]),
     )
-    one_has_it_and_gives_it_to_the_other(
-        GradientReduction(Bucket(here)), GradientReduction(Bucket(there))
+    both_hold_the_sum(
+        [GradientReduction(Bucket(here), gives_views=True), GradientReduction(Bucket(there))]
     )
     for one, other, is_sparse in zip(here, there, (True, False), strict=True):
         assert one.grad is not None

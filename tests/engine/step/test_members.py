@@ -73,13 +73,13 @@ def test_a_death_within_an_inquiry_leaves_the_others_agreed_on_the_samples(victi
         assert_same_bits(survivors)
 
 
-def test_who_lacks_a_gradient_that_another_script_has_clipped_receives_it_and_no_step_is_lost() -> (
-    None
-):
+@pytest.mark.parametrize("all_have_views", [True, pytest.param(False, marks=pytest.mark.soak)])
+def test_who_lacks_a_gradient_that_another_script_has_clipped_finds_it_in_its_own_buffer(
+    all_have_views: bool,
+) -> None:
     with Job(3) as job:
-        job.start_all(
-            {0: {"hold_at_step": 5}, 1: {"hold_at_step": 5}, 2: {"lose_reduction_at_step": 5}}
-        )
+        lacks = {"lose_confirmation_at_step": 5, "all_have_views": all_have_views}
+        job.start_all({0: {"hold_at_step": 5}, 1: {"hold_at_step": 5}, 2: lacks})
         given, victim, lacking = (job.running[group] for group in range(3))
         job.until(
             lambda: given.is_holding and victim.is_holding,

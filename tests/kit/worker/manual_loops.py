@@ -157,7 +157,7 @@ def train(plan: "Plan", pipe: Connection) -> None:
             manager.register("model", net)
             manager.register("optimizer", sgd)
         else:
-            model = es.DistributedDataParallel(manager, net)
+            model = es.DistributedDataParallel(manager, net, gradient_as_bucket_view=plan.has_views)
             optimizer = es.Optimizer(manager, sgd)
         scaler = torch.amp.GradScaler("cpu", init_scale=8.0, growth_interval=5)
         manager.register("scaler", scaler)

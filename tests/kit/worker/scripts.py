@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader
 
 import everstep as es
 from everstep.collectives.membership import Membership
-from everstep.collectives.process_group import ReduceOp, Work, nothing
+from everstep.collectives.process_group import ReduceOp, Work
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.core.member.replica_events import CollectiveFailed
 from everstep.core.types import QuorumId
@@ -51,7 +51,7 @@ class Plan:
     seed: int = 0
     at_step: int = 0
     after_steps: int = 0  # instead of at_step: counted from this process's first step
-    # fetch, apply, forward, backward, reduction, clip, vote, voted, optimizer, updated
+    # fetch, apply, forward, backward, reduction, confirmation, clip, vote, voted, optimizer, updated
     die_in: str = ""
     # die instead in its nth group: rebuild (before it is built), rebuilt, offer, meet, rereduce
     at_configure: int = 0
@@ -60,7 +60,9 @@ class Plan:
     hold_at_step: int = 0  # between backward and step, until the test says go
     tells_vote_at_step: int = 0  # as if it held there, and goes on
     lose_vote_at_step: int = 0  # the result of this vote never reaches the training thread
-    lose_reduction_at_step: int = 0
+    lose_confirmation_at_step: int = 0  # it confirms its gradients, and never hears the others
+    # Without this only every third group has `gradient_as_bucket_view`, so each job tries both ways.
+    all_have_views: bool = False
     # report a failed collective between backward and step, though nobody died
     fail_at_step: int = 0
     flip_at_step: int = 0  # a bit of a weight flips after this one, as in a machine's bad memory
@@ -91,6 +93,10 @@ class Plan:
     # of manual_loops.py, local_loops.py or sharded_loops.py, instead of the one below
     loop: str = ""
     die_after_s: float = 0.0  # there: so long after the beginning of a step
+
+    @property
+    def has_views(self) -> bool:
+        return self.all_have_views or self.group % 3 == 0
 
     @property
     def net_seed(self) -> int:
@@ -140,10 +146,14 @@ class FaultyGroup(ProcessGroupWithVotes):
             self._worker.strike("inquiry")
             return work
         self._strike("rereduce")
-        if self._loses(self._worker.plan.lose_reduction_at_step):
-            return LostWork(work, self)
         self._worker.strike("reduction")
         return work
+
+    def confirm_gradients(self) -> None:
+        self._worker.strike("confirmation")
+        self._real.confirm_gradients()
+        if self._loses(self._worker.plan.lose_confirmation_at_step):
+            self.await_freeze()
 
     def least(
         self, what: str, numbers: Sequence[int], *, is_patient: bool = False
@@ -201,21 +211,6 @@ class FaultyGroup(ProcessGroupWithVotes):
 
     def close(self) -> None:
         self._real.close()
-
-
-class LostWork:
-    """Its end is never seen here."""
-
-    def __init__(self, work: Work, group: FaultyGroup) -> None:
-        self._work = work
-        self._group = group
-
-    def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
-        self._work.wait(meanwhile)
-        self._group.await_freeze()
-
-    def is_completed(self) -> bool:
-        return False
 
 
 class StrikingSGD(torch.optim.SGD):
@@ -383,7 +378,9 @@ class Worker:
             runtime = manager._engine.participant.session.runtime
             assert runtime is not None
             runtime.process_group = FaultyGroup(runtime.process_group, self)
-            model = es.DistributedDataParallel(manager, net, ranks="parts")
+            model = es.DistributedDataParallel(
+                manager, net, ranks="parts", gradient_as_bucket_view=self.plan.has_views
+            )
             commits = self.commits = Commits(manager)
             optimizer = es.Optimizer(manager, inner)
             sampler = RecordingSampler(

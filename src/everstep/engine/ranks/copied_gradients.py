@@ -46,6 +46,8 @@ class RankWatch(GradientWatch, Protocol):
 class _RowReduction(GradientReduction):
     """Part 2 for one bucket in one pass."""
 
+    _may_lend_later = True
+
     def __init__(self, rows: Rows, watch: GradientWatch | None) -> None:
         super().__init__(rows.own_bucket, watch)
         self.rows = rows
@@ -208,6 +210,8 @@ class CopiedGradients:
         for work in this.early_gathers:
             self._group_peers.wait(work)
         final_count = self._count_final(this)
+        for reduction in this.reductions:
+            reduction.release()
         late = [reduction.rows for reduction in this.reductions[final_count:]]
         with self._group_peers.collectives() as group:
             works = [group.all_gather(rows.as_real) for rows in late]

@@ -5,13 +5,18 @@ a view of them, so that the gradients exist only once.
 """
 
 from collections.abc import Container
-from typing import TypeGuard
 
 import torch
 
 from everstep.collectives.torch_private.streams import current_stream
 from everstep.collectives.torch_private.tensors import copy_each, users_of_memory, writes_to
-from everstep.engine.reductions.buckets import Bucket, allocate_again, view_like
+from everstep.engine.reductions.buckets import (
+    Bucket,
+    allocate_again,
+    can_give_way,
+    has_view,
+    view_like,
+)
 from everstep.engine.reductions.upload import upload
 
 # Views and rows begin at multiples of this, as tensors of their own do. At other addresses torch
@@ -69,7 +74,7 @@ class Rows:
         scripts_views = users_of_memory(self._flat) - self._own_users
         if not scripts_views:
             return True
-        current = sum(map(_has_view, self._parameters, self._views))
+        current = sum(map(has_view, self._parameters, self._views))
         return current in (scripts_views, len(self._parameters))
 
     def free_if_unused(self) -> None:
@@ -112,13 +117,13 @@ class Rows:
         """Do for one parameter what `fill` and `swap_in_views` do."""
         parameter = self._parameters[index]
         view = self._views[index]
-        if _can_give_way(parameter.grad, view):
+        if can_give_way(parameter.grad, view):
             parameter.grad = view.copy_(parameter.grad).data
 
     def swap_in_views(self, parameter_ids: Container[int]) -> None:
         """Free the gradients of these parameters, by replacing each with its view of the rows."""
         for parameter, view in zip(self._parameters, self._views, strict=True):
-            if id(parameter) in parameter_ids and _can_give_way(parameter.grad, view):
+            if id(parameter) in parameter_ids and can_give_way(parameter.grad, view):
                 # `.data` is a new tensor each time, so `users_of_memory` counts it while it lives.
                 parameter.grad = view.data
 
@@ -159,19 +164,6 @@ class Rows:
                 targets.append(gradient)
                 sources.append(view)
         copy_each(targets, sources)
-
-
-def _can_give_way(gradient: torch.Tensor | None, view: torch.Tensor) -> TypeGuard[torch.Tensor]:
-    """Return whether the view is another tensor, and as good as the gradient."""
-    # A gradient from `create_graph=True` must keep its graph.
-    if type(gradient) is not torch.Tensor or gradient.is_sparse or gradient.requires_grad:
-        return False
-    return gradient.dtype == view.dtype and gradient.data_ptr() != view.data_ptr()
-
-
-def _has_view(parameter: torch.Tensor, view: torch.Tensor) -> bool:
-    gradient = parameter.grad
-    return gradient is not None and not gradient.is_sparse and gradient.is_set_to(view)
 
 
 def _rounded_up(number: int, multiple: int) -> int:

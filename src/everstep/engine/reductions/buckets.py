@@ -10,6 +10,9 @@ A bucket is reduced as one flat tensor, which holds three things:
                   it; their sums reveal unused parameters without a search of the autograd graph
     step header   which samples each member has put into the step (header.py); only the first
                   bucket of a backward pass may have one
+
+With `gradient_as_bucket_view`, the flat tensor is then *shown*: each `.grad` becomes a view of it.
+No reduction ever runs in memory that the script can reach, so its input survives a failure.
 """
 
 import itertools
@@ -20,7 +23,7 @@ from typing import Protocol, TypeGuard
 import torch
 
 from everstep.collectives.process_group import ReconfigurableProcessGroup, ReduceOp, Work
-from everstep.collectives.torch_private.tensors import copy_each
+from everstep.collectives.torch_private.tensors import copy_each, users_of_memory
 from everstep.core.types import Quorum
 from everstep.engine.reductions.header import ROW_NUMBERS, StepHeader
 from everstep.engine.reductions.upload import upload
@@ -66,13 +69,21 @@ class Bucket:
         # Unless this is set, a buffer has memory only while it is in use.
         self.keeps_memory = False
         self._free: list[_Buffer] = []
+        # The buffer that the script got last, and of which it may still have views.
+        self._shown: _Buffer | None = None
 
     @property
     def dtype(self) -> torch.dtype:
         return self.reduce_dtype or self.parameters[0].dtype
 
+    @property
+    def can_be_shown(self) -> bool:
+        """Whether a view of a buffer can serve as a `.grad`."""
+        return not self.is_sharded and self.dtype == self.parameters[0].dtype
+
     def take(self, header_numel: int) -> "_Buffer":
         """Return a buffer with room for a step header of `header_numel` elements."""
+        self.reclaim_shown()
         while self._free:
             buffer = self._free.pop()
             if buffer.fits(self, header_numel):
@@ -87,6 +98,25 @@ class Bucket:
         if not self.keeps_memory:
             buffer.free()
         self._free.append(buffer)
+
+    def show(self, buffer: "_Buffer") -> "_Buffer":
+        """Return a buffer for the script, with this one's gradients. No operation may use it.
+
+        If the script has kept its `.grad` since the last average, that stays where it is, as under
+        torch. Only then are the gradients copied.
+        """
+        shown = self._shown
+        if shown is not None and any(map(has_view, self.parameters, shown.views)):
+            shown.gradients.copy_(buffer.gradients)
+            return shown
+        self._shown = buffer
+        return buffer
+
+    def reclaim_shown(self) -> None:
+        """Take the buffer back that the script got, if `zero_grad()` has dropped all its views."""
+        if self._shown is not None and not self._shown.has_other_users:
+            self.give_back(self._shown)
+            self._shown = None
 
 
 class _Buffer:
@@ -107,6 +137,11 @@ class _Buffer:
             view_like(part, self._flat, offset) for part, offset in zip(parts, offsets, strict=True)
         ]
         self.resize_header(header_numel)
+        self._own_users = users_of_memory(self._flat)
+
+    @property
+    def has_other_users(self) -> bool:
+        return users_of_memory(self._flat) > self._own_users
 
     def free(self) -> None:
         """Give the memory back. The views remain, and can be used again after `allocate`."""
@@ -149,6 +184,19 @@ def view_like(parameter: torch.Tensor, flat: torch.Tensor, offset: int) -> torch
     return flat.as_strided(parameter.shape, strides, offset)
 
 
+def can_give_way(gradient: torch.Tensor | None, view: torch.Tensor) -> TypeGuard[torch.Tensor]:
+    """Return whether the view is another tensor, and as good as the gradient."""
+    # A gradient from `create_graph=True` must keep its graph.
+    if type(gradient) is not torch.Tensor or gradient.is_sparse or gradient.requires_grad:
+        return False
+    return gradient.dtype == view.dtype and gradient.data_ptr() != view.data_ptr()
+
+
+def has_view(parameter: torch.Tensor, view: torch.Tensor) -> bool:
+    gradient = parameter.grad
+    return gradient is not None and not gradient.is_sparse and gradient.is_set_to(view)
+
+
 def _copy_scaled(
     flat: torch.Tensor,
     views: Sequence[torch.Tensor],
@@ -188,18 +236,24 @@ class GradientReduction:
     """The reduction of one bucket in one backward pass. It is a Reduction of reduction_log.py.
 
     The input stays in the parameters' `.grad`, so it can be reduced again after a failure. The
-    average is copied to `.grad` when it is final. A parameter that no member has used keeps
+    average comes into `.grad` when it is final. A parameter that no member has used keeps
     `.grad = None`. If a parameter's gradients were sparse on all members, its average is sparse.
     """
 
-    def __init__(self, bucket: Bucket, watch: GradientWatch | None = None) -> None:
+    # Whether `lend_result` may follow `hand_over`. The borrower then has to call `release`.
+    _may_lend_later = False
+
+    def __init__(
+        self, bucket: Bucket, watch: GradientWatch | None = None, *, gives_views: bool = False
+    ) -> None:
+        """With `gives_views`, `.grad` becomes a view of the result where it can, and gets no copy."""
         self.bucket = bucket
         self._watch = watch
+        self._gives_views = gives_views
         # The header of this backward pass. It says how many batches each member has contributed.
         # Every bucket of the pass reads the header, but at most one *carries* (sends) it.
         self.header: StepHeader | None = None
         self._carries_header = False
-        self._header_numel = 0
         self._buffer: _Buffer | None = None
         self._work: Work | None = None
         # Whether an operation of somebody else's reads the buffer (see `lend_result`).
@@ -221,8 +275,8 @@ class GradientReduction:
     def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:
         self.release()
         # The header has one row for each member.
-        self._header_numel = len(quorum.members) * ROW_NUMBERS if self._carries_header else 0
-        self._buffer = self.bucket.take(self._header_numel)
+        header_numel = len(quorum.members) * ROW_NUMBERS if self._carries_header else 0
+        self._buffer = self.bucket.take(header_numel)
         # If this member has put no batch into the step, its gradients must not count.
         if self.header is not None and self.header.is_weightless:
             self._drop_gradients()
@@ -232,7 +286,7 @@ class GradientReduction:
                 self._watch.note_sent(self._buffer.gradients)
             if self._carries_header and self.header is not None:
                 self.header.write(self._buffer.header_room, quorum, group.rank)
-        self._work = group.allreduce(self.result(), ReduceOp.SUM, self.bucket.what)
+        self._work = group.allreduce(self._buffer.reduced, ReduceOp.SUM, self.bucket.what)
         return self._work
 
     def _drop_gradients(self) -> None:
@@ -271,53 +325,55 @@ class GradientReduction:
         self._is_lent = False
         return is_final
 
-    def result(self) -> torch.Tensor:
-        assert self._buffer is not None
-        return self._buffer.reduced
-
-    def buffer_to_overwrite(self) -> torch.Tensor:
-        """Return a buffer of zeros, to receive the result from other members after a failure.
-
-        This object has no Work for that transfer, and cannot tell when its writes have ended. So
-        the buffer is a new one, which `release` never puts into the pool.
-        """
-        self.release()
-        self._buffer = _Buffer(self.bucket, self._header_numel)
-        return self.result()
-
     def hand_over(self) -> None:
-        """Copy the final average into the parameters' `.grad`."""
-        assert self._buffer is not None
+        """Put the final average into the parameters' `.grad`. No other member needs the buffer."""
+        buffer = self._buffer
+        assert buffer is not None
         if self._carries_header and self.header is not None:
-            self.header.read(self._buffer.header_room)
+            self.header.read(buffer.header_room)
         if self.header is not None:
             self.scale = self.header.contributions.scale
         self._is_handed_over = True
         with torch.no_grad():
             if self._watch is not None:
-                self._watch.note_average(self._buffer.gradients)
-            self._copy_results(self._buffer)
-            # Scale `.grad` and not the buffer, which another member may still need after a failure.
+                self._watch.note_average(buffer.gradients)
+            if self._gives_views and self.bucket.can_be_shown:
+                self._give_views(buffer)
+            else:
+                self._copy_results(buffer)
             if self.scale != 1.0:
                 for gradient in self._gradients():
                     if gradient is not None:
                         gradient.mul_(self.scale)
+        if not self._may_lend_later:
+            self.release()
+
+    def _give_views(self, buffer: _Buffer) -> None:
+        shown = self.bucket.show(buffer)
+        if shown is buffer:
+            # It is the script's now, and `release` must not put it into the pool.
+            self._buffer = None
+        marks = _summed_marks(buffer, self._gradients())
+        for parameter, view, mark in zip(self.bucket.parameters, shown.views, marks, strict=True):
+            gradient = parameter.grad
+            if mark < _DENSE:
+                _put_sparse_average(parameter, view, mark)
+            elif gradient is None or gradient.is_sparse or can_give_way(gradient, view):
+                # `.data` is a new tensor each time, so `users_of_memory` counts it while it lives.
+                parameter.grad = view.data
+            elif not has_view(parameter, view):
+                gradient.copy_(view)
 
     def _copy_results(self, buffer: _Buffer) -> None:
         gradients = self._gradients()
         if _are_all_dense(gradients):
-            # This member's own marks make every sum at least _DENSE, so the sums need not be read.
             copy_each(gradients, buffer.views)
             return
-        # `abs` makes the marks real if the bucket's dtype is complex.
-        summed_marks = buffer.marks.abs().tolist()
-        for parameter, view, mark in zip(
-            self.bucket.parameters, buffer.views, summed_marks, strict=True
-        ):
-            if 0.0 < mark < _DENSE:
-                # All gradients were sparse. The average is sparse by rows, like an embedding's.
-                parameter.grad = view.to_sparse(1).to(parameter.dtype)
-            elif mark:
+        marks = _summed_marks(buffer, gradients)
+        for parameter, view, mark in zip(self.bucket.parameters, buffer.views, marks, strict=True):
+            if mark < _DENSE:
+                _put_sparse_average(parameter, view, mark)
+            else:
                 if parameter.grad is None or parameter.grad.is_sparse:
                     parameter.grad = torch.empty_like(parameter)
                 local_part(parameter.grad).copy_(view)
@@ -345,6 +401,22 @@ def local_part(tensor: torch.Tensor) -> torch.Tensor:
     if type(tensor) is torch.Tensor:
         return tensor
     return tensor.to_local() if hasattr(tensor, "to_local") else tensor
+
+
+def _summed_marks(buffer: _Buffer, own_gradients: list[torch.Tensor | None]) -> list[float]:
+    """Return each parameter's sum of marks, or a lower bound that says as much."""
+    if _are_all_dense(own_gradients):
+        # Reading the sums would make the host wait for a GPU.
+        return [_DENSE] * len(own_gradients)
+    # `abs` makes the marks real if the bucket's dtype is complex.
+    return buffer.marks.abs().tolist()
+
+
+def _put_sparse_average(parameter: torch.Tensor, average: torch.Tensor, mark: float) -> None:
+    """Set the `.grad` of a parameter for which no member has a dense gradient, if one has any."""
+    if mark:
+        # The average is sparse by rows, like an embedding's.
+        parameter.grad = average.to_sparse(1).to(parameter.dtype)
 
 
 def _mark_of(gradient: torch.Tensor | None) -> float:

@@ -1,22 +1,29 @@
 """Records the reductions of the current step, so that the step can be completed after a failure.
 
 Once any member's script has a unit's results, they are *final*, and nobody reduces that unit again.
-After a failure, a member that lacks final results copies them from the members that have them. The
-remaining units are reduced again in the new quorum, from their saved inputs.
+After a failure, the other units are reduced again in the new quorum, from their saved inputs.
+
+A member may learn only after a failure that a unit is final. It gets the results in two ways:
+
+- Gradients are in its own buffers, since no script gets them until every member has confirmed that
+  it holds them (rule T2a in docs/protocol.md). So a script may have the buffer itself.
+- Any other result it copies from the members that have it. Most of these are a few numbers, which
+  a confirmation would make twice as slow. And one script may wait for them while another does not.
 """
 
 import dataclasses
 from collections.abc import Callable
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 import torch
 
 from everstep.collectives.process_group import ReconfigurableProcessGroup, ReduceOp, Work
 from everstep.core.types import Quorum, QuorumId
+from everstep.engine.reductions.buckets import GradientReduction
 
 
-class Reduction(Protocol):
-    """One reduction of a step. Each backward pass makes new ones."""
+class CopiedReduction(Protocol):
+    """A reduction whose result one member can copy from another after a failure."""
 
     def issue(self, group: ReconfigurableProcessGroup, quorum: Quorum) -> Work:
         """Start to reduce the saved input into a separate buffer. The script sees no change yet.
@@ -42,6 +49,10 @@ class Reduction(Protocol):
 
     def release(self) -> None:
         """Free the result's buffer for another use, since no member needs the result any more."""
+
+
+# One reduction of a step. Each backward pass makes new ones.
+Reduction: TypeAlias = CopiedReduction | GradientReduction
 
 
 class TensorReduction:
@@ -118,6 +129,9 @@ class Unit:
     # The step can commit without this unit, and the lineage ignores it. The broadcast of a module's
     # buffers before a forward pass is such a unit (shared_buffers.py).
     is_optional: bool = False
+    # Whether the unit has gradients on the CPU, and so ends with a confirmation. On GPUs the process
+    # group confirms each operation (collectives/confirmation.py).
+    needs_confirmation: bool = False
 
     def release(self) -> None:
         if not self.is_released:
@@ -159,7 +173,15 @@ class ReductionLog:
     def append(self, reduction: Reduction) -> None:
         if self.is_between_units:
             self.units.append(Unit())
-        self.units[-1].reductions.append(reduction)
+        unit = self.units[-1]
+        unit.reductions.append(reduction)
+        if isinstance(reduction, GradientReduction) and reduction.bucket.parameters[0].is_cpu:
+            unit.needs_confirmation = True
+
+    @property
+    def awaits_confirmation(self) -> bool:
+        """Whether the last unit still has to be confirmed. No later one may be issued until then."""
+        return not self.is_given and self.units[-1].needs_confirmation
 
     def append_optional(self, reduction: Reduction) -> None:
         """Add the reduction as an awaited unit of its own, which `withdraw_optional` may drop."""
@@ -208,10 +230,16 @@ class ReductionLog:
                 if self._on_issued is not None:
                     self._on_issued(unit.works[-1])
 
-    def wait_next(self) -> None:
-        """Wait for the next unit's results. Raises StepInterrupted."""
-        for work in self.units[self.given].works:
+    def wait_next(self, confirm: Callable[[], object]) -> None:
+        """Wait for the next unit's results. Raises StepInterrupted.
+
+        `confirm` must return only when every member has called it.
+        """
+        unit = self.units[self.given]
+        for work in unit.works:
             work.wait()
+        if unit.needs_confirmation:
+            confirm()
 
     def hand_over(self, unit_count: int) -> None:
         """Give the script the results of the first `unit_count` units.
@@ -247,6 +275,8 @@ class ReductionLog:
     ) -> None:
         """Give each member of a new quorum the results that it lacks, bit for bit.
 
+        It lacks no gradients, since it has confirmed them.
+
         This member has the results of the first `own_units` units. `fewest` and `most` are the
         lowest and the highest such count among all members.
 
@@ -256,6 +286,8 @@ class ReductionLog:
         """
         for position in range(fewest, most):
             for reduction in self.units[position].reductions:
+                if isinstance(reduction, GradientReduction):
+                    continue
                 result = reduction.result()
                 content = result.clone() if position < own_units else torch.zeros_like(result)
                 group.allreduce(content.view(-1).view(torch.uint8), ReduceOp.MAX).wait()

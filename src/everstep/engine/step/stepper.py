@@ -326,6 +326,9 @@ class Stepper:
         """
         self.issue_deferred()
         self._reduction_log.close(is_awaited=is_awaited)
+        if self._reduction_log.awaits_confirmation:
+            # The confirmation must have the same place among every member's operations.
+            self._drive(lambda _: self._reduction_log.is_given)
 
     def complete(self) -> None:
         """Block until the script has every result so far, or this attempt has been decided."""
@@ -575,7 +578,7 @@ class Stepper:
             # The attempt has a header, so it will end in a vote. The vote compares a digest of the
             # members' weights. Compute the digest now, while the others' data are on their way.
             self._attempt.weights = self._attempt.weights or self._voter.weights_digest(self._begun)
-        self._reduction_log.wait_next()
+        self._reduction_log.wait_next(self._runtime.process_group.confirm_gradients)
         # The script has `given` units so far, so the unit just reduced has the index `given`.
         self._runtime.feed(UnitReduced(quorum.id, unit=self._reduction_log.given))
         with self._runtime.changed:

@@ -93,7 +93,7 @@ class Reducer:
         self._stand_ins = StandIns(module)
         self._trained = TrainedParameters(self._parameters, self._weak_gradient_hook())
         self._trained.reduce_as(fsdp2_reduce_dtypes(module))
-        # Whether even a `.grad` that the script has set may be replaced by a view of a bucket.
+        # `gradient_as_bucket_view`: whether any `.grad` may be replaced by a view of a bucket.
         self.may_replace_gradients = False
         # The size of a bucket, if the script has chosen one.
         self.bucket_bytes: int | None = None
@@ -133,10 +133,12 @@ class Reducer:
         self.was_wrapper_called = False
         self.has_averaged_unlike_ddp = False
 
+        # torch's DDP or FSDP1 within the module keeps the gradients in buffers of its own.
+        self._has_other_owner = changes_gradients_at_the_end(module)
         # To overlap is safe only if a gradient is final when its hook runs. It is not final if
         # torch's DDP or FSDP1 changes it at the end of the pass, or if autograd adds to it twice in
         # one pass.
-        self._may_overlap = not changes_gradients_at_the_end(module)
+        self._may_overlap = not self._has_other_owner
         # Whether the next pass does overlap. The first pass never does: it shows whether autograd
         # adds to a gradient twice. And no pass does if the script has wrapped several modules,
         # since each member might complete the modules' buckets in a different order.
@@ -209,6 +211,8 @@ class Reducer:
             self._share_initial_values()
         # Hook any parameters that the script has unfrozen since the last pass.
         self._trained.buckets()
+        if self.may_replace_gradients:
+            self._trained.reclaim_buffers()
         self._forget_failed_backward_pass()
         if self._copied_gradients is not None:
             self._copied_gradients.free_unused_rows()
@@ -501,7 +505,9 @@ class Reducer:
             # The first bucket is small, and the last is never gathered early.
             self._copied_gradients.add(bucket, gathers_early=len(backward.buckets) > 2)
         else:
-            self._reduce_between_groups(GradientReduction(bucket, self._probes))
+            gives_views = self.may_replace_gradients and not self._has_other_owner
+            reduction = GradientReduction(bucket, self._probes, gives_views=gives_views)
+            self._reduce_between_groups(reduction)
         backward.launched += 1
 
     def _reduce_between_groups(self, reduction: GradientReduction) -> None:

@@ -49,6 +49,12 @@ class TrainedParameters:
             self._buckets_for[is_trained] = buckets
         return self._buckets_for[is_trained]
 
+    def reclaim_buffers(self) -> None:
+        """Take back the buffers of which the script has no view left, to make room on a GPU."""
+        for buckets in self._buckets_for.values():
+            for bucket in buckets:
+                bucket.reclaim_shown()
+
     def reduce_as(self, dtypes: Mapping[int, torch.dtype]) -> None:
         """Let the gradients of the parameters with these ids travel in these dtypes."""
         self._reduce_dtypes = dtypes
