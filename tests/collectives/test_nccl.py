@@ -3,6 +3,7 @@
 import contextlib
 import os
 import threading
+import types
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -102,9 +103,6 @@ class StandInWork:
             len(self._brought) == self._communicator.size or self._communicator.is_aborted.is_set()
         )
 
-    def is_completed(self) -> bool:
-        return self.has_ended() or self._communicator.has_error
-
     def wait(self, timeout: object = None) -> bool:
         return True
 
@@ -152,6 +150,9 @@ class StandIn:
         work = StandInWork(self, brought)
         self._issued.append((work, tensor))
         return work
+
+    def get_error(self):
+        return types.SimpleNamespace(name="COMM_ERROR" if self.has_error else "SUCCESS")
 
     def abort(self) -> None:
         """The neighbours' kernels end too, as if every member had brought its tensor."""

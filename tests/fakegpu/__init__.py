@@ -86,8 +86,13 @@ def contexts() -> list[int]:
 
 
 def algorithms_connected() -> int:
-    """Return how often a communicator has had its first small message, or its first large one."""
+    """Return how often a communicator has used an algorithm for the first time."""
     return _library().fakegpu_algorithms_connected()
+
+
+def queries_with_gil() -> int:
+    """Return how often a thread has held the GIL while it asked whether an event is reached."""
+    return _library().fakegpu_queries_with_gil()
 
 
 def communicators_made() -> int:

@@ -2,6 +2,8 @@
 //
 // Objects that threads share are never freed: torch calls the runtime until the process ends.
 
+#include <dlfcn.h>
+
 #include <algorithm>
 #include <atomic>
 #include <cstdio>
@@ -166,6 +168,15 @@ std::atomic<int> operations_running{0};
 
 // ---- Waits of the host
 
+// CUDA may block a query while another thread is in `cudaFree`.
+std::atomic<int> threads_in_free{0};
+std::atomic<int> queries_with_gil{0};
+
+bool has_gil() {
+  static auto check = reinterpret_cast<int (*)()>(dlsym(RTLD_DEFAULT, "PyGILState_Check"));
+  return check != nullptr && check();
+}
+
 std::atomic<void (*)(const char*)> wait_listener{nullptr};
 
 // The host waits until the stream has come to `position`. That counts unless it has done so before.
@@ -196,6 +207,8 @@ extern "C" {
 // ---- What the emulation's Python calls
 
 void fakegpu_listen_to_waits(void (*listener)(const char*)) { wait_listener = listener; }
+
+int fakegpu_queries_with_gil() { return queries_with_gil; }
 
 int fakegpu_contexts() { return contexts; }
 
@@ -321,7 +334,11 @@ cudaError_t cudaMalloc(void** address, size_t bytes) {
 
 // As the real one, it waits for every kernel of the device.
 cudaError_t cudaFree(void* address) {
-  if (address != nullptr) cudaDeviceSynchronize();
+  if (address != nullptr) {
+    threads_in_free++;
+    cudaDeviceSynchronize();
+    threads_in_free--;
+  }
   return cudaFreeHost(address);
 }
 
@@ -470,6 +487,8 @@ cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t handle, uns
 }
 
 cudaError_t cudaEventQuery(cudaEvent_t event) {
+  if (has_gil()) queries_with_gil++;
+  while (threads_in_free > 0) pause_us(50);
   if (sticky) return sticky;
   auto mark = mark_of(event);
   return mark == nullptr || mark->is_reached ? cudaSuccess : cudaErrorNotReady;

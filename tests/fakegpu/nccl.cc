@@ -30,11 +30,13 @@ constexpr int kAbortMs = 200;
 // Lost packets become an error after this long.
 constexpr int kRetransmitMs = 300;
 constexpr int kRubbish = 0xAB;
-// NCCL has one algorithm for small messages and one for large ones. It connects each at first use.
+// NCCL chooses an algorithm by the collective and its size, and connects each at its first use.
+enum Algorithm { kRing, kTree, kPat, kAlgorithms };
 constexpr size_t kLargeBytes = 1 << 20;
 
-// A communicator takes its buffers from the driver, and not from torch's cache.
-constexpr size_t kBufferBytes = 256 << 20;
+// A communicator takes memory from the driver, and not from torch's cache: some when it is made, and
+// the buffers of each algorithm when it connects that.
+constexpr size_t kBufferBytes = 64 << 20;
 
 std::atomic<bool> is_network_down{false};
 std::atomic<const char*> last_error{""};
@@ -49,6 +51,14 @@ std::atomic<ncclComm_t> newest{nullptr};
 [[noreturn]] void die(const char* why) {
   fprintf(stderr, "fakegpu: %s\n", why);
   abort();
+}
+
+// Takes buffers from the driver. Returns whether it has got them.
+bool allocate(void** buffers) {
+  if (cudaMalloc(buffers, kBufferBytes) == cudaSuccess) return true;
+  bool is_full = cudaGetLastError() == cudaErrorMemoryAllocation;
+  last_error = is_full ? "Cuda failure 2 'out of memory'" : "Cuda failure 700 'illegal address'";
+  return false;
 }
 
 // ---- Arithmetic
@@ -245,12 +255,19 @@ struct ncclComm {
     }
   }
 
-  // Queues a kernel that hands every rank's input to `finish`, which writes the output.
-  ncclResult_t launch(cudaStream_t handle, const void* input, size_t input_bytes, void* output,
-                      size_t output_bytes, std::function<void(const std::vector<Bytes>&)> finish) {
+  // Queues a kernel that hands every rank's input to `finish`, which writes the output. A large
+  // message takes the ring, and any other `if_small`.
+  ncclResult_t launch(cudaStream_t handle, Algorithm if_small, const void* input,
+                      size_t input_bytes, void* output, size_t output_bytes,
+                      std::function<void(const std::vector<Bytes>&)> finish) {
     if (is_aborted) return ncclInvalidArgument;
     collectives_called++;
-    if (!is_connected[input_bytes >= kLargeBytes].exchange(true)) algorithms_connected++;
+    bool is_large = std::max(input_bytes, output_bytes) >= kLargeBytes;
+    void*& own_buffers = buffers_of[is_large ? kRing : if_small];
+    if (own_buffers == nullptr) {
+      if (!allocate(&own_buffers)) return ncclUnhandledCudaError;
+      algorithms_connected++;
+    }
     Stream& stream = stream_of(handle);
     stream.issued++;
     running++;
@@ -285,6 +302,7 @@ struct ncclComm {
     close(signals);
     // cudaFree would wait for all kernels of the device.
     cudaFreeHost(buffers);
+    for (void* each : buffers_of) cudaFreeHost(each);
   }
 
   const std::string id;
@@ -296,10 +314,10 @@ struct ncclComm {
   std::set<long> signalled;
   bool is_out_of_step = false;
   void* buffers = nullptr;
+  void* buffers_of[kAlgorithms]{};
   std::atomic<ncclResult_t> state{ncclInProgress};
   std::atomic<bool> is_aborted{false};
   std::atomic<bool> loses_packets{false};
-  std::atomic<bool> is_connected[2]{};  // by algorithm
   std::atomic<long> launched{0};
   std::atomic<long> ended{0};
   // The kernels that use the sockets, and the thread that connects them.
@@ -357,11 +375,7 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t* made, int size, ncclUniqueId id,
     return ncclSystemError;
   }
   void* buffers;
-  if (cudaMalloc(&buffers, kBufferBytes) != cudaSuccess) {
-    bool is_full = cudaGetLastError() == cudaErrorMemoryAllocation;
-    last_error = is_full ? "Cuda failure 2 'out of memory'" : "Cuda failure 700 'illegal address'";
-    return ncclUnhandledCudaError;
-  }
+  if (!allocate(&buffers)) return ncclUnhandledCudaError;
   ncclComm_t comm = *made = new ncclComm(id.internal, rank, size);
   comm->buffers = buffers;
   newest = comm;
@@ -435,14 +449,14 @@ ncclResult_t ncclCommDeregister(const ncclComm_t, void*) { return ncclSuccess; }
 ncclResult_t ncclAllReduce(const void* input, void* output, size_t count, ncclDataType_t type,
                            ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
   size_t bytes = bytes_of(count, type);
-  return comm->launch(stream, input, bytes, output, bytes,
+  return comm->launch(stream, kTree, input, bytes, output, bytes,
                       [=](auto& inputs) { reduce(inputs, 0, count, type, op, output); });
 }
 
 ncclResult_t ncclReduceScatter(const void* input, void* output, size_t count, ncclDataType_t type,
                                ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
   size_t bytes = bytes_of(count, type);
-  return comm->launch(stream, input, bytes * comm->size, output, bytes, [=](auto& inputs) {
+  return comm->launch(stream, kPat, input, bytes * comm->size, output, bytes, [=](auto& inputs) {
     reduce(inputs, comm->rank * count, count, type, op, output);
   });
 }
@@ -450,7 +464,7 @@ ncclResult_t ncclReduceScatter(const void* input, void* output, size_t count, nc
 ncclResult_t ncclAllGather(const void* input, void* output, size_t count, ncclDataType_t type,
                            ncclComm_t comm, cudaStream_t stream) {
   size_t bytes = bytes_of(count, type);
-  return comm->launch(stream, input, bytes, output, bytes * comm->size, [=](auto& inputs) {
+  return comm->launch(stream, kPat, input, bytes, output, bytes * comm->size, [=](auto& inputs) {
     for (int rank = 0; rank < comm->size; ++rank) {
       memcpy(static_cast<char*>(output) + rank * bytes, inputs[rank].data(), bytes);
     }
@@ -460,7 +474,7 @@ ncclResult_t ncclAllGather(const void* input, void* output, size_t count, ncclDa
 ncclResult_t ncclAlltoAll(const void* input, void* output, size_t count, ncclDataType_t type,
                           ncclComm_t comm, cudaStream_t stream) {
   size_t row = bytes_of(count, type), bytes = row * comm->size;
-  return comm->launch(stream, input, bytes, output, bytes, [=](auto& inputs) {
+  return comm->launch(stream, kRing, input, bytes, output, bytes, [=](auto& inputs) {
     for (int rank = 0; rank < comm->size; ++rank) {
       memcpy(static_cast<char*>(output) + rank * row, inputs[rank].data() + comm->rank * row, row);
     }
@@ -470,7 +484,7 @@ ncclResult_t ncclAlltoAll(const void* input, void* output, size_t count, ncclDat
 ncclResult_t ncclBroadcast(const void* input, void* output, size_t count, ncclDataType_t type,
                            int root, ncclComm_t comm, cudaStream_t stream) {
   size_t bytes = bytes_of(count, type);
-  return comm->launch(stream, comm->rank == root ? input : output, bytes, output, bytes,
+  return comm->launch(stream, kRing, comm->rank == root ? input : output, bytes, output, bytes,
                       [=](auto& inputs) { memcpy(output, inputs[root].data(), bytes); });
 }
 

@@ -1,5 +1,6 @@
 """The NCCL process group over torch's real NCCL backend. Two members share this process."""
 
+import itertools
 import os
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -133,6 +134,29 @@ def test_after_the_warm_up_no_reduction_has_connections_to_make(pair: Pair) -> N
     pair.reduce(torch.ones(BUCKET_BYTES // 4))
     pair.reduce(torch.ones(1))
     assert fakegpu.algorithms_connected() == before
+
+
+def test_a_warm_up_that_finds_the_memory_in_torchs_cache_succeeds_in_the_next_quorum(pair):
+    for device in (0, 1):
+        free_bytes, _ = torch.cuda.mem_get_info(device)
+        torch.empty(free_bytes - (32 << 20), dtype=torch.uint8, device=device)
+    with pytest.raises(PeerLost):
+        pair.warm_up()
+    pair.configure(2)
+    pair.warm_up()
+
+
+def test_nobody_holds_the_gil_while_it_asks_the_gpu_about_a_reduction_that_waits(pair):
+    before = fakegpu.queries_with_gil()
+    first = pair.groups[0].allreduce(torch.ones(1, device="cuda:0"))
+    polls = itertools.count()
+
+    def let_the_other_come_late():
+        if next(polls) == 50:
+            pair.groups[1].allreduce(torch.ones(1, device="cuda:1"))
+
+    first.wait(let_the_other_come_late)
+    assert fakegpu.queries_with_gil() == before
 
 
 def test_a_new_communicator_is_built_while_the_old_one_is_still_being_aborted(pair: Pair) -> None:

@@ -149,7 +149,9 @@ def main() -> None:
     threading.Thread(target=follow_network, args=(args.folder,), daemon=True).start()
 
     with es.Manager(backend="nccl") as manager:
-        model = es.DistributedDataParallel(manager, net)
+        # Each job tries both ways.
+        has_views = GROUP % 2 == 0
+        model = es.DistributedDataParallel(manager, net, gradient_as_bucket_view=has_views)
         optimizer = es.Optimizer(manager, torch.optim.AdamW(model.parameters()))
         sampler = es.DistributedSampler(manager, dataset, batch_size=8)
         loader = DataLoader(dataset, batch_sampler=sampler)

@@ -16,11 +16,11 @@ from collections.abc import Mapping
 import torch
 
 from everstep.collectives.membership import Membership
-from everstep.collectives.nccl_gpu import Gpu
+from everstep.collectives.nccl_gpu import Gpu, free_cache
 from everstep.collectives.nccl_group import HELPER_NAME, NcclGroup
 from everstep.collectives.process_group import ReconfigurableProcessGroup
 from everstep.collectives.rebuilt import RebuiltProcessGroup
-from everstep.errors import ConfigError
+from everstep.errors import ConfigError, PeerLost
 from everstep.settings.torch_version import release_of, warn_of_untried_nccl
 
 _TRUE_VALUES = ("1", "true", "t", "y", "yes")
@@ -30,9 +30,10 @@ _REFUSED_VALUES = {
     "TORCH_NCCL_BLOCKING_WAIT": _TRUE_VALUES,
     "TORCH_DISTRIBUTED_DEBUG": ("detail",),
 }
-# NCCL chooses its algorithm by the tensor's size, and connects each algorithm at its first use. So
-# the warm-up reduces as much as a full bucket of gradients.
-WARM_UP_BYTES = 25 << 20
+# NCCL chooses its algorithm by the tensor's size, and connects each algorithm at its first use. It
+# then takes that algorithm's buffers from the driver. So a warm-up tries several sizes, up to that of
+# a full bucket of gradients.
+WARM_UP_BYTES = (4 << 10, 64 << 10, 1 << 20, 25 << 20)
 
 _log = logging.getLogger(__name__)
 
@@ -77,10 +78,18 @@ class NcclProcessGroup(RebuiltProcessGroup):
         self._current.confirm_results()
 
     def warm_up(self) -> None:
-        if self.size > 1:
-            length = WARM_UP_BYTES // torch.float32.itemsize
-            bucket = torch.zeros(length, dtype=torch.float32, device=self._device)
-            self.allreduce(bucket).wait()
+        if self.size == 1:
+            return
+        for length in WARM_UP_BYTES:
+            bucket = torch.zeros(length // 4, dtype=torch.float32, device=self._device)
+            try:
+                work = self.allreduce(bucket)
+            except PeerLost:
+                # torch's cache may hold the memory that NCCL has asked for. The next quorum tries
+                # again.
+                free_cache(self._device)
+                raise
+            work.wait()
 
     @property
     def torch_group(self) -> object:

@@ -44,10 +44,6 @@ HELPER_NAME = "everstep-nccl"
 ABORT_TIMEOUT_S = 10.0
 # Freeing torch's group takes milliseconds, unless its watchdog has met an error.
 _FREE_TIMEOUT_S = 2.0
-# torch reports an operation as completed in two cases. If it has succeeded, the GPU confirms its
-# end microseconds later. If NCCL has met an error, the kernel goes on waiting. So if the GPU has
-# not confirmed the end after this time, there was an error.
-ERROR_AFTER_S = 1.0
 # NCCL forbids an abort while another thread is issuing an operation. But that thread may be waiting
 # for a dead peer to connect, which only the abort ends. So the abort waits at most this long.
 _ISSUE_GRACE_S = 1.0
@@ -94,8 +90,6 @@ class NcclWork:
         self._group = group
         self._work: TorchWork | None = work  # holds the tensor
         self._has_ended_on_gpu = has_ended
-        # When torch first reported completion although the GPU had not finished, or 0.
-        self._reported_complete_at = 0.0
         self._number = group.confirmations.add(self._has_kernel_ended)
 
     def wait(self, meanwhile: Callable[[], object] = nothing) -> None:
@@ -128,24 +122,18 @@ class NcclWork:
     def _has_kernel_ended(self) -> bool:
         """Ask the GPU. This also aborts the group if NCCL or the GPU has met an error."""
         group = self._group
-        work = self._work
-        if work is None:
+        if self._work is None:
             return True
         try:
             with group.gpu.select(group.gpu.device):
                 if self._has_ended_on_gpu():
                     self._work = None
                     return True
-                # torch also says this after an error of NCCL's, while the kernel goes on waiting.
-                is_reported_complete = not group.is_condemned and work.is_completed()
         except RuntimeError as error:
             # This GPU has failed, and runs no kernel any more. The script gets CUDA's error.
             group.abort_with(error)
             return True
-        if is_reported_complete:
-            self._reported_complete_at = self._reported_complete_at or time.monotonic()
-            if time.monotonic() > self._reported_complete_at + ERROR_AFTER_S:
-                group.fail_with("NCCL has met an error, which torch has written to its log")
+        group.check_for_error()
         return False
 
 
@@ -213,6 +201,14 @@ class NcclGroup(QuorumGroup[NcclWork]):
                 raise self.failure()
             work = start()
         return self._add_pending(NcclWork(self, work, self.gpu.end_of(work, self.stream)))
+
+    def check_for_error(self) -> None:
+        """Abort the group if NCCL has met an error. Its kernels would wait for good."""
+        nccl = self._nccl
+        if self.is_condemned or nccl is None or isinstance(nccl, Alone):
+            return
+        if backends.has_nccl_error(nccl):
+            self.fail_with("NCCL has met an error, which torch has written to its log")
 
     def confirm_results(self) -> None:
         """From now on, confirm each operation with the other members."""

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from everstep.collectives.gloo import GlooProcessGroup
 from everstep.collectives.membership import Membership
-from everstep.collectives.nccl import NcclProcessGroup
+from everstep.collectives.nccl import WARM_UP_BYTES, NcclProcessGroup
 from everstep.collectives.nccl_gpu import is_reached, new_stream
 from everstep.collectives.nccl_group import NcclWork
 from everstep.collectives.process_group import Ended, ReduceOp, Work, nothing
@@ -127,11 +127,23 @@ class WithinGroup:
         return _CombinedWork([self._gloo.broadcast(row, rank) for rank, row in enumerate(rows)])
 
     def connect_gpu(self, device: torch.device) -> None:
-        """Make both communicators. Call this before a pass has let torch's cache take all memory."""
-        if device.type == "cuda" and self._early_stream is None:
-            self._nccl_group(device)
-            self._nccl_group(device, _EARLY)
-            self._early_stream = new_stream(device)
+        """Make both communicators, and let them take their buffers by a warm-up.
+
+        Call this before a pass has let torch's cache take all memory.
+        """
+        if device.type != "cuda" or self._early_stream is not None:
+            return
+        self._nccl_group(device)
+        early = self._nccl_group(device, _EARLY)
+        self._early_stream = new_stream(device)
+        size = self._membership.size
+        for length in WARM_UP_BYTES:
+            rows = torch.zeros(
+                size, max(1, length // 4 // size), dtype=torch.float32, device=device
+            )
+            self.reduce_scatter(rows, "a warm-up").wait()
+            self.all_gather(rows).wait()
+            _start_all_gather(early, rows, self._membership.rank).wait()
 
     def gather_early(self, rows: Tensor, own: Tensor, after: Work | None) -> Work:
         """Send `own` as this rank's row, and fill the other rows. The own row stays as it is.

@@ -64,8 +64,15 @@ def install():
         getattr(torch.backends.cuda, f"enable_{kind}_sdp")(False)
     torch.backends.cudnn.enabled = False
     torch.cuda._sleep = _occupy
+    ctypes._dlopen = functools.partial(_open_library, ctypes._dlopen)
     _runtime.fakegpu_compute_with(_compute_queued)
     atexit.register(_runtime.fakegpu_compute_with, None)
+
+
+def _open_library(dlopen, name, *arguments):
+    """Open a library for ctypes. Whoever finds CUDA's runtime by its name gets the emulation."""
+    handle = dlopen(name, *arguments)
+    return _runtime._handle if str(name).startswith("libcudart.so") else handle
 
 
 def _timed(function, /, *args, **kwargs):

@@ -140,8 +140,8 @@ def _new_gloo(me: Membership, threads: int, device: object, store: Store) -> Tor
 # ---- an NCCL group for one quorum
 #
 # `ProcessGroupNCCL` and `ProcessGroupNCCL2`, their `Options` with `config`, `group_name` and
-# `_timeout`, and the methods `eager_connect_single_device` and `abort`: the reason is the same as
-# for Gloo.
+# `_timeout`, and the methods `eager_connect_single_device`, `get_error` and `abort`: the reason is
+# the same as for Gloo.
 #
 # The store keys of the communicator's id: torch writes the id to the store on rank 0, and reads it
 # from the store on the other ranks. It expects one shared store, but here each rank has a local
@@ -197,6 +197,15 @@ def _nccl_class() -> "type[_c10d.ProcessGroupNCCL]":
     release = tuple(map(int, torch.__version__.split(".")[:2]))
     newer: type[_c10d.ProcessGroupNCCL] | None = getattr(_c10d, "ProcessGroupNCCL2", None)
     return newer if newer is not None and release >= (2, 15) else _c10d.ProcessGroupNCCL
+
+
+def has_nccl_error(nccl: TorchNccl) -> bool:
+    """Return whether torch's watchdog has seen an error of NCCL's. torch 2.6 cannot tell.
+
+    An operation's `is_completed` would show that too. But it asks CUDA while it holds the GIL.
+    """
+    get_error = getattr(nccl, "get_error", None)
+    return get_error is not None and get_error().name != "SUCCESS"
 
 
 def wait_for_nccl_id(store: Store, cancelled: threading.Event) -> bytes | None:
