@@ -37,6 +37,8 @@ def run_round(first: int, last: int, jobs: str) -> int:
         [*of(RANKED_PART), *ranked, "--runs-along"],
         [*of(AGENTS_PART), "--gpus", "--runs-along"],
         [*of(RANKED_PART), *ranked, "--gpus"],
+        [*of(AGENTS_PART), "--gradients", "--agents", "--runs-along"],
+        [*of(RANKED_PART), *ranked, "--gradients", "--gpus"],
         [*of(RANKED_PART), *ranked],
         [*of(RANKED_PART), *ranked, "--agents"],
     )

@@ -40,6 +40,7 @@ class Size:
     has_gpus: bool = False
     has_long_steps: bool = False
     failover: bool = False
+    has_gradients: bool = False
 
     def world(self, seed: int, replica_type: type[Replica]) -> World:
         (fewest, most), (few, many) = self.groups, self.ranks
@@ -52,6 +53,7 @@ class Size:
             "replica_type": replica_type,
             "runs_along": self.runs_along,
             "has_gpus": self.has_gpus,
+            "has_gradients": self.has_gradients,
         }
         if self.failover:
             return FailoverWorld(seed, **shared)
@@ -98,6 +100,9 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
         "--gpus", action="store_true", help="an abort may spoil the reductions of other members"
     )
     parser.add_argument(
+        "--gradients", action="store_true", help="scripts write to the buffers of their gradients"
+    )
+    parser.add_argument(
         "--rendezvous", action="store_true", help="nodes that agree on rounds, in place of members"
     )
     parser.add_argument(
@@ -120,6 +125,7 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
         args.gpus,
         args.minutes,
         args.failover,
+        args.gradients,
     )
     if args.seed is not None:
         return 0 if _run(args.seed, size, args.trace, replica_type).is_ok else 1
@@ -132,7 +138,7 @@ def main(argv: list[str] | None = None, *, replica_type: type[Replica] = Replica
 def _refuse_unused_options(parser: argparse.ArgumentParser, args: argparse.Namespace) -> None:
     """Exit with an error if an option is given that this kind of schedule would ignore."""
     of_seeds = {"seed", "seeds", "jobs", "trace"}
-    of_members = of_seeds | {"groups", "agents", "runs_along", "gpus"}
+    of_members = of_seeds | {"groups", "agents", "runs_along", "gpus", "gradients"}
     if args.rendezvous and args.nodes >= SCALE_GROUPS_MIN:
         kind, used = f"--nodes {args.nodes}", {"rendezvous", "nodes"}
     elif args.rendezvous:
@@ -194,6 +200,8 @@ def _how_to_reproduce(world: World) -> str:
         size += " --runs-along"
     if world.has_gpus:
         size += " --gpus"
+    if world.has_gradients:
+        size += " --gradients"
     if world.climate is MINUTES:
         size += " --minutes"
     return f"reproduce: python -m tests.simulator --seed {world.seed} {size} --trace"

@@ -263,7 +263,8 @@ class Trainer(Party):
             received(())
 
     def _is_of_gradients(self, unit: int) -> bool:
-        return self._world.script.is_of_gradients(self.replica.step, unit)
+        world = self._world
+        return world.has_gradients and world.script.is_of_gradients(self.replica.step, unit)
 
     def _is_copied(self, unit: int) -> bool:
         """T1: whether a member that lacks this result gets it from another."""

@@ -96,6 +96,7 @@ class World:
         trouble: Trouble = Trouble.NONE,
         catch_up_type: type[CatchUp] = CatchUp,
         has_gpus: bool = False,
+        has_gradients: bool = False,
         has_relays: bool = True,
     ) -> None:
         """What is not given is drawn from the seed. Sabotaged types of machines prove that the checkers can fail."""
@@ -124,6 +125,9 @@ class World:
         self.runs_along = runs_along
         # Reductions are kernels, whose abort may spoil the results of other members (network.py).
         self.has_gpus = has_gpus
+        # Some units are backward passes, which the members confirm. Otherwise all are reductions of
+        # the script's own.
+        self.has_gradients = has_gradients
         # False stands for a script's own transport. A tree changes the course of a schedule, so a
         # seed that has found a bug without one must run without one.
         self.has_relays = has_relays

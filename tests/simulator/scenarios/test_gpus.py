@@ -20,9 +20,6 @@ class TrustsItsOwnKernel(Process):
     def _confirms(self, kind):
         return False
 
-    def _is_of_gradients(self, unit):
-        return False
-
 
 class TrustsResultsThatItIsSent(Process):
     """Reductions are confirmed, but not the copies of results that a member lacks after a failure."""

@@ -33,6 +33,7 @@ def run(seed, **options):
         climate=SLOW_RESULTS,
         faults=Faults(kill=2, error=6),
         triggers=FAILS_AS_IT_REDUCES,
+        has_gradients=True,
         **options,
     ).run()
 
