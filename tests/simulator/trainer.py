@@ -263,6 +263,7 @@ class Trainer(Party):
             received(())
 
     def _is_of_gradients(self, unit: int) -> bool:
+        """Without `has_gradients`, all units are reductions of the script's own."""
         world = self._world
         return world.has_gradients and world.script.is_of_gradients(self.replica.step, unit)
 

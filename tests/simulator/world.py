@@ -125,8 +125,6 @@ class World:
         self.runs_along = runs_along
         # Reductions are kernels, whose abort may spoil the results of other members (network.py).
         self.has_gpus = has_gpus
-        # Some units are backward passes, which the members confirm. Otherwise all are reductions of
-        # the script's own.
         self.has_gradients = has_gradients
         # False stands for a script's own transport. A tree changes the course of a schedule, so a
         # seed that has found a bug without one must run without one.
