@@ -26,7 +26,7 @@ DIST_PYTHON ?= $(PY)
 # `make gpu-emulated EMULATED_TORCHES=2.15.0` tries another release.
 EMULATED_TORCHES ?= 2.14.1 2.16.0
 
-.PHONY: help venv demo quick quick-tests test tests-alone test-extra extra-tests release-check test-oldest test-clusters extra-programs lint sim soak campaign bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
+.PHONY: help venv demo quick quick-tests test tests-alone test-extra extra-tests release-check test-oldest test-oldest-trainers test-torchtitan test-clusters extra-programs lint sim soak campaign bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -59,7 +59,7 @@ tests-alone: $(STAMP)
 	$(PY) -m tests.side_by_side
 
 test-extra: extra-tests ## the tests that need more than Python: a browser, a terminal, trainers, etcd, Prometheus, clusters, emulated GPUs
-	$(MAKE) --no-print-directory test-oldest gpu-emulated
+	$(MAKE) --no-print-directory test-oldest test-oldest-trainers test-torchtitan gpu-emulated
 
 extra-tests: $(TRAINERS)/.installed $(TRAINERS)/torch-tests extra-programs
 	$(TRAINERS)/bin/python -m pytest -m extra -o faulthandler_timeout=1800
@@ -73,6 +73,24 @@ release-check: $(STAMP) ## all that a release must pass, in parts; stop it at an
 test-oldest: $(STAMP) ## of those, the tests that use our dependencies, with the oldest release of each that pyproject.toml allows
 	scripts/venv-oldest.sh $(PY) $(OLDEST)
 	$(OLDEST)/bin/python -m pytest $(OLDEST_TESTS)
+
+# src/everstep/integrations/versions.py names these minimums. All else comes from $(TRAINERS).
+test-oldest-trainers: $(TRAINERS)/.installed ## of those, the trainers' tests, with the oldest release of each that is supported
+	rm -rf $(OLDEST)-trainers
+	$(PY) -m venv $(OLDEST)-trainers
+	$(TRAINERS)/bin/python -c 'import site; print(f"import site; site.addsitedir({site.getsitepackages()[0]!r})")' \
+	  >"$$($(OLDEST)-trainers/bin/python -c 'import site; print(site.getsitepackages()[0])')/rest.pth"
+	$(OLDEST)-trainers/bin/python -m pip install --quiet --disable-pip-version-check \
+	  transformers==4.57.1 accelerate==1.10.1 datasets==3.6.0 peft==0.17.1 lightning==2.5.0 pytorch-lightning==2.5.0
+	$(OLDEST)-trainers/bin/python -m pytest -p no:huggingface_hub -m extra -o faulthandler_timeout=1800 \
+	  tests/integrations/{test_huggingface.py,huggingface/test_stock.py,huggingface/test_versions.py,lightning_trainer}
+
+# Its release needs a newer torch than the other tests have, and that exists only as a CUDA build.
+test-torchtitan: ## of those, the tests of torchtitan 0.4; 6 GB
+	python3 -m venv .compat/torchtitan
+	.compat/torchtitan/bin/python -m pip install --quiet --disable-pip-version-check \
+	  torch==2.16.0 torchtitan==0.4.0 pytest hypothesis -e .
+	.compat/torchtitan/bin/python -m pytest -m extra -o faulthandler_timeout=1800 tests/integrations/test_torchtitan_0_4.py
 
 test-clusters: $(STAMP) extra-programs ## of those, only Slurm, Kubernetes and the Containerfile; needs root
 	$(PY) -m pytest -m extra -o faulthandler_timeout=600 tests/clusters

@@ -12,6 +12,6 @@ scripts/venv-on-top.sh "$base/bin/python" "$venv"
 sed "1s,.*,#!$(pwd -P)/$venv/bin/python," "$base/bin/everstep" >"$venv/bin/everstep"
 chmod +x "$venv/bin/everstep"
 "${install[@]}" transformers accelerate peft bitsandbytes lightning torchdata datasets webdataset tyro einops \
-  tensorboard triton wandb deepspeed expecttest s3fs 'moto[s3]' flask flask-cors
+  tensorboard triton wandb 'jsonargparse[signatures]' deepspeed expecttest s3fs 'moto[s3]' flask flask-cors
 # By the dependencies that they declare, these do not go with the others.
 "${install[@]}" -c bench/rivals/constraints.txt --no-deps torchtitan spmd_types torch_checkpointing torchft

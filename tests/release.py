@@ -72,6 +72,8 @@ def parts(emulated_torches: Sequence[str]) -> list[Part]:
             for version in emulated_torches
         ),
         Part("extra", _make("extra-tests")),
+        Part("oldest-trainers", _make("test-oldest-trainers")),
+        Part("torchtitan", _make("test-torchtitan")),
         Part("soak", _python(*PYTEST, *NO_TIME_LIMIT, *SOAK)),
         Part("memory", (sys.executable, "bench/soak.py")),
         Part("goodput", (sys.executable, "bench/goodput.py")),

@@ -6,6 +6,7 @@ Each learns to count, or to write Python, for some steps. The last line is the l
 """
 
 import argparse
+import importlib.metadata
 import os
 import subprocess
 import sys
@@ -21,12 +22,7 @@ import torch
 ROOT = Path(__file__).resolve().parents[2]
 STEPS = 60
 RUN = [sys.executable, "-m", "everstep.cli", "run", "--replica-groups", "2", "--max-restarts", "0"]
-TITAN = [
-    "--module",
-    "everstep.integrations.torchtitan",
-    "--config",
-    "examples.torchtitan_bytes.llama",
-]
+TITAN = ["--module", "everstep.integrations.torchtitan", "--config"]
 COUNTING = (torch.arange(4096)[:, None] + torch.arange(16)) % 64
 
 
@@ -85,8 +81,21 @@ def lightning(device: str) -> float:
 def torchtitan() -> None:
     from torchtitan.train import main
 
-    sys.argv = [sys.argv[0], *TITAN, "--training.steps", str(STEPS), "--checkpoint.no-enable"]
+    sys.argv = [sys.argv[0], *TITAN, "__main__.short_recipe"]
+    if importlib.metadata.version("torchtitan").startswith("0.3"):
+        options = ["--training.steps", str(STEPS), "--checkpoint.no-enable"]
+        sys.argv[-1:] = ["examples.torchtitan_bytes.llama", *options]
     main()
+
+
+def short_recipe() -> Any:
+    """Return the example's recipe for torchtitan 0.4, which has no options to shorten it."""
+    from examples.torchtitan_recipe import llama
+
+    config = llama()
+    config.training.steps = STEPS
+    config.checkpointer = None
+    return config
 
 
 if __name__ == "__main__":

@@ -126,7 +126,7 @@ def native():
 
 
 def lightning():
-    import lightning as pl
+    import lightning.pytorch as pl
 
     from everstep.integrations.lightning import EverstepStrategy
 

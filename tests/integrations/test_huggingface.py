@@ -302,6 +302,9 @@ def make_trainer(folder: Path, adapts: bool = False, **settings: Any) -> Any:
         embd_pdrop=0.0,
         attn_pdrop=0.0,
     )
+    has_order_setting = hasattr(hugging_face.TrainingArguments, "train_sampling_strategy")
+    if has_order_setting:
+        settings.setdefault("train_sampling_strategy", "sequential")
     args = hugging_face.TrainingArguments(
         output_dir=str(folder),
         use_cpu=True,
@@ -312,8 +315,7 @@ def make_trainer(folder: Path, adapts: bool = False, **settings: Any) -> Any:
         # The gradient of the attention keys' bias is only rounding noise. With its default epsilon,
         # Adam would turn that noise into differences between two runs.
         adam_epsilon=1e-5,
-        **{"train_sampling_strategy": "sequential", "logging_steps": 1, "save_strategy": "no"}
-        | settings,
+        **{"logging_steps": 1, "save_strategy": "no"} | settings,
     )
     model = hugging_face.GPT2LMHeadModel(sizes)
     if adapts:
@@ -321,9 +323,12 @@ def make_trainer(folder: Path, adapts: bool = False, **settings: Any) -> Any:
         model = peft.get_peft_model(
             model, peft.LoraConfig(target_modules=["c_attn"], fan_in_fan_out=True)
         )
-    return hugging_face.Trainer(
+    trainer = hugging_face.Trainer(
         model=model, args=args, train_dataset=tokens(52), eval_dataset=tokens(8)
     )
+    if not has_order_setting:
+        trainer._get_train_sampler = torch.utils.data.SequentialSampler
+    return trainer
 
 
 @pytest.mark.parametrize(

@@ -10,20 +10,45 @@ from tests.support.processes import Spawner
 
 
 @pytest.mark.extra
+@pytest.mark.parametrize(
+    ("version", "says"),
+    [
+        ("0.2.2", "needs torchtitan 0.3 or newer, and this is 0.2.2: pip install"),
+        ("0.9.0", "torchtitan 0.9.0 has no trainer like that of 0.3 or 0.4"),
+    ],
+)
 def test_a_torchtitan_with_another_trainer_is_refused_with_the_version_to_install(
-    spawn: Spawner, tmp_path: Path
+    spawn: Spawner, tmp_path: Path, version: str, says: str
 ) -> None:
-    """In 0.4.0 the passes of a step have moved out of the trainer."""
     package = tmp_path / "torchtitan"
     package.mkdir()
-    (package / "__init__.py").write_text("__version__ = '0.4.0'")
+    (package / "__init__.py").write_text(f"__version__ = '{version}'")
     (package / "trainer.py").write_text("class Trainer:\n    def train_step(self): ...")
     source = (
         f"import sys; sys.path.insert(0, '{tmp_path}'); import everstep.integrations.torchtitan"
     )
     process = spawn(["-c", source])
     assert process.wait() == 1
-    assert "0.4.0 has another: pip install torchtitan==0.3.0" in process.stderr_path.read_text()
+    assert says in process.stderr_path.read_text()
+
+
+@pytest.mark.extra
+def test_an_old_transformers_is_refused_and_an_old_accelerate_is_named_with_the_minimum(
+    spawn: Spawner, tmp_path: Path
+) -> None:
+    (tmp_path / "transformers.py").write_text("__version__ = '4.56.2'")
+    (tmp_path / "accelerate.py").write_text("__version__ = '1.2.0'")
+    lines = [
+        f"import sys; sys.path.insert(0, '{tmp_path}')",
+        "from everstep.integrations import huggingface, versions",
+        "versions.check_version('accelerate')",
+        "huggingface.prepare(None)",
+    ]
+    process = spawn(["-c", "\n".join(lines)])
+    assert process.wait() == 1
+    log = process.stderr_path.read_text()
+    assert "needs accelerate 1.10 or newer, and this is 1.2.0. It tries anyway" in log
+    assert "ConfigError: Everstep needs transformers 4.57 or newer, and this is 4.56.2" in log
 
 
 def test_nvidias_newer_arguments_are_taken() -> None:

@@ -1,5 +1,6 @@
 """torchtitan's own trainer, in two replica groups that are killed, come back, are stopped and started again."""
 
+import importlib.metadata
 import importlib.util
 import json
 import os
@@ -23,6 +24,8 @@ if importlib.util.find_spec("torchtitan") is None:
     pytest.skip(
         "torchtitan is not installed: `make test-extra` sees to it", allow_module_level=True
     )
+if not importlib.metadata.version("torchtitan").startswith("0.3"):
+    pytest.skip("test_torchtitan_0_4.py is for this release", allow_module_level=True)
 
 DEADLINE_S = 180.0  # importing torchtitan takes seconds, in each of four processes
 

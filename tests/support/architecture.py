@@ -187,7 +187,7 @@ DEPENDENCIES = frozenset(
 DEPENDENCIES_OF = {
     "integrations": frozenset(
         {"accelerate", "lightning", "pytorch_lightning", "torchdata", "torchtitan"}
-        | {"datasets", "pyarrow", "transformers"}
+        | {"datasets", "pyarrow", "safetensors", "transformers"}
     ),
     "recovery": frozenset({"numpy"}),  # only when the state holds numpy values
 }

@@ -37,6 +37,7 @@ from everstep.engine.state.late_entries import LateEntries
 from everstep.engine.state.registry import Part, Rollback, WrappedOptimizer
 from everstep.engine.suspects.sources import StreamTracker, Tracker
 from everstep.engine.world import World
+from everstep.recovery.layout import check_travels as check_travels
 
 
 class Trait(enum.Enum):
@@ -390,6 +391,20 @@ class EngineApi:
         self._participant.load_counts(state, is_from_checkpoint=True)
         self._live_state.checkpoints.saved_at = time.monotonic()
 
+    def note_trainers_save(self, began_at: float, failure: str) -> None:
+        """Let the job's status show a save that a trainer has made. `failure` is "" on success."""
+        checkpoints = self._live_state.checkpoints
+        checkpoints.failed_save = (began_at, failure) if failure else None
+        if not failure:
+            checkpoints.saved_at = began_at
+
+    def trainer_has_loaded(self, step: int) -> None:
+        """Note the step of a checkpoint that a trainer has read after the start, before the join."""
+        self._participant.script_has_loaded(step)
+        # `batches_committed` counts one batch for each group in each step. A trainer's checkpoint
+        # lacks that number, so count as if a single group had made all the steps.
+        self.resume_from_own_checkpoint({"step": step, "batches_committed": step, "time": None})
+
     @property
     def has_script_resumed(self) -> bool:
         """Whether the script has loaded a checkpoint of its own. Ask before the group joins."""
@@ -563,6 +578,20 @@ class EngineApi:
 
         With `runs_modules`, all groups use the lowest-ranked group's module buffers in the call.
         """
+        total = self._with_others(
+            lambda evaluation, buffers: evaluation.run(batches, measure, buffers), runs_modules
+        )
+        return cast(torch.Tensor, total)
+
+    def numbers_of_first_group(self, own: Sequence[float]) -> Sequence[float]:
+        """Return the `own` of the lowest-ranked group that is alive. All groups call this together.
+
+        The groups may pass different amounts of numbers, but not none.
+        """
+        first = self._with_others(lambda it, buffers: it.first_of(own, buffers), runs_modules=False)
+        return cast(Sequence[float], first)
+
+    def _with_others(self, evaluate: Callable[[Any, Any], object], runs_modules: bool) -> object:
         participant = self._participant
         runtime = participant.session.runtime
         if self._evaluator is None:
@@ -572,17 +601,16 @@ class EngineApi:
                 self.registry, participant.main_rank, self._settle
             )
         step = self.current_step()
-        total, is_first_survivor = self._evaluator.run(
+        result, is_first_survivor = self._evaluator.run(
             self._evaluator.next_name(participant.last_commit, step),
-            batches,
-            measure,
+            evaluate,
             copies=self.copies_of(),
             known_step=step,
             runtime=runtime,
             runs_modules=runs_modules,
         )
         participant.main_rank.evaluation_ended(runtime, is_first_survivor)
-        return cast(torch.Tensor, total)
+        return result
 
     def run_in_first_group(self, compute: Callable[[], Any]) -> torch.Tensor:
         """Call `compute` in the lowest-ranked group, and return its numbers in all groups.

@@ -1,6 +1,6 @@
 """Everstep inside other launchers and frameworks.
 
-Each file is named for its framework. For the trainers, begin with trainer.py, which has what they
+Each file or folder is named for its framework. For the trainers, begin with trainer.py, which has what they
 share.
 
 The *main process* is the trainers' word for the main rank, which alone saves and logs. It is rank 0

@@ -16,6 +16,7 @@ import functools
 import importlib
 import json
 import logging
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -34,6 +35,8 @@ from everstep.integrations.trainer import (
     override_methods,
     warn_of_diverged,
 )
+from everstep.integrations.trainer_saves import TrainerSaves, replace_when_whole
+from everstep.integrations.versions import check_version
 from everstep.train.ddp import DistributedDataParallel, reducer_of
 from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer import Optimizer
@@ -56,6 +59,7 @@ def prepare(accelerator: Any, *, skip_nonfinite: bool = False, **manager: Any) -
 
     Raises ConfigError for FSDP, DeepSpeed and `split_batches`.
     """
+    check_version("accelerate")
     kind = accelerator.distributed_type.value
     if accelerator.split_batches or kind in ("FSDP", "DEEPSPEED", "MEGATRON_LM"):
         what = "split_batches" if accelerator.split_batches else kind
@@ -72,7 +76,7 @@ class Accelerated:
     """Replaces the methods of an Accelerator that prepare models and optimizers.
 
     Each replacement gets the `original` method that it replaces, and then the call's arguments.
-    Hugging Face's Trainer has an Accelerator too, so huggingface.py also builds on this.
+    Hugging Face's Trainer has an Accelerator too, so huggingface/ also builds on this.
     """
 
     def __init__(self, accelerator: Any, manager: Manager, *, skip_nonfinite: bool) -> None:
@@ -84,7 +88,7 @@ class Accelerated:
         self._finite = FiniteWeights()
         self.is_main = False
         self._states = (importlib.import_module("accelerate").PartialState(), accelerator.state)
-        # Under FSDP accelerate stays in charge of this group's ranks (huggingface_fsdp.py).
+        # Under FSDP accelerate stays in charge of this group's ranks (huggingface/fsdp.py).
         if accelerator.distributed_type.value != "FSDP":
             self._take_over_ranks()
         manager.register_state_dict_fn("scaler", self._load_scaler, self._scaler_state)
@@ -170,6 +174,7 @@ class _ReplicaGroup(Accelerated):
     def __init__(self, accelerator: Any, manager: Manager, *, skip_nonfinite: bool) -> None:
         super().__init__(accelerator, manager, skip_nonfinite=skip_nonfinite)
         self._loader: _TrainingLoader | None = None
+        self._saves = TrainerSaves(manager)
         # The script's call of `init_trackers`, deferred until this is the main process.
         self._open_trackers: Callable[[], object] | None = None
         # With accelerate, a script makes its schedule as if for one process, and accelerate steps
@@ -205,6 +210,15 @@ class _ReplicaGroup(Accelerated):
     def _set_num_processes(self, count: int) -> None:
         for state in self._states:
             state.num_processes = count
+
+    def start(self) -> None:
+        self.manager.start().leave_with_script()
+        engine_of(self.manager).at_end(self._report_last_save)
+
+    def _report_last_save(self) -> None:
+        """Tell the agent. The engine is in the middle of leaving, so nothing may be raised here."""
+        if self.is_main:
+            self._saves.tell_agent()
 
     def update_main(self, *_: object) -> None:
         """Ask the Manager whether this is the main process, and if so open deferred trackers."""
@@ -256,19 +270,42 @@ class _ReplicaGroup(Accelerated):
             self.manager.register_state_dict_fn(name, stateful.load_state_dict, stateful.state_dict)
 
     def save_state(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """In the main process, save a checkpoint and return its folder. Elsewhere return None."""
-        if not self.is_main:
-            # Count the checkpoint anyway, so the numbering goes on if this process becomes main.
-            self._project.iteration += 1
-            return None
+        """In the main process, save a checkpoint and return its folder. Elsewhere return None.
+
+        If the storage refuses the checkpoint, that is logged, and the result is None too.
+        """
+        next_number = self._project.iteration + 1
+        folders = []
+        if self.is_main:
+            step = engine_of(self.manager).counts.step
+            self._saves.write_alone(
+                step, lambda: folders.append(self._write_with_position(original, *args, **kwargs))
+            )
+        # Every process counts every save, so the numbering goes on if another becomes the main one.
+        self._project.iteration = next_number
+        return folders[0] if folders else None
+
+    def _write_with_position(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         assert self._loader is not None
-        with self.manager.section("checkpoint"):
+        project = self._project
+        numbered = Path(project.project_dir or "", "checkpoints", f"checkpoint_{project.iteration}")
+        is_new = project.automatic_checkpoint_naming and not numbered.exists()
+        try:
             folder = self._write_state(original, *args, **kwargs)
             position = self.manager.state_dict() | {
                 "samples": self._loader.position(),
-                "saves": self._project.iteration,
+                "saves": project.iteration,
             }
-            Path(folder, POSITION_FILE).write_text(json.dumps(position))
+            # Scripts take this file as the sign of a complete checkpoint, so it must never be empty.
+            text = json.dumps(position)
+            replace_when_whole(
+                str(Path(folder, POSITION_FILE)), lambda it: Path(it).write_text(text)
+            )
+        except Exception:
+            # `total_limit` would count this folder, and delete a good checkpoint for it.
+            if is_new:
+                shutil.rmtree(numbered, ignore_errors=True)
+            raise
         return folder
 
     def _write_state(
@@ -322,6 +359,8 @@ class _ReplicaGroup(Accelerated):
         """
         original()
         self.manager.__exit__(None, None, None)
+        if self.is_main:
+            self._saves.report_last()
 
 
 class _TrainingLoader(ReplicaGroupLoader):
@@ -341,7 +380,7 @@ class _TrainingLoader(ReplicaGroupLoader):
     def epochs(self, count: int) -> Iterator[int]:
         """Join the job, and yield each epoch in `range(count)` that the job has not finished."""
         if not engine_of(self._group.manager).is_running:
-            self._group.manager.start().leave_with_script()
+            self._group.start()
         for epoch in self._sampler.epochs(count):
             self._group.update_main()
             self._is_in_epoch = True

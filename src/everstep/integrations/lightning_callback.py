@@ -1,6 +1,6 @@
 """A callback for Lightning's Trainer that lets the agent (`everstep run`) find hangs in `fit`.
 
-Scripts import it from lightning.py. It works with any strategy, and needs no replica groups.
+Scripts import it from lightning/. It works with any strategy, and needs no replica groups.
 """
 
 import functools

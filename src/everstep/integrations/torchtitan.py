@@ -1,6 +1,6 @@
 """Runs torchtitan over replica groups that may fail, with any of its configurations.
 
-    --module everstep.integrations.torchtitan --config llama3.llama3_8b
+    --module everstep.integrations.torchtitan --config torchtitan_recipes.models.llama3.llama3_8b
 
 torchtitan imports this module, and asks it for the configuration that `--config` names. The answer
 is that configuration with a few more settings, and with a trainer that works as a replica group
@@ -14,14 +14,31 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 from everstep.errors import ConfigError
-from everstep.integrations.torchtitan_trainer import ReplicaGroupTrainer
+from everstep.integrations.versions import check_version, lacks
+
+
+def _import_adapter() -> Any:
+    """Import our module for the installed torchtitan. Raises ConfigError if none fits.
+
+    This goes by the trainer's methods, since torchtitan's version number stays the same for months.
+    """
+    check_version("torchtitan")
+    trainer = importlib.import_module("torchtitan.trainer").Trainer
+    if hasattr(trainer, "engine_cls"):
+        return importlib.import_module("everstep.integrations.torchtitan_0_4")
+    if hasattr(trainer, "forward_backward_step"):
+        return importlib.import_module("everstep.integrations.torchtitan_0_3")
+    raise lacks("torchtitan", "trainer like that of 0.3 or 0.4")
+
+
+_adapter = _import_adapter()
 
 
 def __getattr__(name: str) -> Callable[[], Any]:
     """Return the function that torchtitan calls for `--config MODULE.FUNCTION`.
 
-    For `--config llama3.llama3_8b`, torchtitan looks up "llama3.llama3_8b" in this module. The
-    function loads what `--module llama3 --config llama3_8b` would, and adapts it to replica groups.
+    For `--config recipes.llama`, torchtitan looks up "recipes.llama" in this module. The function
+    loads what `--module recipes --config llama` would, and adapts it to replica groups.
     """
     if name.startswith("_"):
         raise AttributeError(name)
@@ -29,16 +46,16 @@ def __getattr__(name: str) -> Callable[[], Any]:
     if not module:
         raise ConfigError(
             f"--config {name} lacks the module: put your former --module in front of it, as in "
-            f"--config llama3.{name}"
+            f"--config {_adapter.EXAMPLE_MODULE}.{name}"
         )
-    load_config = importlib.import_module("torchtitan.config").ConfigManager()._load_config
-    return lambda: over_groups(load_config(["--module", module, "--config", function])[0])
+    return lambda: over_groups(_adapter.load_config(module, function))
 
 
 def over_groups(config: Any) -> Any:
     """Return a copy of this `Trainer.Config` that trains as a replica group.
 
-    The copy has a few more settings, whose docstrings torchtitan's `--help` shows.
+    The copy has a few more settings, which a recipe may set. torchtitan 0.3 also takes them as
+    options, and its `--help` shows their docstrings.
     """
 
     @dataclasses.dataclass(kw_only=True, slots=True)
@@ -71,11 +88,11 @@ def over_groups(config: Any) -> Any:
     # from the old owner and makes it the owner of the new Config. Its result is not needed.
     types.new_class(
         "Trainer",
-        (ReplicaGroupTrainer, config._owner),
+        (_adapter.Trainer, config._owner),
         exec_body=lambda namespace: namespace.update(Config=Config),
     )
     # A CUDA graph cannot capture an average over groups that come and go.
-    config.training.disable_cuda_graphs = True
+    _adapter.switch_off_cuda_graphs(config)
     return Config(
         **{field.name: getattr(config, field.name) for field in dataclasses.fields(config)}
     )

@@ -5,7 +5,7 @@ ShardedLoader, so if a group dies, its shard is left for the next group that nee
 """
 
 import functools
-import importlib
+import sys
 from typing import Any
 
 from everstep.engine.api import Trait
@@ -29,7 +29,9 @@ class ShardedData(ShardedLoader[int]):
 
         def open_part(shard: int) -> Any:
             # The ShardedLoader asks for the loader's state every STATE_EVERY batches.
-            options = more | {"snapshot_every_n_steps": self.STATE_EVERY}
+            options = dict(more)
+            if "snapshot_every_n_steps" in options:
+                options["snapshot_every_n_steps"] = self.STATE_EVERY
             loader = config.build(
                 dp_world_size=groups * dp_world_size,
                 dp_rank=shard * dp_world_size + dp_rank,
@@ -46,6 +48,9 @@ class ShardedData(ShardedLoader[int]):
         super().__init__(manager, range(groups), open_part)
         self._shard_readers.may_skip_rest = False
 
+    def close(self) -> None:
+        """Do nothing. Release 0.4 calls this, but the shards' loaders end with the Manager."""
+
     def state_dict(self) -> dict[str, object]:
         """Return this rank's position in the data, under a key that includes the rank.
 
@@ -58,7 +63,7 @@ class ShardedData(ShardedLoader[int]):
             raise ConfigError(
                 f"the checkpoint's data is divided among {state['groups']} replica groups, "
                 f"but this job has {self._groups}: start the same number of groups, or read the "
-                "data from its beginning with --checkpoint.exclude_from_loading dataloader"
+                "data from its beginning by putting dataloader into exclude_from_loading"
             )
         super().load_state_dict(state[self._key])
 
@@ -68,8 +73,9 @@ def _without_pickle(loader: Any) -> Any:
 
     torchtitan pickles that state. But other groups have to read it, and we never send pickles.
     """
-    stateful = importlib.import_module("torchdata.stateful_dataloader").StatefulDataLoader
-    if isinstance(loader, stateful):
+    # Release 0.4 does without torchdata, and its loader has a plain state.
+    module = sys.modules.get("torchdata.stateful_dataloader")
+    if module is not None and isinstance(loader, stateful := module.StatefulDataLoader):
         for name in ("state_dict", "load_state_dict"):
             setattr(loader, name, functools.partial(getattr(stateful, name), loader))
     return loader

@@ -5,6 +5,9 @@ several groups need: it averages the gradients, picks the group's part of the da
 steps, and registers the state that a joining group fetches. Only the first group writes checkpoints
 and logs.
 
+The releases of torchtitan keep their parts in different places, and name their settings differently.
+torchtitan_0_3.py and torchtitan_0_4.py each derive a class from the one here, and add those details.
+
 The trainer and the Manager each count steps. Normally their counts are equal. With DiLoCo, the
 Manager counts only the averages. If there is one after every 5 steps, the trainer's step 20 is the
 Manager's step 4.
@@ -29,41 +32,27 @@ from everstep.train.diloco import DiLoCo, nesterov, plain_average
 from everstep.train.manager import Manager, engine_of
 from everstep.train.optimizer import Optimizer
 
-SUPPORTED_VERSION = "0.3.0"
 # In torchtitan's settings, this stands for a batch size or a step that is not given.
-_NOT_SET = -1
+NOT_SET = -1
+
+# torchtitan has no type annotations that mypy could use.
+_Trainer: Any = importlib.import_module("torchtitan.trainer").Trainer
 
 
-def _import_trainer() -> Any:
-    """Import `torchtitan.trainer`. Raises ConfigError if its Trainer has an unsupported interface.
-
-    This checks for a method, since torchtitan's version number stays the same for months.
-    """
-    module = importlib.import_module("torchtitan.trainer")
-    if not hasattr(module.Trainer, "forward_backward_step"):
-        version = getattr(importlib.import_module("torchtitan"), "__version__", "here")
-        raise ConfigError(
-            f"Everstep works with the trainer of torchtitan {SUPPORTED_VERSION}, and torchtitan "
-            f"{version} has another: pip install torchtitan=={SUPPORTED_VERSION}"
-        )
-    return module
-
-
-_torchtitan: Any = _import_trainer()
-
-
-class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[misc]  # untyped base
+class ReplicaGroupTrainer(_Trainer, Checkpoints):  # type: ignore[misc]  # untyped base
     """A mixin that overrides methods of a torchtitan trainer.
 
-    `over_groups` (torchtitan.py) derives a class from this mixin and from the trainer class that
+    `over_groups` (torchtitan.py) derives a class from such a mixin and from the trainer class that
     the user's configuration belongs to.
     """
 
+    # The setting that has the size of a step in all groups together.
+    STEP_SIZE: str
+    # The module that has torchtitan's `init_optim_state`.
+    OPTIMIZER_TOOLS: str
+
     # Whether this is the first group, which writes checkpoints and logs for all.
     is_first = False
-
-    optimizers: Any
-    lr_schedulers: Any
 
     def __init__(self, config: Any) -> None:
         if not config.training.disable_cuda_graphs:
@@ -74,26 +63,17 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
         self._manager = manager = Manager(min_replicas=config.min_replicas, backend=backend)
         engine_of(manager).declare(Trait.IS_TRAINER, Trait.MAY_CATCH_UP)
         engine_of(manager).declare(Trait.FOLLOWS_JOB)
-        # This is the number of replica groups that the job has when all are there.
-        groups = engine_of(manager).settings().announced_groups
-        global_batch_size = config.training.global_batch_size
-        if global_batch_size > 0 and global_batch_size % groups:
-            raise ConfigError(
-                f"training.global_batch_size={global_batch_size} is not divisible by the number "
-                f"of replica groups, {groups}"
-            )
         # How many forward and backward passes the current step has begun.
         self._passes_in_step = 0
-        # The number of tokens in the current step, averaged over the groups.
-        self._mean_tokens = torch.zeros((), device="cpu")
-        # The trainer gets this group's share of the global batch size, or _NOT_SET if none is set.
-        group_batch_size = global_batch_size // groups if global_batch_size >= 0 else _NOT_SET
+        # These are the last committed step and the last saved one, as the trainer counts steps.
+        self._committed_step = 0
+        self._saved_step = 0
         # The trainer makes its data loader, metrics and profiler by calling `build` on those parts
         # of the configuration. `_ConfigWithBuild` redirects these three calls to our code.
         super().__init__(
             dataclasses.replace(
                 config,
-                training=dataclasses.replace(config.training, global_batch_size=group_batch_size),
+                training=self._training_of_group(config.training),
                 dataloader=_ConfigWithBuild(
                     config.dataloader, functools.partial(ShardedData, manager)
                 ),
@@ -105,29 +85,66 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
         # How many of the trainer's steps make up one step of the Manager.
         self._steps_per_commit = self._diloco.interval if self._diloco else 1
         if not self._diloco:
-            self._wrapped_parts = [
-                self._wrap_part(part, f"model.{number}")
-                for number, part in enumerate(self.model_parts)
-            ]
-            schedulers = self.lr_schedulers
-            self.optimizers = Optimizer(manager, self.optimizers, schedulers=[schedulers])
-            # Our optimizer advances the schedules when a step commits, so the trainer must not.
-            self.lr_schedulers = types.SimpleNamespace(
-                step=lambda: None, get_metrics=schedulers.get_metrics
-            )
-        # These are the last committed step and the last saved one, as the trainer counts steps.
-        self._committed_step = 0
-        self._saved_step = 0
+            self._average_gradients()
         # Everstep will call `newest`, `load`, `step_committed` and `end`, which override methods of
         # the base class Checkpoints. They count steps as the Manager does.
         engine_of(manager).set_checkpoints(self)
         # A joiner fetches the trainer's counters, too.
-        manager.register("trainer", self)
-        # Keep the checkpointer's original methods, and put ours in their place.
-        self._original_load = self.checkpointer.load
-        self._original_save = self.checkpointer.save
-        self.checkpointer.load = self._join
-        self.checkpointer.save = self._write_if_first
+        manager.register("trainer", self._holder)
+        if self._checkpointer is not None:
+            self._original_save = self._checkpointer.save
+            self._checkpointer.save = self._write_if_first
+
+    # ---- where a release keeps its parts
+
+    @property
+    def _holder(self) -> Any:
+        """The object with the `model_parts`, whose `state_dict` has the trainer's counters."""
+        raise NotImplementedError
+
+    @property
+    def _optim(self) -> Any:
+        """The object with the `optimizers` and the `lr_schedulers`."""
+        raise NotImplementedError
+
+    @property
+    def _checkpointer(self) -> Any:
+        """torchtitan's checkpointer, or None if the configuration asks for no checkpoints."""
+        raise NotImplementedError
+
+    @property
+    def _checkpoint_config(self) -> Any:
+        raise NotImplementedError
+
+    def _set_steps_made(self, steps: int) -> None:
+        raise NotImplementedError
+
+    # ---- the setup
+
+    def _training_of_group(self, training: Any) -> Any:
+        """Return the settings with this group's share of a step, if they give its size."""
+        size = getattr(training, self.STEP_SIZE)
+        groups = engine_of(self._manager).settings().announced_groups
+        if size > 0 and size % groups:
+            raise ConfigError(
+                f"training.{self.STEP_SIZE}={size} is not divisible by the number of replica "
+                f"groups, {groups}"
+            )
+        share = size // groups if size >= 0 else NOT_SET
+        return dataclasses.replace(training, **{self.STEP_SIZE: share})
+
+    def _average_gradients(self) -> None:
+        self._wrapped_parts = [
+            self._wrap_part(part, f"model.{number}")
+            for number, part in enumerate(self._holder.model_parts)
+        ]
+        optim = self._optim
+        schedulers = optim.lr_schedulers
+        optim.optimizers = Optimizer(self._manager, optim.optimizers, schedulers=[schedulers])
+        # Our optimizer advances the schedules when a step commits, so the trainer must not.
+        optim.lr_schedulers = types.SimpleNamespace(
+            step=lambda: None, get_metrics=schedulers.get_metrics
+        )
 
     def _wrap_part(self, part: torch.nn.Module, name: str) -> DistributedDataParallel:
         """Have the gradients of this part of the model averaged over the groups.
@@ -145,15 +162,16 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
 
     def _set_up_diloco(self, config: Any) -> DiLoCo:
         """Set up DiLoCo or LocalSGD, where each group trains alone between two averages."""
-        submodule = self.model_parts[0].get_submodule
+        optim = self._optim
+        submodule = self._holder.model_parts[0].get_submodule
         named_fragments = [
             torch.nn.ModuleList(map(submodule, names))
             for names in config.module_fqns_per_model_fragment
         ]
         diloco = DiLoCo(
             self._manager,
-            torch.nn.ModuleList(self.model_parts),
-            self.optimizers,
+            torch.nn.ModuleList(self._holder.model_parts),
+            optim.optimizers,
             sync_every=config.sync_steps,
             outer_optimizer=nesterov if config.semi_sync_method == "diloco" else plain_average,
             fragments=named_fragments or config.num_fragments,
@@ -161,19 +179,18 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
             alpha=config.fragment_update_alpha,
             should_quantize=config.should_quantize,
         )
-        checkpoint_interval = config.checkpoint.interval if config.checkpoint.enable else 0
+        checkpoint_interval = 0 if self._checkpointer is None else self._checkpoint_config.interval
         if config.training.steps % diloco.interval or checkpoint_interval % diloco.interval:
             raise ConfigError(
                 f"the groups average after every {diloco.interval} steps: "
-                "training.steps and checkpoint.interval must be multiples of that"
+                "training.steps and the checkpoints' interval must be multiples of that"
             )
-        if config.checkpoint.enable:
+        if self._checkpointer is not None:
             # Add the momentum of DiLoCo's outer optimizer to the checkpoints. Its state is created
             # now, so that there are tensors to read a checkpoint into.
             outer = diloco.outer_optimizer
-            checkpoint_utils = importlib.import_module("torchtitan.components.checkpoint_utils")
-            checkpoint_utils.init_optim_state(outer)
-            self.checkpointer.states["outer_optimizer"] = types.SimpleNamespace(
+            importlib.import_module(self.OPTIMIZER_TOOLS).init_optim_state(outer)
+            self._checkpointer.states["outer_optimizer"] = types.SimpleNamespace(
                 state_dict=lambda: {
                     str(index): state["momentum_buffer"]
                     for index, state in enumerate(outer.state.values())
@@ -181,18 +198,18 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
                 # A checkpoint is read straight into those tensors, so nothing is left to load.
                 load_state_dict=lambda _: None,
             )
-        self._manager.register("schedulers", self.lr_schedulers)
-        self.optimizers = types.SimpleNamespace(
-            step=self._step_diloco, zero_grad=self.optimizers.zero_grad
+        self._manager.register("schedulers", optim.lr_schedulers)
+        optim.optimizers = types.SimpleNamespace(
+            step=self._step_diloco, zero_grad=optim.optimizers.zero_grad
         )
-        # DiLoCo averages no gradients, so use the trainer's own method in place of ours.
-        self.forward_backward_step = super().forward_backward_step  # type: ignore[method-assign]
         return diloco
 
-    def _build_metrics(self, config: Any, has_quantization: bool = False, **arguments: Any) -> Any:
+    def _build_metrics(self, config: Any, **arguments: Any) -> Any:
         """Build the metrics processor such that only the first group logs to TensorBoard or W&B."""
         quiet = dataclasses.replace(config, enable_tensorboard=False, enable_wandb=False)
-        processor = quiet.build(has_quantization=has_quantization, **arguments)
+        processor = quiet.build(**arguments)
+        for name in ("has_quantization", "device_memory_monitor"):
+            arguments.pop(name, None)
         open_logger = functools.partial(processor._build_metric_logger, config=config, **arguments)
         processor.logger = _FirstGroupLogger(lambda: self.is_first, open_logger)
         return processor
@@ -210,24 +227,24 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
         with contextlib.ExitStack() as self._exit_stack:
             super().train()
 
-    def _join(self, step: int = _NOT_SET) -> None:
-        """Join the job. The trainer calls this in place of loading a checkpoint.
+    def _join(self, load_checkpoint: Callable[[], object]) -> None:
+        """Join the job. The trainer calls this in place of its own `load_checkpoint`.
 
         If the job is running already, this group fetches the state from a member. If the job
         begins with this group, the Manager calls `load` to read the newest checkpoint.
         """
         newest = self.newest()
         if newest is None:
-            # There is nothing to resume from, but `checkpoint.initial_load_path` may name weights.
-            self._original_load(step)
+            # There is nothing to resume from, but `initial_load_path` may name weights.
+            load_checkpoint()
         elif newest * self._steps_per_commit >= self.config.training.steps:
             # The job has finished before, so there is nothing to join.
-            self.step = newest * self._steps_per_commit
+            self._set_steps_made(newest * self._steps_per_commit)
             return
         self._exit_stack.enter_context(self._manager)
         self._manager.start_step()
         self.is_first = self._manager.participating_rank() == 0
-        self.step = self._steps_made()
+        self._set_steps_made(self._steps_made())
 
     def _steps_made(self) -> int:
         """Return how many steps the job has made, as the trainer counts steps."""
@@ -242,56 +259,46 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
         if average is not None and not average.committed:
             # The average has aborted, so `train_step` repeats the steps since the last committed
             # average. Rewind the schedulers by as many steps.
-            scheduler_steps = self.lr_schedulers.state_dict()["last_epoch"]
-            self.lr_schedulers.load_state_dict(
-                {"last_epoch": scheduler_steps - self._steps_per_commit}
-            )
+            schedulers = self._optim.lr_schedulers
+            scheduler_steps = schedulers.state_dict()["last_epoch"]
+            schedulers.load_state_dict({"last_epoch": scheduler_steps - self._steps_per_commit})
 
-    def train_step(self, data_iterator: Iterator[Any]) -> None:
-        """Make steps until the job has really reached `self.step`.
+    def _mean_over_groups(self, token_counts: torch.Tensor) -> torch.Tensor:
+        """The loss is divided by the groups' mean count, so that each token has equal weight."""
+        mean = token_counts.to(torch.float32, copy=True)
+        self._manager.allreduce(mean).wait()
+        return mean
 
-        The trainer increments `self.step` before this call, and does not know that a step can
-        abort. So an aborted step is repeated here.
+    @contextlib.contextmanager
+    def _one_pass(self, *, averages_afterwards: bool = False) -> Iterator[None]:
+        """Mark a forward and backward pass. A step's last pass averages the gradients.
+
+        With `averages_afterwards` it does so after the block, which may have several backward passes.
         """
-        target_step = self.step
-        while self._steps_made() < target_step:
-            self._passes_in_step = 0
-            self.step = self._steps_made() + 1
-            super().train_step(data_iterator)
-        self.step = self._steps_made()
-
-    def forward_backward_step(
-        self, *, global_valid_tokens: torch.Tensor, **batch: Any
-    ) -> torch.Tensor:
-        """Make one forward and backward pass. A step's last pass averages the gradients.
-
-        The loss is divided by the groups' mean token count, so that each token has equal weight.
-        """
-        if not self._passes_in_step:
-            self._mean_tokens = global_valid_tokens.float()
-            self._manager.allreduce(self._mean_tokens).wait()
         self._passes_in_step += 1
         is_last = self._passes_in_step == self.gradient_accumulation_steps
-        is_pipeline = self.parallel_dims.pp_enabled
-        with contextlib.ExitStack() as no_sync_stack:
-            if is_pipeline or not is_last:
-                for part in self._wrapped_parts:
-                    no_sync_stack.enter_context(part.no_sync())
-            loss: torch.Tensor = super().forward_backward_step(
-                global_valid_tokens=self._mean_tokens, **batch
-            )
-        if is_pipeline and is_last:
-            # All passes of a pipeline ran under `no_sync`, so average their gradients now.
+        with (
+            self._accumulating() if averages_afterwards or not is_last else contextlib.nullcontext()
+        ):
+            yield
+        if averages_afterwards and is_last:
             engine_of(self._manager).end_batches()
-        return loss
+
+    @contextlib.contextmanager
+    def _accumulating(self) -> Iterator[None]:
+        with contextlib.ExitStack() as stack:
+            for part in self._wrapped_parts:
+                stack.enter_context(part.no_sync())
+            yield
 
     # ---- checkpoints: the trainer decides when one is written, and the first group writes it
 
     def _step_to_resume_from(self) -> int:
         """Return the trainer's step to resume from, or a negative number if there is none."""
-        requested_step = self.config.checkpoint.load_step
-        wants_newest = requested_step < 0 and self.checkpointer.enable
-        return int(self.checkpointer._find_load_step() if wants_newest else requested_step)
+        if self._checkpointer is None:
+            return NOT_SET
+        requested_step = self._checkpoint_config.load_step
+        return int(self._checkpointer._find_load_step() if requested_step < 0 else requested_step)
 
     def newest(self) -> int | None:
         """Return the checkpoint to resume from, as a step of the Manager, or None."""
@@ -300,7 +307,7 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
 
     def load(self, step: int, own: Mapping[str, object]) -> None:  # noqa: ARG002
         """Load the checkpoint in place. `step` is not needed: it is what `newest` returns."""
-        self._original_load(self._step_to_resume_from())
+        self._checkpointer.load(self._step_to_resume_from())
 
     def step_committed(self, step: int, *, is_due: bool, is_first: bool) -> None:  # noqa: ARG002
         self._committed_step = step * self._steps_per_commit
@@ -329,16 +336,13 @@ class ReplicaGroupTrainer(_torchtitan.Trainer, Checkpoints):  # type: ignore[mis
         The trainer itself would write nothing then. `state` is None if no last checkpoint is
         wanted, for example because other groups train on.
         """
-        if (
-            state is not None
-            and self.is_first
-            and self.checkpointer.enable
-            and self._saved_step < self._committed_step
-        ):
+        if self._checkpointer is None:
+            return
+        if state is not None and self.is_first and self._saved_step < self._committed_step:
             # With this interval, a checkpoint is due at any step.
-            self.checkpointer.interval = 1
+            self._checkpointer.interval = 1
             self._write_if_due(self._committed_step, last_step=False)
-        self.checkpointer.maybe_wait_for_saving()
+        self._checkpointer.maybe_wait_for_saving()
 
 
 class _ConfigWithBuild:

@@ -1,7 +1,7 @@
 """What the integrations of Hugging Face, accelerate and Lightning have in common.
 
 Each of these trainers believes that it trains alone. So it needs a loader that yields only this
-replica group's batches, and a way to let one group write checkpoints for all.
+replica group's batches. trainer_saves.py lets one group write checkpoints for all.
 """
 
 import functools
@@ -18,6 +18,7 @@ from everstep.engine.loop.loader_batches import loader_like
 from everstep.engine.ranks.regrouping import start_again_as_groups
 from everstep.errors import ConfigError
 from everstep.integrations.planned_batches import PlannedBatches, PlannedSampler, has_plain_order
+from everstep.integrations.versions import OLDEST, lacks
 from everstep.settings.config import PLACE_ARGUMENTS
 from everstep.train import formats
 from everstep.train.checkpoints.finite import describe_nonfinite, is_finite
@@ -32,22 +33,37 @@ NOT_FINITE = "not-finite"
 log = logging.getLogger("everstep")
 
 
-def override_methods(owner: Any, *methods: Callable[..., Any]) -> None:
+def override_methods(owner: Any, *methods: Callable[..., Any]) -> Callable[[], None]:
     """Replace each method of `owner` by the one in `methods` that has the same name.
 
-    Afterwards `owner.NAME(...)` calls `method(original, ...)`. Raises ConfigError if the installed
-    version of the library lacks one of the methods.
+    Afterwards `owner.NAME(...)` calls `method(original, ...)`. Return a function that undoes this.
+    Raises ConfigError if the installed version of the library lacks one of the methods.
     """
-    for method in methods:
-        name = method.__name__
+    return _override(owner, {method.__name__: method for method in methods})
+
+
+def wrap_methods(owner: Any, wrapper: Callable[..., Any], *names: str) -> Callable[[], None]:
+    """Do as `override_methods`, with one replacement for all the methods of these names."""
+    return _override(owner, dict.fromkeys(names, wrapper))
+
+
+def _override(owner: Any, methods: Mapping[str, Callable[..., Any]]) -> Callable[[], None]:
+    earlier = {name: vars(owner)[name] for name in methods if name in vars(owner)}
+    for name, method in methods.items():
         original = getattr(owner, name, None)
         if original is None:
-            library = type(owner).__module__.partition(".")[0]
-            raise ConfigError(
-                f"this version of {library} has no {type(owner).__name__}.{name}: "
-                "`everstep help trainers` lists the tested versions"
-            )
+            # The owner may be of a subclass that the script or another library has defined.
+            packages = (kind.__module__.partition(".")[0] for kind in reversed(type(owner).__mro__))
+            library = next(package for package in packages if package in OLDEST)
+            raise lacks(library, f"{type(owner).__name__}.{name}")
         setattr(owner, name, functools.partial(method, original))
+
+    def undo() -> None:
+        for name in methods:
+            vars(owner).pop(name, None)
+        vars(owner).update(earlier)
+
+    return undo
 
 
 def make_manager(
@@ -76,51 +92,6 @@ def make_manager(
 def announced_workers(manager: Manager) -> int:
     """Return how many processes train when all groups are there."""
     return engine_of(manager).settings().announced_groups * engine_of(manager).settings().group.size
-
-
-def write_on_main(
-    manager: Manager,
-    set_main: Callable[[bool], object],
-    write: Callable[[], object],
-    as_on_rank_0: Callable[[bool], bool] = bool,
-) -> None:
-    """Call `write` in the main process, while the other groups wait. All groups call this together.
-
-    The other groups wait for at most SHARE_TIMEOUT_S (engine/evaluation/evaluation.py). If the
-    first group dies meanwhile, the next group writes instead, and nobody waits for that group.
-
-    A trainer has its own flag for "this is the main process", and writes only if the flag is set.
-    `set_main` sets or clears the flag. It is called right before `write`, because this group may
-    have only just become the first.
-
-    If the model is sharded, `set_main` and `write` are called on all ranks of the group. They may
-    learn of a death at different times, so `as_on_rank_0` must then return rank 0's argument.
-    """
-
-    def write_if(is_main: bool) -> bool:
-        set_main(is_main)
-        if is_main:
-            with manager.section("checkpoint"):
-                write()
-        return is_main
-
-    def write_if_first() -> bool:
-        return write_if(is_main=as_on_rank_0(manager.participating_rank() == 0))
-
-    # `run_in_first_group` calls `write_if_first` in the first group, and sends the result to the
-    # other groups. A group that gets no result calls `write_if_first` itself. There are four cases:
-    #
-    # 1. The first group writes, and its result arrives. This is the usual case.
-    # 2. The first group is too slow. It keeps `participating_rank` 0, so no other group writes.
-    # 3. The first group dies, and is removed from the quorum. The next group now has
-    #    `participating_rank` 0, and writes in its own call of `write_if_first`.
-    # 4. The first group dies, but is still in the quorum. No survivor has `participating_rank` 0,
-    #    so `write_if_first` returns False in all of them.
-    is_written = engine_of(manager).run_in_first_group(write_if_first)
-    # In case 4, the next group writes here. `run_in_first_group` has noticed the death, and has set
-    # `manager.is_main` in that group.
-    if not is_written and as_on_rank_0(bool(manager.is_main)):
-        write_if(is_main=True)
 
 
 class FiniteWeights:

@@ -510,7 +510,7 @@ class Checkpointer(Checkpoints):
         self.failed_save = None
 
     def _note_failed(self, started_at: float, why: str) -> None:
-        self.failed_save = started_at, _LOGIN.sub("", why)[:FAILURE_CHARS_MAX]
+        self.failed_save = started_at, shown_failure(why)
 
     # ---- what the rescue thread calls: the protocol `Rescuer` in engine/state/live_state.py
 
@@ -549,6 +549,11 @@ class Checkpointer(Checkpoints):
             self._latest_save.cancel()
         self._latest_save = None
         self._last_save_begun_step = step if is_saved else None
+
+
+def shown_failure(why: str) -> str:
+    """Return the reason for a failed save as the status and a notification may show it."""
+    return _LOGIN.sub("", why)[:FAILURE_CHARS_MAX]
 
 
 def _check_duration(name: str, value: object, maximum: float) -> None:

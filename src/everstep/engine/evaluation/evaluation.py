@@ -24,7 +24,7 @@ import functools
 import itertools
 import logging
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -50,6 +50,8 @@ SHARE_TIMEOUT_S = 60.0
 # If the others have not begun the evaluation after this time, a learner steps aside. The timeout
 # doubles each time that happens, in case the others always need longer to reach the evaluation.
 LEARNER_TIMEOUT_S = 2.0
+# In `first_of`, this many members send their numbers. One is enough unless it has died.
+SENDERS_MAX = 4
 _EVALUATES_ALONE = (
     "its script calls manager.evaluate(), and the others have not done so within {:g} s. If the "
     "script's own counter decides when to evaluate, use manager.current_step() instead"
@@ -161,6 +163,19 @@ class Evaluation:
         if not totals:
             raise ConfigError("there is nothing to evaluate: the loader has no batch")
         return torch.stack(totals).sum(0)
+
+    def first_of(self, own: Sequence[float], buffers: EvaluationBuffers) -> tuple[float, ...]:
+        """Return the numbers of the first member that answers. `own` must not be empty."""
+        share = Share(0, (len(own),), tuple(own))
+        empty = Share(0)
+        shares = self._evaluate_and_exchange(
+            lambda number: share if number < SENDERS_MAX else empty, empty, buffers
+        )
+        self._missing = [it for it in range(self._peers.share_count) if it not in shares]
+        first = next((shares[it] for it in sorted(shares) if shares[it].sums), share)
+        if self._group_peers_with_copies is not None:
+            first = self._gather_from_ranks(self._group_peers_with_copies, [first])[0]
+        return first.sums
 
     def is_first_survivor(self) -> bool | None:
         """Return whether all members with a lower number than this one were lost during `run`.

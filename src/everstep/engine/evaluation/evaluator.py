@@ -4,10 +4,8 @@ The groups exchange no message to agree on these. Each derives them from the las
 which it is given. evaluation.py then shares the batches out and adds the results up.
 """
 
-from collections.abc import Callable, Iterable
-from typing import Any
-
-import torch
+from collections.abc import Callable
+from typing import TypeVar
 
 from everstep.core.types import MemberId
 from everstep.engine.evaluation.evaluation import Evaluation
@@ -17,6 +15,8 @@ from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.ranks.copies import Copies
 from everstep.engine.reductions.step_result import StepResult
 from everstep.engine.state.registry import Registry
+
+Result = TypeVar("Result")
 
 
 class Evaluator:
@@ -51,15 +51,14 @@ class Evaluator:
     def run(
         self,
         name: str,
-        batches: Iterable[Any],
-        measure: Callable[[Any], Any],
+        evaluate: Callable[[Evaluation, EvaluationBuffers], Result],
         *,
         copies: Copies | None,
         known_step: int,
         runtime: MemberRuntime,
         runs_modules: bool,
-    ) -> tuple[torch.Tensor, bool | None]:
-        """Return the sum of `measure(batch)` over all batches, and `is_first_survivor`.
+    ) -> tuple[Result, bool | None]:
+        """Set up an Evaluation. Return what `evaluate` makes of it, and `is_first_survivor`.
 
         `is_first_survivor` says whether this group is the lowest-ranked one that has survived the
         evaluation, which makes it the main group (main_rank.py). The value is None if this group is
@@ -67,7 +66,7 @@ class Evaluator:
 
         `copies` connects the ranks of this group, if each holds the whole model. `known_step` is
         the job's last committed step, as far as this group knows. `runs_modules` says that
-        `measure` runs the script's modules. All groups then evaluate with the module buffers of the
+        `evaluate` runs the script's modules. All groups then evaluate with the module buffers of the
         lowest-ranked group.
         """
         group_peers = None if copies is None else copies.group_peers
@@ -86,8 +85,8 @@ class Evaluator:
                 buffers.copy_from_rank_0(copies)
             self.has_replaced_buffers = runs_modules
             try:
-                total = evaluation.run(batches, measure, buffers)
+                result = evaluate(evaluation, buffers)
             finally:
                 self.has_replaced_buffers = False
         self._times_stepped_aside = evaluation.times_stepped_aside
-        return total, evaluation.is_first_survivor()
+        return result, evaluation.is_first_survivor()

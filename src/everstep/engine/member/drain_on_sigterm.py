@@ -37,14 +37,20 @@ class DrainOnSigterm:
     def install(self) -> None:
         """Install the handlers. Only the main thread may do so, and on others this does nothing."""
         if threading.current_thread() is threading.main_thread():
-            self._installed = [
-                signum for signum in _SIGNALS if signal.getsignal(signum) is signal.SIG_DFL
-            ]
+            self._installed = [signum for signum in _SIGNALS if self._has_default_action(signum)]
             self._pid = os.getpid()
             self._sigterms_at = []
             self._has_asked_for_agent = False
             for signum in self._installed:
                 signal.signal(signum, self._on_signal)
+
+    @staticmethod
+    def _has_default_action(signum: int) -> bool:
+        """That also holds if a library has put back the handler of a Manager that has ended."""
+        handler = signal.getsignal(signum)
+        owner = getattr(handler, "__self__", None)
+        is_stale = isinstance(owner, DrainOnSigterm) and signum not in owner._installed
+        return handler is signal.SIG_DFL or is_stale
 
     def remove(self) -> None:
         """Remove the handlers, but leave any that the script has installed since."""

@@ -1,6 +1,6 @@
 """The progress of Hugging Face's Trainer, as a joining group gets it.
 
-The progress is the Trainer's `TrainerState` and the state of its callbacks. huggingface.py
+The progress is the Trainer's `TrainerState` and the state of its callbacks. __init__.py
 registers it with the Manager, beside the model, the optimizer and the sampler.
 
 Its *totals* are `total_flos`, `num_input_tokens_seen` and the `num_tokens` of trl's trainers. A
@@ -24,7 +24,10 @@ def progress_of(trainer: Any) -> Mapping[str, object]:
     state = {
         name: value for name, value in vars(trainer.state).items() if name not in LOCAL_STATE_FIELDS
     }
-    callbacks = [callback.state()["attributes"] for callback in _stateful_callbacks(trainer)]
+    callbacks = {
+        name: [callback.state() for callback in of_class]
+        for name, of_class in _stateful_callbacks(trainer).items()
+    }
     return {"state": json.dumps(state), "callbacks": json.dumps(callbacks)}
 
 
@@ -33,17 +36,33 @@ def load_progress(trainer: Any, state: dict[str, Any]) -> None:
     trainer_state_fields = json.loads(state["state"])
     for name, value in trainer_state_fields.items():
         setattr(trainer.state, name, value)
-    for callback, attributes in zip(
-        _stateful_callbacks(trainer), json.loads(state["callbacks"]), strict=True
-    ):
-        for name, value in attributes.items():
-            setattr(callback, name, value)
+    load_callbacks(trainer, json.loads(state["callbacks"]))
 
 
-def _stateful_callbacks(trainer: Any) -> list[Any]:
-    """Return the callbacks whose state all groups must share, such as early stopping."""
-    callbacks = trainer.callback_handler.callbacks
-    return [callback for callback in callbacks if hasattr(callback, "from_state")]
+def load_callbacks(trainer: Any, states: Mapping[str, Any]) -> None:
+    """Load the callbacks' states, in the form that a checkpoint has them: by the name of the class.
+
+    The Trainer would make new callbacks. These are changed in place, since the script may hold them.
+    """
+    for name, of_class in _stateful_callbacks(trainer).items():
+        saved = states.get(name, [])
+        # For several callbacks of one class, the Trainer appends their states at each save.
+        newest = saved[-len(of_class) :] if isinstance(saved, list) else [saved]
+        for callback, state in zip(of_class, newest, strict=False):
+            own_arguments = json.loads(json.dumps(callback.state().get("args")))
+            if state.get("args") != own_arguments:
+                vars(callback).update(vars(type(callback)(**state["args"])))
+            for attribute, value in state.get("attributes", {}).items():
+                setattr(callback, attribute, value)
+
+
+def _stateful_callbacks(trainer: Any) -> dict[str, list[Any]]:
+    """Return the callbacks whose state goes into a checkpoint, such as early stopping, by class."""
+    by_class: dict[str, list[Any]] = {}
+    for callback in trainer.callback_handler.callbacks:
+        if hasattr(callback, "from_state"):
+            by_class.setdefault(type(callback).__name__, []).append(callback)
+    return by_class
 
 
 class Totals:

@@ -7,8 +7,9 @@ The Trainer believes that it trains alone, in one process. This module adds what
 need: it picks this group's samples, averages the gradients, and registers the state that a joining
 group takes over.
 
-This file replaces the Trainer's methods. The files whose names begin with `huggingface_` have:
+This file replaces the Trainer's methods. The other files of this folder have:
 
+    loop       how the Trainer's loop follows our loader, in each release of transformers
     progress   the Trainer's state, as a joiner gets it, with its counts of tokens and operations
     resume     the checkpoint from which the job begins
     requests   saves outside of the schedule, as by the clock or at a signal
@@ -21,6 +22,7 @@ This file replaces the Trainer's methods. The files whose names begin with `hugg
 import functools
 import importlib
 import math
+import shutil
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -35,18 +37,25 @@ from everstep.engine.api import Trait
 from everstep.engine.state.live_state import Checkpoints
 from everstep.errors import ConfigError, RecoveryFailed
 from everstep.integrations.accelerate import Accelerated
-from everstep.integrations.huggingface_exact import ExactLoader, ExactSteps
-from everstep.integrations.huggingface_fsdp import ShardedRanks, check_sharding, warn_of_grouping
-from everstep.integrations.huggingface_loggers import log_job_metrics, open_loggers
-from everstep.integrations.huggingface_progress import Totals, load_progress, progress_of
-from everstep.integrations.huggingface_requests import News, SaveRequests, remove_jit_checkpoint
-from everstep.integrations.huggingface_resume import (
+from everstep.integrations.huggingface.exact import ExactLoader, ExactSteps
+from everstep.integrations.huggingface.fsdp import ShardedRanks, check_sharding, warn_of_grouping
+from everstep.integrations.huggingface.loggers import guard_loggers, log_job_metrics, open_loggers
+from everstep.integrations.huggingface.loop import EndlessEpochs, Plan
+from everstep.integrations.huggingface.progress import (
+    Totals,
+    load_callbacks,
+    load_progress,
+    progress_of,
+)
+from everstep.integrations.huggingface.requests import News, SaveRequests, remove_jit_checkpoint
+from everstep.integrations.huggingface.resume import (
     POSITION_KEY,
     STATE_FILE,
     Beginning,
     RenamedWeights,
+    has_state,
 )
-from everstep.integrations.huggingface_stream import StreamLoader
+from everstep.integrations.huggingface.stream import StreamLoader
 from everstep.integrations.trainer import (
     NOT_FINITE,
     ReplicaGroupLoader,
@@ -54,8 +63,9 @@ from everstep.integrations.trainer import (
     make_manager,
     override_methods,
     warn_of_diverged,
-    write_on_main,
 )
+from everstep.integrations.trainer_saves import Outcome, TrainerSaves
+from everstep.integrations.versions import check_version
 from everstep.settings.checks import check_flag
 from everstep.train.manager import Manager, engine_of
 
@@ -76,9 +86,12 @@ def prepare(
     With `exact=True` the weights do not depend on failures, as with `es.DistributedSampler`. Each
     step then has `global_batch_size` samples, which by default is what all workers take together.
 
-    Raises ConfigError for several GPUs in one process, FSDP1, DeepSpeed and `auto_find_batch_size`.
+    Raises ConfigError for several GPUs in one process, FSDP1, DeepSpeed, `auto_find_batch_size`, and
+    a transformers older than 4.57.
     Later, `trainer.train()` raises it for a sampler whose batches cannot be divided.
     """
+    check_version("transformers")
+    check_version("accelerate")
     args = trainer.args
     if args.n_gpu > 1:
         command = everstep_command("run", "SCRIPT", nproc_per_node=args.n_gpu)
@@ -140,10 +153,11 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._has_opened_loggers = False
         # The step of the latest checkpoint that this group has written, or has waited for.
         self._saved_step = 0
-        # The step of the latest checkpoint that this process has written into NOT_FINITE.
-        self._diverged_step: int | None = None
-        # The batches that the trainer has been given in its current epoch.
-        self._batches_in_epoch = 0
+        # The step of the latest checkpoint that was refused, or was written into NOT_FINITE.
+        self._missing_step: int | None = None
+        self._saves = TrainerSaves(manager)
+        # Whether the job has ended, and this process was the one to write its last checkpoint.
+        self._is_last_writer = False
         # Whether this process is rank 0 of its replica group.
         self._is_leader = True
         # Whether the trainer's `train()` has returned normally.
@@ -154,8 +168,6 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             trainer,
             self.train,
             self.get_train_dataloader,
-            self.get_resumed_dataloader,
-            self.set_initial_training_values,
             self.create_scheduler,
             self.get_batch_samples,
             self.evaluation_loop,
@@ -165,7 +177,6 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         override_methods(
             trainer.callback_handler,
             self.on_train_begin,
-            self.on_epoch_begin,
             self.on_pre_optimizer_step,
             self.on_optimizer_step,
             self.on_step_end,
@@ -173,6 +184,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             self.on_log,
             self.on_save,
         )
+        EndlessEpochs(trainer, self._plan_of_job)
         engine_of(manager).set_checkpoints(self)
         manager.register_state_dict_fn(
             "trainer",
@@ -190,16 +202,20 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     ) -> Any:
         """Train as a member of the job, and leave the job afterwards.
 
-        `resume_from_checkpoint=True` resumes from the newest complete checkpoint, if there is one.
+        `resume_from_checkpoint=True` resumes from the newest whole checkpoint, if there is one.
         After the death of all groups the job resumes from its own checkpoint in any case.
         """
         if self._loader is not None:
             raise ConfigError("train() was called before: make another Trainer, and prepare it")
         self._beginning.announce(resume_from_checkpoint)
-        with self.manager:
-            result = original(self._beginning.confirm(), **kwargs)
-            self._is_done = True
-            return result
+        try:
+            with self.manager:
+                result = original(self._beginning.confirm(), **kwargs)
+                self._is_done = True
+                return result
+        finally:
+            if self._is_last_writer:
+                self._saves.report_last()
 
     def get_train_dataloader(
         self, original: Callable[[], Any]
@@ -229,40 +245,20 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         finally:
             self._accelerator.prepare_data_loader = prepare_data_loader
 
-    def get_resumed_dataloader(self, _: object, loader: Any, __: int) -> Any:
-        """Skip no batches, since the loader already resumes at the saved position."""
-        return loader
-
-    def set_initial_training_values(
-        self, original: Callable[..., Any], args: Any, loader: ReplicaGroupLoader | StreamLoader
-    ) -> tuple[Any, ...]:
-        """Return the trainer's plan for the run, with no limit on the length of an epoch.
-
-        An epoch takes more steps while a group is away, so its length is not known in advance.
-        Instead, `on_step_end` and `get_batch_samples` end the epoch when its samples are used up.
-        """
-        epochs, _, dataset_size, samples_in_run, batch_size, _, max_steps = original(args, loader)
-        # The trainer has counted a step's samples for the processes that it knows of.
-        batch_size *= announced_workers(self.manager) // args.world_size
+    def _plan_of_job(self, plan: Plan, loader: ReplicaGroupLoader | StreamLoader) -> Plan:
+        """Correct the trainer's plan, which counts only the processes that the trainer knows of."""
+        args = self._trainer.args
+        step_size = plan.samples_in_step * announced_workers(self.manager) // args.world_size
         if self._exact is not None:
-            batch_size = self._exact.global_batch_size
-        if args.max_steps > 0 and isinstance(loader, StreamLoader):
-            epochs = sys.maxsize
-        elif args.max_steps > 0 and isinstance(loader, ReplicaGroupLoader):
-            # The trainer has derived `epochs` from `max_steps`, also for one process.
-            epochs = math.ceil(max_steps * batch_size / loader.samples_per_epoch)
-        if args.max_steps > 0:
-            samples_in_run = max_steps * batch_size
-        steps_per_epoch = batches_per_epoch = sys.maxsize
-        return (
-            epochs,
-            steps_per_epoch,
-            dataset_size,
-            samples_in_run,
-            batch_size,
-            batches_per_epoch,
-            max_steps,
-        )
+            step_size = self._exact.global_batch_size
+        plan = plan._replace(samples_in_step=step_size)
+        if args.max_steps <= 0:
+            return plan
+        samples = plan.max_steps * step_size
+        epochs = sys.maxsize
+        if isinstance(loader, ReplicaGroupLoader):
+            epochs = math.ceil(samples / loader.samples_per_epoch)
+        return plan._replace(epochs=epochs, samples_in_run=samples)
 
     def create_scheduler(
         self, original: Callable[..., Any], num_training_steps: int, optimizer: Any = None
@@ -272,10 +268,11 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         The trainer steps the scheduler even after an aborted step. Everstep's optimizer undoes
         that, but only for the schedulers that were made for it (train/optim/scheduler_search.py).
         """
+        # Before release 5.1, the trainer makes the scheduler first, and passes its plain optimizer.
         return original(num_training_steps, optimizer or self._trainer.optimizer.optimizer)
 
     def get_batch_samples(
-        self, original: Callable[..., Any], epoch: Iterator[Any], accumulation: int, *args: Any
+        self, original: Callable[..., Any], epoch: Iterator[Any], count: int, *args: Any
     ) -> tuple[list[Any], Any]:
         """Return the batches of a step, and the number of tokens that its loss is divided by.
 
@@ -287,9 +284,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             # This group has resumed or joined after the last step, so nothing is left to train.
             self._trainer.control.should_training_stop = True
             return [], None
-        count = self._batches_until_step(accumulation)
         batches, token_count = original(self._loader.up_to_end(epoch), count, *args)
-        self._batches_in_epoch += len(batches)
         # This group may have entered the job again, and taken over another group's TrainerState.
         self._totals.show()
         if not batches:
@@ -298,19 +293,6 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         if token_count is not None and self._trainer.args.average_tokens_across_devices:
             token_count = self._average_over_groups(token_count)
         return batches, token_count
-
-    def _batches_until_step(self, accumulation: int) -> int:
-        """Return how many batches to give the trainer, so that it steps only after the last one.
-
-        The trainer steps after the last batch that it is given. It also steps after every
-        `accumulation`-th batch that it has been given in the epoch. So the result is normally
-        `accumulation`. Here is the exception, with an `accumulation` of 4:
-
-        1. The epoch's final step gets only two batches, the 9th and the 10th.
-        2. That step aborts, so the epoch goes on with an 11th batch.
-        3. The trainer will step after the 12th batch, so the result is 2.
-        """
-        return accumulation - self._batches_in_epoch % accumulation
 
     def _average_over_groups(self, token_count: Any) -> torch.Tensor:
         """Return the mean count of the groups whose batches count in this step."""
@@ -338,12 +320,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             if isinstance(value, (int, float))
         }
         if self._trainer.is_in_train and numbers and not self._may_evaluate_alone:
-            first_values = engine_of(self.manager).run_in_first_group(
-                lambda: torch.tensor([*numbers.values()], dtype=torch.float64, device="cpu")
-            )
-            for (name, number), first_value in zip(
-                numbers.items(), first_values.tolist(), strict=True
-            ):
+            first_values = engine_of(self.manager).numbers_of_first_group([*numbers.values()])
+            for (name, number), first_value in zip(numbers.items(), first_values, strict=True):
                 output.metrics[name] = type(number)(first_value)
         return output
 
@@ -353,19 +331,16 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         If all groups save now, they wait for it, and the next one writes if it dies.
         """
         trainer = self._trainer
-        state = self._trainer.state
-
-        def write() -> None:
-            self._write_checkpoint(*args, **kwargs)
-            # The engine reads `saved_at` to report the age of the newest checkpoint.
-            self.saved_at = time.monotonic()
-            self._saved_step = state.global_step
-
+        state = trainer.state
+        step = state.global_step
+        write = functools.partial(self._write_checkpoint, *args, **kwargs)
+        outcome = Outcome.UNKNOWN
+        self._missing_step = None
         if self._do_all_save:
             self._do_all_save = False
-            self._saved_step = state.global_step
-            write_on_main(
-                self.manager,
+            self._saved_step = step
+            outcome = self._saves.write_on_main(
+                step,
                 lambda is_first: self._set_trainer_main(is_first and self._is_leader),
                 write,
                 self._as_on_rank_0,
@@ -374,10 +349,12 @@ class _ReplicaGroup(Accelerated, Checkpoints):
             is_writer = self._as_on_rank_0(self.is_main)
             self._requests.request(is_saved=is_writer)
             if is_writer:
-                with self.manager.section("checkpoint"):
-                    write()
+                self._saved_step = step
+                outcome = self._saves.write_alone(step, write)
+        if outcome is Outcome.REFUSED:
+            self._missing_step = step
         # The trainer also sets `best_model_checkpoint`, but it has saved only in the main process.
-        if not self.is_main and state.best_global_step:
+        elif not self.is_main and state.best_global_step:
             best = Path(trainer.args.output_dir, f"checkpoint-{state.best_global_step}")
             # The best evaluation may have been at a step without a checkpoint.
             if state.best_global_step == state.global_step or best.exists():
@@ -399,37 +376,67 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     def _write_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         """Let the trainer save. If it has diverged, it saves and rotates in a subfolder."""
         settings = self._trainer.args
+        step = self._trainer.state.global_step
         usual = settings.output_dir, settings.push_to_hub
         diverged = self._finite.diverged()
+        self._missing_step = None
         if self._sharded is not None:
             diverged = self._sharded.weights_of_any_rank(diverged)
         if diverged:
-            self._diverged_step = self._trainer.state.global_step
+            self._missing_step = step
             settings.output_dir = str(Path(settings.output_dir, NOT_FINITE))
             settings.push_to_hub = False
             warn_of_diverged(diverged, settings.output_dir)
         try:
-            self._original_save_checkpoint(*args, **kwargs)
+            self._write_or_leave_nothing(
+                Path(settings.output_dir, f"checkpoint-{step}"),
+                lambda: self._original_save_checkpoint(*args, **kwargs),
+            )
         finally:
             settings.output_dir, settings.push_to_hub = usual
+
+    def _write_or_leave_nothing(self, folder: Path, write: Callable[[], object]) -> None:
+        """Delete a new checkpoint that has failed. It takes room, and `save_total_limit` counts it."""
+        state = self._trainer.state
+        best_before = state.best_model_checkpoint
+        is_new = not folder.exists()
+        try:
+            if self._sharded is None:
+                write()
+            else:
+                self._sharded.save_together(write)
+        except Exception:
+            state.best_model_checkpoint = best_before
+            if is_new and self.is_main and not has_state(folder):
+                shutil.rmtree(folder, ignore_errors=True)
+            raise
 
     # ---- replacements of the callback handler's methods
 
     def on_save(
         self, original: Callable[..., Any], args: Any, state: Any, control: Any, **kwargs: Any
     ) -> Any:
-        """Tell no callback of a checkpoint that has diverged. It is not where they would look."""
-        if state.global_step != self._diverged_step:
-            return original(args, state, control, **kwargs)
+        """Let the callbacks add to a checkpoint, unless it is not where they would look."""
         control.should_save = False
-        return control
+        if state.global_step == self._missing_step:
+            return control
+        began_at = time.monotonic()
+        try:
+            return original(args, state, control, **kwargs)
+        except OSError as error:
+            self._saves.note_refusal(state.global_step, error, began_at)
+            return control
 
     def on_train_begin(
         self, original: Callable[..., Any], args: Any, state: Any, control: Any
     ) -> Any:
         """Join the job. After `start_step`, a joiner has the state and the step of the others."""
         step_before_join = state.global_step
+        if self._beginning.is_restart:
+            # The script has not asked for this resume, so it could not ask for these states either.
+            load_callbacks(self._trainer, state.stateful_callbacks)
         self._beginning.forget_foreign_mark(state)
+        guard_loggers(self._trainer)
         self._totals.show()
         self.manager.start_step()
         self._beginning.leave_mark(state)
@@ -448,10 +455,6 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         self._has_opened_loggers = is_main
         self._set_trainer_main(is_main)
         return original(args, state, control)
-
-    def on_epoch_begin(self, original: Callable[..., Any], *args: Any) -> Any:
-        self._batches_in_epoch = 0
-        return original(*args)
 
     def on_pre_optimizer_step(self, original: Callable[..., Any], *args: Any) -> Any:
         """Begin to sum the news of requests and the totals. The step's vote waits for the result."""
@@ -597,12 +600,17 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         """
         if state is None:
             return
-        saves = self._trainer.args.save_strategy != "no" or self._has_jit_checkpoint
-        is_wanted = saves and self._trainer.state.global_step > self._saved_step
-        if is_wanted and not self._is_done and self._as_on_rank_0(self.is_main):
+        trainer = self._trainer
+        step = trainer.state.global_step
+        self._is_last_writer = self.is_main
+        saves = trainer.args.save_strategy != "no" or self._has_jit_checkpoint
+        is_unsaved = step > self._saved_step or self._saves.has_last_failed
+        if saves and not self._is_done and self._as_on_rank_0(self.is_main and is_unsaved):
             self._set_trainer_main(self.is_main)
             # If the most recent step has aborted, the trainer has stepped the scheduler anyway.
             # `state()` undoes that as a side effect. Its result is not needed.
             state()
             hyperparameter_trial = None
-            self._write_checkpoint(self._trainer.model, hyperparameter_trial)
+            write = functools.partial(self._write_checkpoint, trainer.model, hyperparameter_trial)
+            if self._saves.attempt(step, write) is Outcome.WRITTEN:
+                trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)

@@ -14,21 +14,27 @@ import itertools
 import json
 import logging
 import os
+import re
 import sys
+import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import xxhash
 
-from everstep.errors import RecoveryFailed
+from everstep.errors import ConfigError, RecoveryFailed
 from everstep.integrations.trainer import override_methods
 from everstep.monitor import agent_notes
 from everstep.train.checkpoints.storage import RETRY_S, Storage
 from everstep.train.manager import Manager, engine_of
 
-# The Trainer writes this file last, so a checkpoint that has it is complete.
+# The Trainer writes this file last, so a checkpoint without it was never completed.
 STATE_FILE = "trainer_state.json"
+# These are the Trainer's files that torch has written. Each is a zip file, which ends with an index.
+_TORCH_FILES = re.compile(
+    r"(optimizer|scheduler|scaler|pytorch_model|rng_state)[\w-]*\.(pt|pth|bin)"
+)
 # In that file, the position in the data and the mark have these keys in "stateful_callbacks".
 POSITION_KEY = "everstep"
 MARK_KEY = "everstep.job"
@@ -39,6 +45,7 @@ _BEGINS_ANEW = (
     "the training begins at step 0, although %s exists, and it may overwrite or delete that "
     "checkpoint. To resume from it, stop the job and pass resume_from_checkpoint=True to train()"
 )
+_NOT_WHOLE = "%s is not whole, and is skipped: %s"
 
 log = logging.getLogger("everstep")
 
@@ -83,6 +90,8 @@ class Beginning:
         self._noted: set[tuple[str, str]] = set()
         self._mark_left = ""
         self._unreadable: Exception | None = None
+        # The checkpoints that were passed over, and what is wrong with each.
+        self._damaged: dict[str, str] = {}
 
     def announce(self, wanted: str | bool | None) -> None:
         """Find the checkpoint, and tell the Manager its step. Call this before the Manager starts."""
@@ -90,7 +99,7 @@ class Beginning:
         self._noted = agent_notes.checkpoint_folders(self._training)
         try:
             self.checkpoint = self._find()
-        except (OSError, json.JSONDecodeError) as error:
+        except (OSError, ConfigError) as error:
             # A running job may delete a checkpoint at any moment, because of `save_total_limit`.
             self._unreadable = error
         if self.checkpoint is not None:
@@ -102,18 +111,36 @@ class Beginning:
     def _find(self) -> Checkpoint | None:
         found = list(self._newest_own_in_each_folder())
         if self._wanted is True:
-            found += map(Checkpoint.read, itertools.islice(self._in_output_dir(), 1))
+            found += itertools.islice(self._whole_in(self._args.output_dir), 1)
         elif self._wanted and not found:
+            if damage := damage_of(Path(self._wanted)):
+                raise ConfigError(f"{self._wanted} is not whole, since {damage}: name another")
             return Checkpoint.read(self._wanted)
+        if self._damaged and not found:
+            # To begin anew would soon delete them, and they may be all that is left of a training.
+            folder, damage = next(iter(self._damaged.items()))
+            raise ConfigError(
+                f"{folder} is not whole, since {damage}, and no other checkpoint can be resumed "
+                "from. To train from the beginning, delete it"
+            )
         return max(found, key=lambda checkpoint: checkpoint.step, default=None)
 
     def _newest_own_in_each_folder(self) -> Iterator[Checkpoint]:
         for folder in sorted({folder for _, folder in self._noted}):
-            checkpoints = map(Checkpoint.read, complete_checkpoints(folder))
-            yield from itertools.islice(filter(self._is_own, checkpoints), 1)
+            yield from itertools.islice(filter(self._is_own, self._whole_in(folder)), 1)
 
-    def _in_output_dir(self) -> Iterator[str]:
-        return complete_checkpoints(self._args.output_dir)
+    def _whole_in(self, parent: str) -> Iterator[Checkpoint]:
+        """Yield the whole checkpoints in this folder, the newest first."""
+        for folder in complete_checkpoints(parent):
+            if damage := damage_of(Path(folder)):
+                self._damaged[os.path.abspath(folder)] = damage
+            else:
+                yield Checkpoint.read(folder)
+
+    @property
+    def is_restart(self) -> bool:
+        """Whether the job has lost all its groups, and resumes from its own checkpoint."""
+        return self._is_own(self.checkpoint)
 
     def _is_own(self, checkpoint: Checkpoint | None) -> bool:
         return checkpoint is not None and any(mark == checkpoint.mark for mark, _ in self._noted)
@@ -148,10 +175,12 @@ class Beginning:
             )
 
     def _explain(self) -> None:
+        for folder, damage in self._damaged.items():
+            log.warning(_NOT_WHOLE, folder, damage)
         if self.checkpoint is None and self._wanted is None:
             # A first start does not need the folder, so it must not fail if that is unreadable.
             with contextlib.suppress(OSError):
-                if newest := next(self._in_output_dir(), None):
+                if newest := next(complete_checkpoints(self._args.output_dir), None):
                     log.warning(_BEGINS_ANEW, newest)
         elif self.checkpoint is not None and self._is_own(self.checkpoint):
             log.info(_RESUMES, self.checkpoint.folder)
@@ -209,8 +238,36 @@ class RenamedWeights:
         original(result)
 
 
+def damage_of(folder: Path) -> str:
+    """Say which file of a checkpoint is cut short, or return "". Raises OSError if one is unreadable.
+
+    A full disk or a crash of the storage leaves such files. This reads only the index of each.
+    """
+    names = [STATE_FILE, *sorted(os.listdir(folder))]
+    return next((f"its {name} is cut short" for name in names if _is_cut_short(folder / name)), "")
+
+
+def _is_cut_short(file: Path) -> bool:
+    safetensors = importlib.import_module("safetensors")
+    try:
+        if file.name == STATE_FILE:
+            json.loads(file.read_bytes())
+        elif file.suffix == ".safetensors":
+            safetensors.safe_open(file, "pt")
+        elif _TORCH_FILES.fullmatch(file.name):
+            zipfile.ZipFile(file).close()
+    except (ValueError, zipfile.BadZipFile, safetensors.SafetensorError):
+        return True
+    return False
+
+
+def has_state(folder: Path) -> bool:
+    """Return whether the Trainer has got to the end of this checkpoint's last file."""
+    return (folder / STATE_FILE).exists() and not _is_cut_short(folder / STATE_FILE)
+
+
 def complete_checkpoints(folder: str) -> Iterator[str]:
-    """Yield the paths of the complete checkpoints, the newest first.
+    """Yield the paths of the checkpoints that have a STATE_FILE, the newest first.
 
     This does not use `glob`, which would treat an unreadable folder as empty.
     """

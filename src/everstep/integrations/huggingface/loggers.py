@@ -1,11 +1,28 @@
 """Opens and feeds the loggers of Hugging Face's Trainer, such as TensorBoard and W&B.
 
 Loggers are callbacks of the Trainer, and write only in the job's main process. When its replica
-group dies, a process of another group takes that role. huggingface.py calls these functions.
+group dies, a process of another group takes that role. __init__.py calls these functions.
 """
 
+import functools
 from collections.abc import Mapping
 from typing import Any
+
+from everstep.integrations.trainer import wrap_methods
+from everstep.integrations.trainer_saves import LoggerGuard
+
+
+def guard_loggers(trainer: Any) -> None:
+    """Let the training continue if one of the Trainer's own loggers cannot write."""
+    for callback in _loggers_of(trainer):
+        guard = LoggerGuard(callback, reopen=functools.partial(_drop_writer, callback))
+        wrap_methods(callback, guard.call, "on_train_begin", "on_log", "on_train_end")
+
+
+def _drop_writer(callback: Any) -> None:
+    """Have TensorBoard's callback open a new file. After an error its writer takes nothing more."""
+    if hasattr(callback, "tb_writer"):
+        callback.tb_writer = None
 
 
 def open_loggers(trainer: Any) -> None:
@@ -33,6 +50,10 @@ def log_job_metrics(
 
     `event_arguments` are the `args`, `state` and `control` of the Trainer's `on_log` event.
     """
-    for callback in trainer.callback_handler.callbacks:
-        if type(callback).__module__.startswith("transformers.integrations"):
-            callback.on_log(*event_arguments, logs=dict(metrics))
+    for callback in _loggers_of(trainer):
+        callback.on_log(*event_arguments, logs=dict(metrics))
+
+
+def _loggers_of(trainer: Any) -> list[Any]:
+    callbacks = trainer.callback_handler.callbacks
+    return [it for it in callbacks if type(it).__module__.startswith("transformers.integrations")]

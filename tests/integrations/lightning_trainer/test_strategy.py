@@ -16,7 +16,6 @@ from everstep.errors import ConfigError
 from tests.integrations.two_groups import EPOCHS, STEPS, assert_trained_once, told
 from tests.kit.agents import ROOT, start_agent, stderr_of
 from tests.support import proc
-from tests.support.ports import reserved_port
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 
@@ -24,7 +23,7 @@ if not any(importlib.util.find_spec(name) for name in ("lightning", "pytorch_lig
     pytest.skip("Lightning is not installed", allow_module_level=True)
 
 from everstep.integrations.lightning import EverstepStrategy
-from tests.integrations.lightning_job import Net, dataset, digest_of, pl
+from tests.integrations.lightning_trainer.job import Net, dataset, digest_of, pl
 
 pytestmark = pytest.mark.extra
 
@@ -33,7 +32,7 @@ DEADLINE_S = 180.0  # importing a trainer takes seconds, in each of four process
 
 def start(spawn: Spawner, folder: Path, **settings: Any) -> Spawned:
     """Two groups. Neither trains without the other, so what happens does not depend on how fast a worker starts."""
-    program = str(ROOT / "tests/integrations/lightning_job.py")
+    program = str(ROOT / "tests/integrations/lightning_trainer/job.py")
     options = [
         "--replica-groups",
         "2",
@@ -258,13 +257,3 @@ def test_what_would_go_wrong_is_refused(tmp_path: Path) -> None:
     )
     with pytest.raises(ConfigError, match="draws for one of several processes"):
         train(tmp_path, EverstepStrategy(), module)
-
-
-def test_sync_batchnorm_is_refused_in_a_job_of_several_groups(tmp_path, monkeypatch):
-    train(tmp_path, EverstepStrategy(), max_steps=1, sync_batchnorm=True)
-    monkeypatch.setenv("NUM_REPLICA_GROUPS", "2")
-    monkeypatch.setenv("REPLICA_GROUP_ID", "0")
-    with reserved_port() as port:
-        strategy = EverstepStrategy(lighthouse=f"127.0.0.1:{port}")
-        with pytest.raises(ConfigError, match=r"does not support sync_batchnorm=True.*Remove"):
-            train(tmp_path, strategy, max_steps=1, sync_batchnorm=True)

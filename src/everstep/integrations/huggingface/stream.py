@@ -29,6 +29,7 @@ from everstep.engine.reductions.step_result import StepResult
 from everstep.errors import ConfigError
 from everstep.integrations.datasets_stream import Guard, guarded, is_shuffled
 from everstep.integrations.trainer import is_position
+from everstep.integrations.versions import check_version
 from everstep.train.data.seeker import checksum_of
 from everstep.train.data.shard_readers import Shelf
 from everstep.train.manager import Manager, engine_of
@@ -58,6 +59,8 @@ class StreamLoader(ShardedLoader[int]):
     """Replaces the trainer's DataLoader over a stream, as ReplicaGroupLoader does for a list."""
 
     def __init__(self, manager: Manager, loader: Any, args: Any, *, seed: int) -> None:
+        if _is_of_datasets(loader.dataset):
+            check_version("datasets")
         self.dataset = loader.dataset
         self.batch_size: int = loader.batch_size or 1
         # Whether the step that was just decided has completed an epoch.

@@ -1,13 +1,13 @@
-"""Keeps the progress of Lightning's Trainer equal to the job's: its steps, batches and callbacks.
+"""Keeps the progress of Lightning's Trainer equal to the job's: its steps, batches and epochs.
 
-The Trainer counts as if it trained alone, and nothing failed. EverstepStrategy (lightning.py) calls
-these functions to correct its counters in each step, and to hand its progress to a joiner.
+The Trainer counts as if it trained alone, and nothing failed. EverstepStrategy calls
+these functions to correct its counters in each step, and after it has loaded a state.
 """
 
 import math
-from collections.abc import Mapping
 from typing import Any
 
+from everstep.integrations.lightning_package import import_lightning
 from everstep.integrations.trainer import ReplicaGroupLoader
 
 # ---- in each step
@@ -61,35 +61,39 @@ def _is_whole_epoch(setting: Any) -> bool:
     return isinstance(setting, float) and setting == 1.0
 
 
-# ---- what a joiner fetches, besides the model, the optimizers and the sampler
+# ---- after a resume or a return
 
 
-def progress_of(trainer: Any) -> Mapping[str, object]:
-    return {
-        "loops": trainer.fit_loop.state_dict(),
-        "callbacks": [callback.state_dict() for callback in trainer.callbacks],
-        "folders": [getattr(callback, "dirpath", None) for callback in trainer.callbacks],
-        "versions": [logger.version for logger in trainer.loggers],
-        "precision": trainer.precision_plugin.state_dict(),
-    }
+def end_restart(loop: Any) -> None:
+    """Make a loop and its inner loops go on as if they had never loaded a state.
+
+    After a load, Lightning expects to be somewhere within a batch's hooks, and lacks the metrics. So
+    it treats the next validation and the epoch's end in a special way, as by leaving out a step of
+    the schedulers. A group that does so would differ from the others.
+    """
+    loop._restarting = False
+    # Before release 2.5, Lightning has only that flag.
+    if hasattr(loop, "on_iteration_done"):
+        loop.on_iteration_done()
+    for inner in vars(loop).values():
+        if isinstance(inner, import_lightning("loops")._Loop):
+            end_restart(inner)
 
 
-def load_progress(trainer: Any, state: dict[str, Any]) -> None:
-    """Load what `progress_of` has returned in another group."""
-    # Loading the loops' state makes Lightning act as after a resume. That is wrong at the start
-    # of a job, where the groups fetch the first group's state before any batch.
-    has_begun_training = any(state["loops"]["epoch_loop.batch_progress"]["total"].values())
-    if has_begun_training:
-        trainer.fit_loop.load_state_dict(state["loops"])
-    # A logger's version names its run, as in `version_0`. All groups must log to the same one.
-    for logger, version in zip(trainer.loggers, state["versions"], strict=True):
-        if hasattr(logger, "_version"):
-            logger._version = version
-    for callback, folder, callback_state in zip(
-        trainer.callbacks, state["folders"], state["callbacks"], strict=True
-    ):
-        if folder is not None:
-            callback.dirpath = folder
-        if callback_state:
-            callback.load_state_dict(callback_state)
-    trainer.precision_plugin.load_state_dict(state["precision"])
+def is_between_batches(trainer: Any) -> bool:
+    """Return whether the Trainer's next action is to draw a batch of the current epoch."""
+    progress = trainer.fit_loop.epoch_loop.batch_progress
+    return bool(progress.total.ready == progress.total.completed and not progress.is_last_batch)
+
+
+def is_within_epoch(trainer: Any) -> bool:
+    epochs = trainer.fit_loop.epoch_progress.total
+    return bool(epochs.started > epochs.processed)
+
+
+def lacks_monitored_metric(trainer: Any) -> bool:
+    """Return whether a scheduler such as ReduceLROnPlateau has no value to go by."""
+    configs = trainer.lr_scheduler_configs
+    return any(
+        it.reduce_on_plateau and it.monitor not in trainer.callback_metrics for it in configs
+    )

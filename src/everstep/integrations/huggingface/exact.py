@@ -70,8 +70,14 @@ class ExactSteps:
             self.get_batch_samples,
             self.training_step,
             self.floating_point_ops,
-            self._track_num_input_tokens,
         )
+        if hasattr(trainer, "_track_num_input_tokens"):
+            override_methods(trainer, self._track_num_input_tokens)
+        elif trainer.args.include_num_input_tokens_seen not in ("no", False):
+            raise ConfigError(
+                "exact=True with include_num_input_tokens_seen needs transformers 5.3 or newer: "
+                "upgrade it, or switch that setting off"
+            )
 
     @property
     def global_batch_size(self) -> int:

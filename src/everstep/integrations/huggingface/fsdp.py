@@ -2,7 +2,7 @@
 
 accelerate goes on as under torchrun, with this group as its world: it shards the model, divides an
 evaluation among the ranks, and gathers the weights for a checkpoint. So all ranks of a group must
-save and load together. huggingface.py adds the other groups.
+save and load together. __init__.py adds the other groups.
 """
 
 import contextlib
@@ -12,12 +12,14 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.distributed.checkpoint.api import CheckpointException
 
 from everstep.core.commands import everstep_command
 from everstep.engine.api import Trait
 from everstep.errors import ConfigError
 from everstep.integrations.accelerate import Accelerated
-from everstep.integrations.trainer import override_methods
+from everstep.integrations.huggingface.loop import replaced_function
+from everstep.integrations.trainer import override_methods, wrap_methods
 from everstep.settings.worker_environment import Grouping, grouping
 from everstep.train.manager import engine_of
 
@@ -85,7 +87,6 @@ class ShardedRanks:
             self.evaluation_loop,
             self._save_optimizer_and_scheduler,
             self._load_optimizer_and_scheduler,
-            self._save_rng_state,
             self._load_rng_state,
         )
 
@@ -108,6 +109,35 @@ class ShardedRanks:
         flags = torch.tensor([int(name in own) for name in names], device=self._trainer.args.device)
         dist.all_reduce(flags)
         return {name for name, flag in zip(names, flags.tolist(), strict=True) if flag}
+
+    def save_together(self, save: Callable[[], object]) -> None:
+        """Let the trainer save. If the storage refuses any rank, this raises on all of them.
+
+        A save has several stages, and each gathers from all ranks and then writes on some. A rank
+        that raised alone would leave the others waiting in the next stage. The ranks also meet
+        after each stage, so all their files exist when rank 0 marks the checkpoint as complete.
+        """
+        stages = "save_model", "_save_optimizer_and_scheduler", "_save_scaler", "_save_rng_state"
+        undo = wrap_methods(self._trainer, self._together, *stages)
+        try:
+            with replaced_function("save_fsdp_model", self._together):
+                self._together(save)
+        finally:
+            undo()
+
+    def _together(self, stage: Callable[..., object], *args: Any, **kwargs: Any) -> None:
+        failure: BaseException | None = None
+        try:
+            stage(*args, **kwargs)
+        except (Exception, CheckpointException) as error:
+            # Whatever this rank has met, the others must hear of it before it is raised.
+            failure = error
+        has_failed = torch.tensor([int(failure is not None)], device=self._trainer.args.device)
+        dist.all_reduce(has_failed)
+        if isinstance(failure, Exception):
+            raise failure
+        if has_failed:
+            raise OSError(str(failure or "another rank of this group could not write"))
 
     # ---- replacements of the accelerator's methods
 
@@ -168,11 +198,6 @@ class ShardedRanks:
             yield
         finally:
             accelerated.optimizer = wrapper
-
-    def _save_rng_state(self, original: Callable[..., Any], folder: str) -> None:
-        """Wait for each rank's file, since rank 0 marks the checkpoint as complete after this."""
-        original(folder)
-        self._trainer.accelerator.wait_for_everyone()
 
     def _load_rng_state(self, original: Callable[..., Any], folder: str | None) -> None:
         """Load the file of this rank's real number, which `set_main` may have hidden."""

@@ -1,4 +1,4 @@
-"""A script for Lightning, and what its groups write of themselves: `lightning_job.py FOLDER SETTINGS`.
+"""A script for Lightning, and what its groups write of themselves: `job.py FOLDER SETTINGS`.
 
 SETTINGS are the Trainer's, as JSON; beside them `dies_at`: the step after which group 0 kills itself, once, and
 `patience`: how many validations in a row may be no better than the first, `weights`: the seed of the first ones,

@@ -1,0 +1,214 @@
+"""Lets the job's main process write the checkpoints of Lightning's Trainer, and finds one to resume.
+
+Each group runs the ModelCheckpoints, and so knows the best checkpoint and can take over. They decide
+what is saved, also at a signal. Only the writing and deleting is left to the main process.
+"""
+
+import copy
+import logging
+import os
+import time
+import zipfile
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import fsspec  # type: ignore[import-untyped]
+
+from everstep.errors import ConfigError
+from everstep.integrations.lightning.stock import callbacks_of
+from everstep.integrations.lightning_package import import_lightning
+from everstep.integrations.trainer import (
+    NOT_FINITE,
+    FiniteWeights,
+    override_methods,
+    warn_of_diverged,
+)
+from everstep.integrations.trainer_saves import Outcome, TrainerSaves, replace_when_whole
+from everstep.train.manager import Manager
+
+_NO_LAST = (
+    "the job stops at step %d, and no callback saves that step: give a ModelCheckpoint "
+    "save_last=True"
+)
+
+log = logging.getLogger("everstep")
+
+
+class NotSaved(Exception):
+    """Takes a ModelCheckpoint out of a save that the storage has refused, in all groups."""
+
+
+class LightningSaves(TrainerSaves):
+    """One process's part in the saves of one `fit`."""
+
+    def __init__(self, manager: Manager, trainer: Any) -> None:
+        super().__init__(manager)
+        self._trainer = trainer
+        self.finite = FiniteWeights()
+        # The step of the latest checkpoint that was written as NOT_FINITE.
+        self._diverged_step: int | None = None
+        # The latest refused save of each ModelCheckpoint: its step.
+        self._refused_at: dict[int, int] = {}
+        # Whether a ModelCheckpoint is saving. It would count a refused file, and delete a good one.
+        self._is_in_callback = False
+
+    def note(self, outcome: Outcome) -> None:
+        """Tell a ModelCheckpoint that is saving of a refusal."""
+        if outcome is Outcome.REFUSED and self._is_in_callback:
+            raise NotSaved
+
+    def guard(self, callback: Any, share: Callable[[Outcome], object]) -> Callable[[], None]:
+        """Keep this ModelCheckpoint's files and books right. Return a function that undoes that.
+
+        `share` passes a refusal on to the other groups, in place of an answer that they wait for.
+        """
+        trainer = self._trainer
+
+        def _save_topk_checkpoint(original: Callable[..., None], *args: Any) -> None:
+            self._save_with(callback, lambda: original(*args))
+
+        def _save_last_checkpoint(original: Callable[..., None], *args: Any) -> None:
+            # After a refusal there is no new file to link to, and perhaps no room for a new link.
+            is_refused = self._refused_at.get(id(callback)) == trainer.global_step
+            if callback.save_last and not (is_refused and callback.save_last == "link"):
+                self._save_with(callback, lambda: original(*args))
+
+        def on_exception(original: Callable[..., None], *args: Any) -> None:
+            if getattr(callback, "save_on_exception", False):
+                self._save_with(callback, lambda: original(*args))
+            else:
+                original(*args)
+
+        def file_exists(original: Callable[..., bool], *args: Any) -> bool:
+            try:
+                return original(*args)
+            except OSError as error:
+                self.note_refusal(trainer.global_step, error, time.monotonic())
+                share(Outcome.REFUSED)
+                raise
+
+        def _link_checkpoint(original: Callable[..., None], *args: Any) -> None:
+            try:
+                original(*args)
+            except OSError as error:
+                self.note_refusal(trainer.global_step, error, time.monotonic())
+
+        saving = _save_topk_checkpoint, _save_last_checkpoint, on_exception
+        return override_methods(callback, *saving, file_exists, _link_checkpoint)
+
+    def _save_with(self, callback: Any, save: Callable[[], None]) -> None:
+        """Let the callback save, unless the weights have diverged. After a refusal it forgets that."""
+        if self._save_if_diverged(callback):
+            return
+        books = vars(callback) | {"best_k_models": copy.copy(callback.best_k_models)}
+        was_in_callback = self._is_in_callback
+        self._is_in_callback = True
+        try:
+            save()
+        except NotSaved:
+            vars(callback).update(books)
+            self._refused_at[id(callback)] = self._trainer.global_step
+        finally:
+            self._is_in_callback = was_in_callback
+
+    def _save_if_diverged(self, callback: Any) -> bool:
+        """Return whether the weights have diverged, and if so save them as NOT_FINITE."""
+        diverged = self.finite.diverged()
+        if diverged and self._diverged_step != self._trainer.global_step:
+            self._diverged_step = self._trainer.global_step
+            path = os.path.join(callback.dirpath, f"{NOT_FINITE}.ckpt")
+            if self._trainer.is_global_zero:
+                warn_of_diverged(diverged, path)
+            self._trainer.save_checkpoint(path)
+        return bool(diverged)
+
+    def save_last(self) -> None:
+        """Have each ModelCheckpoint with `save_last` save the current step, since the job stops."""
+        trainer = self._trainer
+        callbacks = callbacks_of(trainer, "ModelCheckpoint")
+        # These save in their hook `on_exception`, which Lightning calls next.
+        later = [it for it in callbacks if getattr(it, "save_on_exception", False)]
+        later += callbacks_of(trainer, "OnExceptionCheckpoint")
+        now = [it for it in callbacks if it.save_last and it not in later]
+        if not now and not later and trainer.global_step:
+            log.warning(_NO_LAST, trainer.global_step)
+        for callback in now:
+            if callback._last_global_step_saved == trainer.global_step:
+                continue
+            self._refused_at.pop(id(callback), None)
+            # With no file to link to, `save_last="link"` writes one.
+            callback._last_checkpoint_saved = ""
+            saves_weights_only = callback.save_weights_only
+            callback.save_weights_only = False
+            try:
+                callback._save_last_checkpoint(trainer, callback._monitor_candidates(trainer))
+            finally:
+                callback.save_weights_only = saves_weights_only
+
+
+def write_whole(write: Callable[[str], object], path: object, checkpoint_io: object) -> None:
+    """Call `write` so that `path` keeps its content unless the new checkpoint is whole.
+
+    Lightning writes into the temporary directory, and moves the file. If that is on another file
+    system, the move is a copy. It would empty the former file first, and follow a link.
+    """
+    protocol, name = fsspec.core.split_protocol(str(path))
+    if protocol not in (None, "file"):
+        write(str(path))
+    elif type(checkpoint_io) is not import_lightning("plugins").TorchCheckpointIO:
+        # A plugin may write later, or several files.
+        if os.path.islink(name):
+            os.remove(name)
+        write(str(path))
+    else:
+        replace_when_whole(os.path.abspath(os.path.expanduser(name)), write)
+
+
+# ---- resuming
+
+
+def load_newest_whole(trainer: Any, path: object, load: Callable[[Any], Any]) -> Any:
+    """Load `path`. If that is a last checkpoint and is cut short, load the newest whole one."""
+    try:
+        return load(path)
+    except Exception as error:
+        # Each reader has errors of its own. They may also mean that the storage is down.
+        last_paths = [
+            it._find_last_checkpoints(trainer) for it in callbacks_of(trainer, "ModelCheckpoint")
+        ]
+        is_last = any(os.path.normpath(str(path)) in paths for paths in last_paths)
+        if not is_last or not _is_cut_short(str(path)):
+            raise
+        cause = error
+    for other in _newest_first(trainer):
+        if _is_cut_short(other):
+            log.warning("%s is not whole, and is skipped", other)
+        elif "optimizer_states" in (checkpoint := load(other)):
+            log.warning("the newest whole checkpoint is %s", other)
+            return checkpoint
+    raise ConfigError(
+        f"{path} is not whole, and no other checkpoint can be resumed from. To train from the "
+        "beginning, delete it"
+    ) from cause
+
+
+def _newest_first(trainer: Any) -> Iterator[str]:
+    times = {}
+    for callback in callbacks_of(trainer, "ModelCheckpoint"):
+        storage, folder = fsspec.core.url_to_fs(str(callback.dirpath))
+        for name in storage.ls(folder, detail=False) if storage.exists(folder) else ():
+            stem, extension = os.path.splitext(os.path.basename(name))
+            if extension == callback.FILE_EXTENSION and stem != NOT_FINITE and storage.isfile(name):
+                path = os.path.join(callback.dirpath, stem + extension)
+                times[path] = storage.modified(name)
+    yield from sorted(times, key=times.__getitem__, reverse=True)
+
+
+def _is_cut_short(path: str) -> bool:
+    """torch writes a zip file, whose last bytes are its index. Raises OSError if it is unreadable."""
+    with fsspec.open(path, "rb") as file:
+        try:
+            zipfile.ZipFile(file).close()
+        except zipfile.BadZipFile:
+            return True
+    return False

@@ -1,0 +1,50 @@
+"""The oldest release of each library that its integration works with.
+
+`make test-oldest-trainers` runs the integrations' tests with these.
+"""
+
+import importlib
+import logging
+import re
+
+from everstep.errors import ConfigError
+
+OLDEST = {
+    "accelerate": "1.10",
+    "datasets": "3.6",
+    "lightning": "2.5",
+    "pytorch_lightning": "2.5",
+    "torchtitan": "0.3",
+    "transformers": "4.57",
+}
+# An older release of these cannot work. One of another library may, and a script may rely on that.
+_REFUSED_IF_OLDER = frozenset({"torchtitan", "transformers"})
+
+log = logging.getLogger("everstep")
+
+
+def check_version(library: str) -> None:
+    """Warn if the installed release of this library is too old, or raise ConfigError."""
+    installed = importlib.import_module(library).__version__
+    oldest = OLDEST[library]
+    # A checkout that is not installed may call itself 0.0.0.
+    if not [0, 0] < _numbers(installed) < _numbers(oldest):
+        return
+    needs = f"Everstep needs {library} {oldest} or newer, and this is {installed}"
+    remedy = f"pip install '{library}>={oldest}'"
+    if library in _REFUSED_IF_OLDER:
+        raise ConfigError(f"{needs}: {remedy}")
+    log.warning("%s. It tries anyway. If the training fails, run %s", needs, remedy)
+
+
+def lacks(library: str, what: str) -> ConfigError:
+    """Return the error for a release that lacks something which its integration relies on."""
+    installed = importlib.import_module(library).__version__
+    return ConfigError(
+        f"{library} {installed} has no {what}. Everstep needs {library} {OLDEST[library]} or newer: "
+        "install one of the releases that `everstep help trainers` lists"
+    )
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)[:2]]

@@ -1,0 +1,1 @@
+"""Lightning's Trainer, with the strategy and with the callback."""
