@@ -81,7 +81,7 @@ def fault_at(text, kind, **more):
             marks=pytest.mark.soak,
         ),
         (
-            fault_at('"export.pt"', "lasting"),
+            fault_at('"export.pt"', "kill"),
             mends.the_job_is_done_when_any_group_is,
             "exit code 0, but the export is missing",
         ),
