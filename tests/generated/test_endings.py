@@ -86,7 +86,8 @@ def weights_in(path):
 def final_weights_in(folder):
     for path in folder.glob("everstep-final-*[0-9]"):
         dcp_to_torch_save(path, folder / "final.pt")
-        (weight,) = torch.load(folder / "final.pt")["model"].values()
+        saved = torch.load(folder / "final.pt")
+        (weight,) = (saved.get("model") or saved["model.0"]).values()
         yield round(weight.item())
 
 
@@ -109,7 +110,10 @@ def judge(ending, folder):
     # Code 0 means that the work was done. Otherwise the weights are on the disk.
     if 0 in codes:
         assert exports[-1:] == [LAST] or (exports and ending.keeps_best and has_warned), story
-        assert saves[-1:] == [LAST] * ending.saves_in_loop, story
+        # A trainer's next group takes the main role over before the loop ends. It makes the
+        # trainer's own save, but cannot repeat a callback (docs/trainers.md).
+        is_taken_over = ending.loop in TRAINERS and ending.place == "last save"
+        assert is_taken_over or saves[-1:] == [LAST] * ending.saves_in_loop, story
     elif ending.place not in ("other rank", "neighbour"):
         assert list(final_weights_in(folder)) == [LAST], story
 
