@@ -183,7 +183,9 @@ def with_lightning(watch: Watch) -> None:
                 watch.write(evaluated=self.global_step, loss=loss)
 
         def on_save_checkpoint(self, checkpoint):
-            if self.trainer.is_global_zero:
+            # The hook also runs for a group that returns, perhaps in the step of a file.
+            if self.trainer.is_global_zero and getattr(self, "saved_at", 0) != self.global_step:
+                self.saved_at = self.global_step
                 watch.write(saved=self.global_step)
 
     trainer = pl.Trainer(
