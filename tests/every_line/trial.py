@@ -121,7 +121,8 @@ class Trial:
             if self.is_within_callback:
                 if "a typo" not in (folder / "log").read_text():
                     found.append("the state cannot be copied, and the log does not say so")
-            elif not self.is_within_loop:
+            # The job does its work without any group but that of rank 0.
+            elif not self.is_within_loop and self.rank < self.ranks:
                 found.append(f"a line always raises, and the exit codes are {codes}")
         return found + _flaws_of_checkpoints(folder)
 
@@ -129,8 +130,9 @@ class Trial:
         """Whether the others have finished the loop while rank 0 was away, and kept the weights."""
         is_in_rank_0s_group = self.rank < self.ranks
         is_told = "the end of its last iteration" in (folder / "log").read_text()
-        kept = [path.name for path in folder.glob("everstep-final-*/step-*")]
-        return is_in_rank_0s_group and is_told and kept == [f"step-{self.steps}"]
+        kept = map(_read_checkpointers, folder.glob("everstep-final-*/step-*"))
+        ages = [saved["model"]["age"].item() for saved in kept]
+        return is_in_rank_0s_group and is_told and ages == [self.steps]
 
     def _flaws_of_export(self, folder):
         if not (folder / "export.pt").exists() or not (folder / "export.json").exists():
