@@ -2,6 +2,7 @@
 
 Each commit has a record in build/release-check, with every test that has passed. So the command
 can be stopped at any time, and goes on where it was. `--status` only prints what is left.
+`-k` runs some tests of a part first. Two commands can run at once, with different parts.
 
 After a late mend, `--since COMMIT --again PART...` takes over what has passed on that commit,
 except in the parts that the mend touches. A mend of tests alone touches none. The table says so.
@@ -9,14 +10,17 @@ except in the parts that the mend touches. A mend of tests alone touches none. T
 
 import argparse
 import dataclasses
+import fcntl
 import json
 import os
+import shlex
 import shutil
 import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from tests.release_plugin import PASSED_FILE_VARIABLE
 from tests.side_by_side import NO_TIME_LIMIT, PYTEST
@@ -88,12 +92,15 @@ class Record:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._file = folder / "parts.json"
-        self.parts = json.loads(self._file.read_text()) if self._file.exists() else {}
+
+    @property
+    def parts(self) -> dict[str, dict[str, Any]]:
+        return json.loads(self._file.read_text()) if self._file.exists() else {}
 
     def has_passed(self, part: Part) -> bool:
         return self.parts.get(part.name, {}).get("result") == "passed"
 
-    def run(self, part: Part) -> None:
+    def run(self, part: Part, keywords: str = "") -> None:
         self._folder.mkdir(parents=True, exist_ok=True)
         environment = {
             **os.environ,
@@ -101,11 +108,13 @@ class Record:
             "PYTEST_PLUGINS": "tests.release_plugin",
             PASSED_FILE_VARIABLE: str(self._passed_file(part)),
         }
+        if keywords:
+            environment["PYTEST_ADDOPTS"] = shlex.join(["-k", keywords])
         began_at = time.monotonic()
         result = "stopped"
         try:
             code = subprocess.run(part.command, cwd=ROOT, env=environment, check=False).returncode
-            result = "failed" if code else "passed"
+            result = "failed" if code else "begun" if keywords else "passed"
         finally:
             entry = self.parts.get(part.name, {})
             minutes = entry.get("minutes", 0) + (time.monotonic() - began_at) / 60
@@ -121,11 +130,12 @@ class Record:
             shutil.copy(earlier._passed_file(part), self._passed_file(part))
 
     def note(self, part: Part, entry: Mapping[str, object]) -> None:
-        self.parts[part.name] = entry
         self._folder.mkdir(parents=True, exist_ok=True)
-        draft = self._file.with_suffix(".new")
-        draft.write_text(json.dumps(self.parts, indent=1))
-        draft.replace(self._file)
+        with self._file.with_suffix(".lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            draft = self._file.with_suffix(".new")
+            draft.write_text(json.dumps({**self.parts, part.name: entry}, indent=1))
+            draft.replace(self._file)
 
     def row_of(self, part: Part) -> str:
         entry = self.parts.get(part.name, {"result": "left"})
@@ -140,13 +150,15 @@ class Record:
         return self._folder / f"{part.name}.passed"
 
 
-def check(record: Record, all_parts: Sequence[Part], wanted: Sequence[str]) -> int:
+def check(
+    record: Record, all_parts: Sequence[Part], wanted: Sequence[str], keywords: str = ""
+) -> int:
     """Run the wanted parts that have not passed. Return 0 if all parts have passed now."""
     try:
         for part in all_parts:
             if part.name in wanted and not record.has_passed(part):
                 print(f"== {part.name}", flush=True)
-                record.run(part)
+                record.run(part, keywords)
     except KeyboardInterrupt:
         print("\nstopped: the same command goes on from here")
     print(*map(record.row_of, all_parts), sep="\n")
@@ -166,6 +178,7 @@ def main() -> int:
     parser.add_argument("--torches", nargs="+", required=True, help="for the emulated GPUs")
     parser.add_argument("--status", action="store_true")
     parser.add_argument("--only", nargs="+", metavar="PART")
+    parser.add_argument("-k", dest="keywords", default="", help="as for pytest")
     parser.add_argument("--since", metavar="COMMIT")
     parser.add_argument("--again", nargs="*", metavar="PART")
     args = parser.parse_args()
@@ -185,7 +198,7 @@ def main() -> int:
             if part.name not in args.again:
                 record.take_over(part, earlier)
     print(f"commit {commit}")
-    return check(record, all_parts, [] if args.status else args.only or names)
+    return check(record, all_parts, [] if args.status else args.only or names, args.keywords)
 
 
 if __name__ == "__main__":

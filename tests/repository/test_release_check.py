@@ -31,11 +31,12 @@ def test_a_second_run_repeats_only_what_has_not_passed(tmp_path, monkeypatch, ca
         Part("other", (sys.executable, "-c", "")),
     ]
 
-    def run(*wanted, commit="first"):
-        code = check(Record(tmp_path / commit), parts, wanted)
+    def run(*wanted, commit="first", keywords=""):
+        code = check(Record(tmp_path / commit), parts, wanted, keywords)
         rows = capsys.readouterr().out.splitlines()[-2:]
         return code, [row.split()[1] for row in rows], (tmp_path / "ran").read_text()
 
+    assert run("tests", keywords="test_a") == (1, ["begun", "left"], "a")
     assert run("tests") == (1, ["failed", "left"], "ab")
     Record(tmp_path / "second").take_over(parts[0], Record(tmp_path / "first"))
     (tmp_path / "mended").touch()
