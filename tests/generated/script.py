@@ -77,6 +77,13 @@ class Script:
                         self.pass_over_own_loader(epoch)
             case "sampler" | "exact":
                 self.train_with_sampler()
+            case "sampler in range":
+                sampler = es.DistributedSampler(manager, DATA, batch_size=BATCH_SIZE)
+                for epoch in range(EPOCHS):
+                    sampler.set_epoch(epoch)
+                    batches = sampler.batches(DataLoader(DATA, batch_sampler=sampler))
+                    for index, batch in enumerate(batches):
+                        self.iterate(index, batch, epoch)
 
     @contextlib.contextmanager
     def epoch(self):

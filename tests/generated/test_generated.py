@@ -61,6 +61,16 @@ def test_a_job_that_is_stopped_and_resumed_ends_as_an_undisturbed_one(seed, tmp_
         assert result == undisturbed, (habits, point, fault)
 
 
+@pytest.mark.parametrize("loop", [*LOOPS, "sampler in range"])
+def test_a_stop_in_the_last_iteration_of_the_data_loses_no_validation(loop, tmp_path):
+    habits = Habits(loop, validates="within", reduces_loss=True)
+    undisturbed, points = run_alone(habits, tmp_path / "undisturbed")
+    # The stop comes before the last step or after it, in the last epoch or in an earlier one.
+    for point in (points - 5, points - 3, (points - 1) * 2 // 3 - 2):
+        result, _ = run_alone(habits, tmp_path / str(point), point, es.Manager.drain)
+        assert (result or run_alone(habits, tmp_path / str(point))[0]) == undisturbed, point
+
+
 class Return:
     """Group 1 dies at one point, and is ready to join when group 0 is at a later one."""
 

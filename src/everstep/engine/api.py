@@ -164,6 +164,7 @@ class EngineApi:
         self.loop_runs_out = engine.loop.loop_runs_out
         self.loading = engine.loop.loading
         self.number_to_replay = engine.loop.machine.number_to_replay
+        self.has_step_to_replay = engine.loop.machine.has_step_to_replay
         self.section = engine.participant.section
 
         self.reduce = engine.reduce

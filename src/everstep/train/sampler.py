@@ -460,23 +460,26 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         The job may have left the loop's epoch while the script has yet to run the lines at its end.
         Those may need a loss. So the script first makes one step, which has no effect.
         """
-        is_epoch_past = self._progress.epoch > self._loop_epoch and self._epoch_count > 0
-        if (
-            is_epoch_past
-            and not self._has_stepped_in_epoch
-            and self._engine.iteration.discards_step
-        ):
-            return self._progress.epoch
-        return self._loop_epoch
+        if self._progress.epoch <= self._loop_epoch:
+            return self._loop_epoch
+        if self._epoch_count:
+            needs_step = not self._has_stepped_in_epoch and self._engine.iteration.discards_step
+        else:
+            needs_step = self._engine.has_step_to_replay(self._start)
+        return self._progress.epoch if needs_step else self._loop_epoch
+
+    @property
+    def _start(self) -> Start:
+        if self._is_endless:
+            return Start(DRAWS)
+        if self._epoch_count:
+            return Start(DRAWS, self._loop_epoch, call=1, sampler=self._name)
+        return Start(DRAWS, self._loop_epoch)
 
     def _report_start(self) -> None:
         """Tell the engine that an iteration starts, unless the end of the epoch comes first."""
-        if self._engine.have_sources_drawn or self._progress.epoch > self._drawn_epoch:
-            return
-        start = Start(DRAWS)
-        if self._epoch_count and not self._is_endless:
-            start = Start(DRAWS, self._loop_epoch, call=1, sampler=self._name)
-        self._engine.iteration_starts(start)
+        if not self._engine.have_sources_drawn and self._progress.epoch <= self._drawn_epoch:
+            self._engine.iteration_starts(self._start)
 
     def _warn_of_validation_loop(self) -> None:
         # Warn only if the script has several samplers or loaders. A single one is for training.

@@ -167,6 +167,7 @@ class ShardedLoader(Generic[Shard]):
         self._latest_batch: list[Any] = []
 
         self._name = add_source(manager, self, name, "loader")
+        self._start = Start(DRAWS, sampler=self._name)
         tracker = ShardTracker(
             self._queue, self._shard_readers, self._reading, self._plan_again, self._drop_stand_in
         )
@@ -261,8 +262,8 @@ class ShardedLoader(Generic[Shard]):
         while True:
             if self._path is None:
                 if not self._engine.have_sources_drawn:
-                    if not self._queue.has_ended:
-                        self._engine.iteration_starts(Start(DRAWS))
+                    if self._has_iteration():
+                        self._engine.iteration_starts(self._start)
                     # No sampler or loader has drawn a batch since the last step. If the script has
                     # reduced a tensor since then, such as a loss for its log, that has opened a
                     # step. Abort that step, so that the next batch begins a new one.
@@ -274,13 +275,17 @@ class ShardedLoader(Generic[Shard]):
                     return
             self._engine.begin_work()
             # Check again: `begin_work` may have loaded the state of a job that has read everything.
-            if self._queue.has_ended:
+            if not self._has_iteration():
                 return
             with self._engine.loading():
                 if self._path is None:
                     self._plan_step()
                 batch = self._draw()
             yield batch
+
+    def _has_iteration(self) -> bool:
+        """Return whether the loop goes on. A replay of its last iteration gets stand-ins."""
+        return not self._queue.has_ended or self._engine.has_step_to_replay(self._start)
 
     def _plan_step(self) -> None:
         """Work out this group's slot and path, and how many batches this rank takes in the step."""

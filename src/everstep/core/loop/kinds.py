@@ -44,7 +44,7 @@ class Start(NamedTuple):
     # A batch is in this loop of its epoch, counted from 1, and has this index there.
     call: int = 0
     batch: int = 0
-    # The name of the sampler whose `epochs()` counts `number`, if one does.
+    # The name of the sampler whose `epochs()` counts `number`, or of the ShardedLoader.
     sampler: str = ""
     # This is the first iteration of its loop in this process.
     is_first: bool = False

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from everstep.core.loop.kinds import NO_LOOP, RANGE_BATCHES, RANGE_EPOCHS, LoopKind, Start
+from everstep.core.loop.kinds import DRAWS, NO_LOOP, RANGE_BATCHES, RANGE_EPOCHS, LoopKind, Start
 from everstep.core.loop.phases import (
     APART,
     BEFORE_POSITION,
@@ -160,6 +160,14 @@ class LoopMachine:
         is_this_loop = (position.family, position.sampler) == (kind.family, sampler)
         has_replay = self.is_before_position and position.needs_replay
         return position.number if is_this_loop and has_replay else None
+
+    def has_step_to_replay(self, start: Start) -> bool:
+        """Return whether this iteration must run again, even if its step has used up the data."""
+        position = self.position
+        own = (start.kind.family, start.sampler, start.number)
+        is_this_iteration = own == (position.family, position.sampler, position.number)
+        is_ahead = self.is_before_position or self.discards_step
+        return is_this_iteration and position.needs_replay and is_ahead
 
     def take_actions(self) -> list[Action]:
         actions, self._actions = self._actions, []
@@ -321,6 +329,9 @@ class LoopMachine:
         elif is_comparable and start.number > position.number:
             self._fire(Event.OFF_COURSE)
             self._move_to_boundary(start)
+        elif start.kind is DRAWS and start.number < position.number and position.needs_replay:
+            # The script counts the epochs itself. This one has no batches, so the replay waits.
+            return
         else:
             self._fire(Event.AT_START_OF_REPLAY if position.needs_replay else Event.ARRIVED)
 
