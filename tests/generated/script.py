@@ -121,19 +121,23 @@ class Script:
         sampler = es.DistributedSampler(self.manager, DATA, batch_size=BATCH_SIZE, **options)
         self.sampler = sampler
         loader = DataLoader(DATA, batch_sampler=sampler)
+        steps_in_epoch = 4 // self.habits.accumulates * self.habits.optimizers
         for epoch in sampler.epochs(EPOCHS):
             with self.epoch():
                 for index, drawn in enumerate(
                     (sampler.steps if is_exact else sampler.batches)(loader)
                 ):
                     has_stepped = self.iterate(index, drawn, epoch)
-                    if self.habits.breaks and has_stepped and self.manager.current_step() % 4 == 0:
+                    # This also holds after a step that has aborted, and in a replay.
+                    is_enough = self.manager.current_step() >= (epoch + 1) * steps_in_epoch
+                    if self.habits.breaks and has_stepped and is_enough:
                         break
 
     def iterate(self, index, drawn, epoch=0):
         """Train on a batch, or on an exact step's batches. Return whether that has made a step."""
         habits = self.habits
-        is_first = index % habits.accumulates == 0
+        # No checkpoint has gradients, so a script must clear them even after its `continue`.
+        is_first = index % habits.accumulates == 0 or (habits.continues and index == 3)
         is_last = (index + 1) % habits.accumulates == 0
         self.counts["batches"] += 1
         # With two optimizers, only the first accumulates.
