@@ -7,6 +7,7 @@ three backends; here they run once, with ours.
 """
 
 import contextlib
+import gc
 import importlib
 import sys
 import unittest
@@ -54,6 +55,8 @@ def tests_of_the_agent(theirs: Any) -> unittest.TestSuite:
 
         def run_test_with_backend(self, backend: str, test_to_run: Callable[[], None]) -> None:
             del backend
+            # These tests fork. A child that collects an earlier test's TCPStore aborts.
+            gc.collect()
             with Lighthouse.in_thread(LighthouseSettings(port=0)) as lighthouse:
                 self._backend, self._endpoint = "everstep", lighthouse.address
                 test_to_run()
