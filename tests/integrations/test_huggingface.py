@@ -252,6 +252,8 @@ def test_the_example_tunes_a_pretrained_model_through_a_kill_and_has_nothing_lef
     text.write_text("".join(map(song.format, range(96))))
     command = ["--replica-groups", "2", "--max-restarts", "3", example, str(tuned), str(text)]
     environment = QUIET | {"HF_HUB_OFFLINE": None, "HF_DATASETS_CACHE": str(tmp_path / "datasets")}
+    # By default, transformers 4 reports to every logger that is installed.
+    environment["WANDB_MODE"] = "disabled"
     agent = start_agent(spawn, tmp_path, *command, **environment)
     first = _loss_in(agent.expect_line("'loss'", DEADLINE_S))
     workers = [
