@@ -171,9 +171,7 @@ def test_a_leader_that_has_left_begins_no_step_without_its_followers() -> None:
 
 
 @pytest.mark.soak
-def test_ranks_that_make_their_checkpointer_after_a_group_peer_was_drained_are_drained_too() -> (
-    None
-):
+def test_ranks_that_make_their_checkpointer_after_a_group_peer_was_drained_are_drained_too():
     with runtimes() as team, ThreadPoolExecutor(RANKS) as threads:
         list(threads.map(lambda runtime: runtime.__enter__(), team))
         team[0].ask_to_leave(20.0)
@@ -181,7 +179,7 @@ def test_ranks_that_make_their_checkpointer_after_a_group_peer_was_drained_are_d
         try:
             for runtime in team[:2]:
                 with pytest.raises(es.GroupDrained):
-                    RankExchange(runtime).exchange("folder", b"x")
+                    RankExchange(runtime).exchange("folder", b"x", awaited="to make theirs")
         finally:
             list(threads.map(lambda runtime: runtime.__exit__(None, None, None), team))
 
