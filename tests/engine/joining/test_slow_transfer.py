@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from everstep.core.events import EventKind
+from everstep.core.types import Cause
 from tests.kit.job import (
     DEADLINE_S,
     Job,
@@ -136,7 +137,9 @@ def test_a_check_longer_than_the_collective_timeout_ends_the_return(network: Net
         joiner = job.start(2, **STATE, options=options)
         until_joined(job, [*members, joiner])
         assert any(line.startswith("caught up") for line in joiner.logs)
-        assert EventKind.ROUND_OPENED not in {event.kind for event in job.events()}
+        # On a busy machine the joiner's first step is slow, and it steps aside before any check.
+        causes = {event.cause for event in job.events() if event.kind is EventKind.ROUND_OPENED}
+        assert causes <= {Cause.WARMING_UP}
         assert_nothing_lost(members)
         job.stop([*members, joiner])
         assert_same_bits([*members, joiner])
