@@ -146,7 +146,7 @@ def unfreeze_added(trainer: Any, first_groups: Sequence[int]) -> None:
 def enter_epoch(trainer: Any) -> None:
     """Set up an epoch whose start this process has missed. Lightning calls no hook for that."""
     for callback in callbacks_of(
-        trainer, "GradientAccumulationScheduler", "StochasticWeightAveraging"
+        trainer, "GradientAccumulationScheduler", "RichProgressBar", "StochasticWeightAveraging"
     ):
         callback.on_train_epoch_start(trainer, trainer.lightning_module)
 
