@@ -36,7 +36,7 @@ def test_a_second_run_repeats_only_what_has_not_passed(tmp_path, monkeypatch, ca
         rows = capsys.readouterr().out.splitlines()[-2:]
         return code, [row.split()[1] for row in rows], (tmp_path / "ran").read_text()
 
-    assert run("tests", keywords="test_a") == (1, ["begun", "left"], "a")
+    assert run("tests", keywords="not test_b") == (1, ["begun", "left"], "a")
     assert run("tests") == (1, ["failed", "left"], "ab")
     Record(tmp_path / "second").take_over(parts[0], Record(tmp_path / "first"))
     (tmp_path / "mended").touch()
