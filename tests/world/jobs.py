@@ -37,7 +37,9 @@ class Job:
 
 
 def under_torchrun(spawn, processes, *command):
-    arguments = [*TORCHRUN, f"--nproc-per-node={processes}", *map(str, command)]
+    """Run a script without Everstep, to compare with."""
+    runner = str(Path(__file__).with_name("without_finalization.py"))
+    arguments = [*TORCHRUN, f"--nproc-per-node={processes}", runner, *map(str, command)]
     # The emulation of GPUs lies on the inherited path.
     paths = filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)])
     return Job([spawn(arguments, env={"PYTHONPATH": os.pathsep.join(paths)})]).wait()
