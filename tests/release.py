@@ -144,7 +144,7 @@ class Record:
             details.append(f"{len(self._passed_file(part).read_text().splitlines())} tests passed")
         if "since" in entry:
             details.append(f"wholly or partly on earlier commits, since {entry['since']}")
-        return f"{part.name:<14}{entry['result']:<9}{', '.join(details)}".rstrip()
+        return f"{part.name:<17}{entry['result']:<9}{', '.join(details)}".rstrip()
 
     def _passed_file(self, part: Part) -> Path:
         return self._folder / f"{part.name}.passed"
