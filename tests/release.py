@@ -86,6 +86,16 @@ def parts(emulated_torches: Sequence[str]) -> list[Part]:
     ]
 
 
+def _run_to_its_end(command: Sequence[str], environment: Mapping[str, str]) -> int:
+    """After Ctrl-C, wait until the tests have ended their jobs and printed their failures."""
+    with subprocess.Popen(command, cwd=ROOT, env=environment) as process:
+        try:
+            return process.wait()
+        except KeyboardInterrupt:
+            process.wait()
+            raise
+
+
 class Record:
     """What has passed on one commit."""
 
@@ -113,7 +123,7 @@ class Record:
         began_at = time.monotonic()
         result = "stopped"
         try:
-            code = subprocess.run(part.command, cwd=ROOT, env=environment, check=False).returncode
+            code = _run_to_its_end(part.command, environment)
             result = "failed" if code else "begun" if keywords else "passed"
         finally:
             entry = self.parts.get(part.name, {})
