@@ -12,7 +12,7 @@ from tests.every_line.trial import GROUPING, Trial, faults_of
 
 SAMPLE = 3
 # The soak is cut into this many parts for each script, which run side by side. Each part
-# is a random sample, and a release check that is stopped loses at most a minute.
+# is a random sample, and a release check that is stopped loses little.
 PARTS = 32
 
 

@@ -62,12 +62,19 @@ class Trial:
 
     @property
     def is_within_loop(self):
+        first, last = self._loop.lineno, self._loop.end_lineno
+        return first <= self.line <= last and (self.line, self.visit) != (first, 1)
+
+    @property
+    def _loop(self):
         loops = [it for it in ast.walk(ast.parse(self.path.read_text())) if type(it) is ast.For]
-        loop = next(it for it in loops if "manager." in ast.unparse(it.iter))
-        return loop.lineno <= self.line <= loop.end_lineno and (self.line, self.visit) != (
-            loop.lineno,
-            1,
-        )
+        return next(it for it in loops if "manager." in ast.unparse(it.iter))
+
+    @property
+    def _fails_only_its_own_node(self):
+        """Whether a rank of the other group raises after its loop, which restarts nothing."""
+        is_exception = self.kind in ("passing", "lasting")
+        return is_exception and self.rank >= self.ranks and self.line > self._loop.end_lineno
 
     @property
     def is_within_callback(self):
@@ -109,13 +116,14 @@ class Trial:
         if self.kind and not (folder / "struck").exists():
             found.append("the fault has not struck")
         has_succeeded = not any(codes)
-        if has_succeeded and None not in codes:
+        if self._fails_only_its_own_node:
+            # The last node has the other group.
+            if codes != [0] * (self.ranks - 1) + [1]:
+                found.append(f"another rank has raised after its loop: exit codes {codes}")
+            found += self._flaws_of_export(folder)
+        elif has_succeeded and None not in codes:
             found += [f"exit code 0, but {it}" for it in self._flaws_of_export(folder)]
-        if (
-            self.kind != "lasting"
-            and not has_succeeded
-            and not self._has_ended_without_rank_0(folder)
-        ):
+        elif self.kind != "lasting" and not self._has_ended_without_rank_0(folder):
             found.append(f"a passing fault needs a person: exit codes {codes}")
         if self.kind == "lasting" and 0 in codes:
             if self.is_within_callback:
