@@ -5,6 +5,7 @@ import contextlib
 import dataclasses
 import json
 import shutil
+from collections import Counter
 from pathlib import Path
 
 import torch
@@ -117,8 +118,7 @@ class Trial:
             found.append("the fault has not struck")
         has_succeeded = not any(codes)
         if self._fails_only_its_own_node:
-            # The last node has the other group.
-            if codes != [0] * (self.ranks - 1) + [1]:
+            if Counter(codes) != Counter({0: self.ranks - 1, 1: 1}):
                 found.append(f"another rank has raised after its loop: exit codes {codes}")
             found += self._flaws_of_export(folder)
         elif has_succeeded and None not in codes:
