@@ -7,6 +7,7 @@ Without a fault, each rank writes down how often it has come to each line.
 
 import collections
 import errno
+import functools
 import json
 import os
 import runpy
@@ -22,10 +23,17 @@ BACK = Path("back")
 WITHIN_A_LINE = ("<lambda>", "<dictcomp>")
 
 
+def trace_again(trace, *_):
+    sys.setprofile(None)
+    sys.settrace(trace)
+
+
 def strike(kind):
     is_first_time = not STRUCK.exists()
     STRUCK.touch()
     if kind == "lasting":
+        # Python ends the tracing when a trace function raises, and Everstep may catch the error.
+        sys.setprofile(functools.partial(trace_again, sys.gettrace()))
         raise AttributeError("a typo")
     if is_first_time and kind == "passing":
         raise OSError(errno.ESTALE, "Stale file handle")
