@@ -177,3 +177,31 @@ for _ in manager.steps({steps}):
     last_line = next(it for it in reversed(job.log.splitlines()) if " ERROR " in it)
     assert "cannot begin with all its ranks" in job.log
     assert told in last_line
+
+
+@soak
+def test_a_state_function_that_raises_for_a_while_is_named_and_its_state_stays_the_jobs(
+    start, tmp_path
+):
+    setup = """
+counter = {"updates": 0}
+
+def read_counter():
+    if rank == 1 and 6 <= progress["whole_steps"] < 18:
+        raise OSError("the disk is away")
+    return dict(counter)
+
+manager.register_state_dict_fn("counter", counter.update, read_counter)
+"""
+    results, log = results_of(
+        start,
+        tmp_path,
+        setup=setup,
+        each_step='counter["updates"] += 1',
+        result='counter["updates"] - step',
+        deaths={20: 0},
+    )
+    assert results == [1, 1]
+    assert log.count("the state of 'counter' cannot be read") == 1
+    assert "OSError: the disk is away" in log
+    assert "only some ranks change" not in log

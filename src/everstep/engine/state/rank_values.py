@@ -37,6 +37,7 @@ _ALL_CHANGE = (
     "%s differs between the ranks, and a rank that returns gets the value of another. If that "
     "matters, let each rank load its own from a file, and do not register it"
 )
+_UNREADABLE = "the state of %r cannot be read, so no group can get it from here for now: %s"
 # Under this key, a joiner's state lists the parts of which it has only some entries.
 _LENT = "lends_changes"
 _ABSENT = EntryDigest(0, is_whole=True)
@@ -68,6 +69,9 @@ class RankValues:
         self._latest: dict[int, EntryDigest] = {}
         self._first: dict[int, EntryDigest] = {}
         self._changed_here: set[int] = set()
+        # What the parts have raised at their latest read, and those that the log has named for it.
+        self._errors: dict[str, str] = {}
+        self._named: set[str] = set()
         # These three are a part of the job's state. The first has what may have changed anywhere.
         self._jobs: set[int] = set()
         self._differing: set[int] = set()
@@ -97,6 +101,9 @@ class RankValues:
         reads_all = is_early or step % READ_ALL_EVERY == 0 or epoch != self._epoch
         self._epoch = epoch
         self._look(reads_all=reads_all)
+        for name in self._errors.keys() - self._named:
+            self._named.add(name)
+            log.warning(_UNREADABLE, name, self._errors[name])
         self._sum_up()
 
     def _sum_up(self) -> None:
@@ -126,14 +133,17 @@ class RankValues:
 
     def _read(self, name: str, *, reads_all: bool) -> dict[int, EntryDigest] | None:
         """Return the digests of this part's entries, or None if it must count as a whole."""
-        # The script's own function may raise anything. `LiveState.check` reports that.
-        with contextlib.suppress(Exception):
+        self._errors.pop(name, None)
+        try:
             state = self._registry.parts[name].save()
             if len(state) <= ENTRIES_MAX:
                 digests = (
                     (key, digest_of(it, reads_devices=reads_all)) for key, it in state.items()
                 )
                 return {self._number(name, key): it for key, it in digests if it is not None}
+        except Exception as error:
+            # The script's own function may raise anything.
+            self._errors[name] = f"{type(error).__name__}: {error}"
         return None
 
     def _first_numbers(self, name: str) -> list[int]:
@@ -155,7 +165,11 @@ class RankValues:
         self._look(reads_all=True)
         numbers = sorted({*self._latest, *self._differing})
         rows = [(it, self._latest.get(it, _ABSENT).value, self._bits(it)) for it in numbers]
-        (negated_most,) = group.least("the registered values", [-len(rows)])
+        own = [-len(rows), int(not self._errors)]
+        negated_most, have_all_read = group.least("the registered values", own)
+        # An entry that a member cannot read would look like one that its script has left alone.
+        if not have_all_read:
+            return
         rows += [(0, 0, 0)] * (-negated_most - len(rows))
         gathered = group.allgather(torch.tensor(rows, dtype=torch.int64, device="cpu")).tolist()
         members = [{number: rest for number, *rest in each if number} for each in gathered]
