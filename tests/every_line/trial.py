@@ -72,6 +72,13 @@ class Trial:
         return next(it for it in loops if "manager." in ast.unparse(it.iter))
 
     @property
+    def _does_job_need_this_line(self):
+        """A converted job needs rank 0 before and after its loop. A native one begins without it."""
+        if self.script == "native" and self.line <= self._loop.lineno:
+            return False
+        return self.rank < self.ranks and not self.is_within_loop
+
+    @property
     def _fails_only_its_own_node(self):
         """Whether a rank of the other group raises after its loop, which restarts nothing."""
         is_exception = self.kind in ("passing", "lasting")
@@ -129,8 +136,7 @@ class Trial:
             if self.is_within_callback:
                 if "a typo" not in (folder / "log").read_text():
                     found.append("the state cannot be copied, and the log does not say so")
-            # The job does its work without any group but that of rank 0.
-            elif not self.is_within_loop and self.rank < self.ranks:
+            elif self._does_job_need_this_line:
                 found.append(f"a line always raises, and the exit codes are {codes}")
         return found + _flaws_of_checkpoints(folder)
 
