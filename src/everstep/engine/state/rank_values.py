@@ -69,7 +69,7 @@ class RankValues:
         self._latest: dict[int, EntryDigest] = {}
         self._first: dict[int, EntryDigest] = {}
         self._changed_here: set[int] = set()
-        # What the parts have raised at their latest read, and those that the log has named for it.
+        # Each part whose latest read has raised is here with its error. The log names it once.
         self._errors: dict[str, str] = {}
         self._named: set[str] = set()
         # These three are a part of the job's state. The first has what may have changed anywhere.
@@ -136,14 +136,17 @@ class RankValues:
         self._errors.pop(name, None)
         try:
             state = self._registry.parts[name].save()
+        except Exception as error:
+            # The script's own function may raise anything.
+            self._errors[name] = f"{type(error).__name__}: {error}"
+            return None
+        # A state may be sent although its values are of a kind that has no digest.
+        with contextlib.suppress(Exception):
             if len(state) <= ENTRIES_MAX:
                 digests = (
                     (key, digest_of(it, reads_devices=reads_all)) for key, it in state.items()
                 )
                 return {self._number(name, key): it for key, it in digests if it is not None}
-        except Exception as error:
-            # The script's own function may raise anything.
-            self._errors[name] = f"{type(error).__name__}: {error}"
         return None
 
     def _first_numbers(self, name: str) -> list[int]:
