@@ -328,6 +328,8 @@ class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):
     # The agent has sent SIGTERM, and the script handles that itself.
     is_preempted: bool = False
     loop: LoopProgress | None = None
+    # The member that the latest Preempted has named.
+    heard_preempted: MemberId | None = None
 
 
 class Drain(msgspec.Struct, frozen=True, tag="drain"):
@@ -468,6 +470,8 @@ class Preempted(msgspec.Struct, frozen=True, tag="preempted"):
     """
 
     member: MemberId
+    # Every member has answered the first message of this kind with a heartbeat.
+    is_known_to_all: bool = False
 
 
 class SetupHost(msgspec.Struct, frozen=True, tag="setup-host"):

@@ -9,6 +9,7 @@ before its script can tell them.
 from everstep.core.member.replica_events import AskToLeave
 from everstep.engine.loop.listeners import DecidedStep, Listener, Order
 from everstep.engine.member.drain_on_sigterm import is_handled_by_script
+from everstep.engine.member.view import MemberView
 from everstep.engine.participant import Participant
 from everstep.monitor import agent_notes, saves
 
@@ -55,7 +56,10 @@ class OwnSigtermHandler(Listener):
             return
         self._has_passed_on = True
         runtime.send_heartbeat()
-        runtime.wait_until(self._participant.has_member_got_notice, PASS_ON_TIMEOUT_S)
+        runtime.wait_until(self._do_all_know, PASS_ON_TIMEOUT_S)
+
+    def _do_all_know(self, view: MemberView) -> bool:
+        return view.is_preemption_known_to_all and self._participant.has_member_got_notice(view)
 
     def script_ends_early(self) -> None:
         """Leave as a drained group does, if the script may have ended for a member's notice."""

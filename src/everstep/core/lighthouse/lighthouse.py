@@ -46,6 +46,7 @@ from everstep.core.lighthouse.membership import donors, leaving
 from everstep.core.lighthouse.membership.founding import Founding
 from everstep.core.lighthouse.membership.group_numbers import GroupNumbers
 from everstep.core.lighthouse.membership.job_end import JobEnd
+from everstep.core.lighthouse.membership.preemption import Preemption
 from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.membership.setup_hosts import SetupHosts
 from everstep.core.lighthouse.overview import RecoveryBook, overview
@@ -76,7 +77,6 @@ from everstep.core.messages import (
     Hello,
     JournalRecord,
     LinkClosed,
-    Preempted,
     Ready,
     Send,
     ToLighthouse,
@@ -170,6 +170,7 @@ class LighthouseMachine:
         self._completion = Completion(
             self._state, self._workers, self._founding, self._clock, self._end, self._incidents
         )
+        self._preemption = Preemption(self._state)
         self._own_pauses = OwnPauses()
         # These four only collect what people are shown of the job.
         self._pace = Pace()
@@ -184,8 +185,6 @@ class LighthouseMachine:
         self._blamed_in: dict[MemberId, QuorumId] = {}
         # The quorum in which `_forget_the_gone` has last looked through the roster.
         self._tidied_in: QuorumId | None = None
-        # The latest quorum whose members have been sent Preempted.
-        self._preempted_in: QuorumId | None = None
 
     def start(self, now: float) -> list[Effect]:
         """Start serving the job, and persist the new epoch, which is part of every new quorum id.
@@ -433,17 +432,7 @@ class LighthouseMachine:
         is_in_quorum = peer.member in state.quorums.known_members
         out += self._recoveries.heard(peer.member, beat.recovery, is_in_quorum=is_in_quorum)
         out += self._stuck.judge(peer, beat, now)
-        if beat.is_preempted:
-            out += self._pass_on_preemption(peer.member)
-        return out
-
-    def _pass_on_preemption(self, member: MemberId) -> list[Send]:
-        """Tell the quorum once, since all of its members may have a notice at the same time."""
-        quorum = self._state.quorums.current
-        if quorum is None or quorum.id == self._preempted_in or not quorum.is_member(member):
-            return []
-        self._preempted_in = quorum.id
-        return self._roster.send(Preempted(member), quorum.member_ids)
+        return out + self._preemption.heard(peer.member, beat)
 
     def _current_pace(self) -> Pace:
         """Return the Pace of the current history. Each history is measured afresh."""

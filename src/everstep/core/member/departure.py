@@ -27,6 +27,7 @@ class Departure:
     has_some_script_ended: bool = False
     # The latest member whose script has got SIGTERM, and handles that itself.
     preempted: MemberId | None = None
+    is_preemption_known_to_all: bool = False
     # This is set from an eviction as stuck until the script wakes up.
     reprieve: Reprieve | None = None
     # The refusal that has ended this member's part in the job. The training thread raises it.

@@ -339,9 +339,10 @@ class Replica(ReplicaState):
             case Death():
                 self.deaths.note(message)
                 return []
-            case Preempted(member):
+            case Preempted(member, is_known_to_all):
                 self.departure.preempted = member
-                return []
+                self.departure.is_preemption_known_to_all = is_known_to_all
+                return [] if is_known_to_all else self._link.send(self.heartbeat(now))
             case Probe():
                 return self._link.send(self.heartbeat(now))
             case Refused():

@@ -498,6 +498,7 @@ class ReplicaState:
             is_away=self._must_not_be_proposed,
             stays_out_for=self.joining.setbacks.stays_out_for,
             lends_at=self.joining.serves_at if self.joining.has_allowed_late else (),
+            heard_preempted=self.departure.preempted,
         )
 
     def show_recovery(self, report: RecoveryReport, now: float) -> list[Effect]:

@@ -30,6 +30,7 @@ class MemberView(msgspec.Struct, frozen=True, kw_only=True):
     has_left: bool
     others_stay: bool
     preempted: MemberId | None
+    is_preemption_known_to_all: bool
     is_too_late: bool
 
     @property
@@ -68,5 +69,6 @@ def view_of(machine: Replica | Follower) -> MemberView:
         has_left=machine.departure.has_left,
         others_stay=machine.departure.others_stay,
         preempted=machine.departure.preempted,
+        is_preemption_known_to_all=machine.departure.is_preemption_known_to_all,
         is_too_late=machine.departure.is_too_late,
     )
