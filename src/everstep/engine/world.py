@@ -35,7 +35,6 @@ SLICED_FROM_BYTES = 64 << 10
 # After the loop, the other ranks only wait for rank 0 to finish. The job's clock limits that.
 TIMEOUT_AFTER_LOOP_S = 7 * 86400.0
 
-_NAMES = "the registered names"
 _SCRIPTS_START = "the job begins at %s %d, with the state that the script has"
 _NO_STATE = (
     "the loop begins, and Everstep has not been given the model. Before it, write `model = "
@@ -174,7 +173,7 @@ class World:
         is_rerun = self._engine.last_lines.rerun is not Rerun.NO
         self._setup.needs_rank_zero = is_rerun or not has_checkpoint
         # These reductions also make the groups wait for each other, so that they begin together.
-        names, _ = self.reduce(self._rank_state.registered_names(), "min", _NAMES)
+        names, _ = self.reduce(self._rank_state.registered_names(), "min", END.name)
         self._rank_state.setup_ends(names, is_rerun=is_rerun)
         extremes, _ = self.reduce(self._streams.digests(), END.op, END.name)
         self._streams.note_extremes(extremes)

@@ -30,7 +30,7 @@ from everstep.net.frames import frame, take_message
 from everstep.net.peer_auth import PeerCredentials
 
 ASK_EVERY_S = 1.0
-# This counts from when a group last came or went, so it need not grow with the job's size.
+# This counts from a change in the number of groups, so it need not grow with the job's size.
 ABSENT_S = 60.0
 # A wait is logged after this long, and again whenever it has doubled.
 LOG_AFTER_S = 30.0
@@ -54,6 +54,32 @@ class _AskAgain(Exception):
     """The host or the number of groups has changed, so the request is outdated."""
 
 
+class Attendance:
+    """Says how many groups a collective needs, as groups come and go.
+
+    A change in their number restarts the wait for the absent ones only the first time. A group that
+    fails at every start would otherwise hold the job up for as long as it is restarted.
+    """
+
+    def __init__(self) -> None:
+        self._here = 0
+        self._changed_at = 0.0
+        self._changes: set[tuple[int, int]] = set()
+
+    def collective_begins(self) -> None:
+        self._changes.clear()
+
+    def needed(self, here: int, expected: int, now: float) -> int:
+        """`here` is how many groups the lighthouse hears from, or 0 if it has not said."""
+        change = (self._here, here)
+        if here != self._here and change not in self._changes:
+            self._changes.add(change)
+            self._changed_at = now
+        self._here = here
+        has_waited_enough = here > 0 and now >= self._changed_at + ABSENT_S
+        return here if has_waited_enough else max(here, expected)
+
+
 class Caller:
     """Extends a leader's record. Only the training thread calls it."""
 
@@ -68,8 +94,7 @@ class Caller:
         # The address of the host that `_sock` leads to, and why the latest connection has failed.
         self._host = ""
         self._error = ""
-        self._groups_here = 0
-        self._groups_changed_at = 0.0
+        self._attendance = Attendance()
         # These three belong to the current collective.
         self._needs_rank_zero = True
         self._wait_began_at = 0.0
@@ -93,6 +118,7 @@ class Caller:
         self, index: int, operation: Operation, value: Value, *, needs_rank_zero: bool
     ) -> None:
         """Wait until the record has this result. From a host that trains, fetch all results."""
+        self._attendance.collective_begins()
         self._needs_rank_zero = needs_rank_zero
         self._wait_began_at = time.monotonic()
         self._log_after_s = LOG_AFTER_S
@@ -165,17 +191,13 @@ class Caller:
             raise GroupDrained
         now = time.monotonic()
         here = view.setup_host.groups
-        if here != self._groups_here:
-            self._groups_here = here
-            self._groups_changed_at = now
-        has_waited_enough = here > 0 and now >= self._groups_changed_at + ABSENT_S
-        needed = here if has_waited_enough else max(here, self._expected)
+        needed = self._attendance.needed(here, self._expected, now)
         if now >= self._wait_began_at + self._log_after_s:
             self._log_after_s *= 2
             self._runtime.log.warning(
                 "waiting: for %s to reach %s; %d of %d groups have started%s",
                 "all ranks, and rank 0 in any case," if self._needs_rank_zero else "all ranks",
-                operation.name if operation == END else f"the script's {operation.name}",
+                operation.name if operation.name == END.name else f"the script's {operation.name}",
                 here,
                 max(here, self._expected),
                 self._error,
