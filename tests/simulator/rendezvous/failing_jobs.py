@@ -55,6 +55,7 @@ class Story:
     main: str = ""
     # Only the group that reads the checkpoint raises, and it does so before its quorum is built.
     is_of_checkpoint: bool = False
+    budget: BudgetPolicy = BUDGET
 
 
 class _Script(Process):
@@ -93,7 +94,7 @@ class _Node(Agent):
         self._start_number = 0
         self._is_running = False
         config = RestartConfig(
-            groups=(group,), workers=1, policy=RestartPolicyName.GROUP, budget=BUDGET
+            groups=(group,), workers=1, policy=RestartPolicyName.GROUP, budget=job.story.budget
         )
         self._restarts = RestartMachine(config)
 
