@@ -6,13 +6,15 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 
 import pytest
 import torch
 
-from everstep.collectives.gloo import GlooProcessGroup
+from everstep.collectives.gloo import HELPER_NAME, GlooGroup, GlooProcessGroup
 from everstep.collectives.membership import Membership
 from everstep.collectives.process_group import ReduceOp
+from everstep.collectives.rebuilt import RebuiltProcessGroup
 from everstep.collectives.store import HostedStore
 from everstep.collectives.torch_private.backends import has_lazy_gloo
 from everstep.core.types import LocalProtocolError, QuorumId
@@ -287,6 +289,30 @@ def test_an_abort_forbids_the_ids_up_to_it_before_they_are_configured(store: str
         group.abort(QuorumId(2, 0))
         with pytest.raises(StepInterrupted):
             group.allreduce(torch.ones(1))
+
+
+class AbortedOnceUsable(GlooGroup):
+    """The abort comes right after some thread has first found this group usable."""
+
+    is_taken_down = False
+
+    @property
+    def is_usable(self) -> bool:
+        is_usable = super().is_usable
+        self.condemn()
+        return is_usable
+
+    def take_down(self) -> None:
+        super().take_down()
+        self.is_taken_down = True
+
+
+def test_a_group_that_is_aborted_as_its_build_ends_is_taken_down() -> None:
+    membership = Membership(quorum_id=QuorumId(1, 1), rank=0, size=1)
+    built = AbortedOnceUsable(membership, None, 1, needs_full_mesh=False)
+    with RebuiltProcessGroup(lambda _: built, HELPER_NAME) as group, suppress(StepInterrupted):
+        group.configure(membership)
+    assert built.is_taken_down
 
 
 def test_a_group_of_one_is_the_identity() -> None:

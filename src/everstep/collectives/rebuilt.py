@@ -13,6 +13,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable
+from concurrent.futures import Future
 from typing import Any
 
 from torch import Tensor
@@ -85,8 +86,9 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
             self._building = group
         if self._remove_fork_guard is None:
             self._remove_fork_guard = fork_guard.guard(self._abandon_in_child)
+        is_kept: Future[bool] = Future()
         try:
-            self._start_helper(lambda: _build_and_clean_up(group))
+            self._start_helper(lambda: _build_and_clean_up(group, is_kept))
             _await_build(group)
         except BaseException:  # KeyboardInterrupt, for example
             group.condemn()
@@ -94,6 +96,7 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
             raise
         finally:
             aborted_predecessors = self._make_current_if_usable(group)
+            is_kept.set_result(self._current is group)
         if aborted_predecessors:
             # Wait for their operations here, since the caller may reuse the tensors next.
             _drain(aborted_predecessors)
@@ -218,10 +221,14 @@ class RebuiltProcessGroup(ReconfigurableProcessGroup):
         return [fd for group in groups for fd in group.fds()]
 
 
-def _build_and_clean_up(group: QuorumGroup[Any]) -> None:
-    """Build the group and clean up, or take it down if it failed. This runs on a helper thread."""
+def _build_and_clean_up(group: QuorumGroup[Any], is_kept: Future[bool]) -> None:
+    """Build the group on a helper thread. Then clean up, or take it down unless it `is_kept`.
+
+    Only `configure` decides that. An abort could come between its look at the group and ours, and
+    then nobody would take the group down.
+    """
     group.build()
-    if group.is_usable:
+    if is_kept.result():
         group.clean_up_build()
     else:
         group.take_down()
