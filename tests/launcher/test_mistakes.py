@@ -151,7 +151,7 @@ def test_the_last_line_says_what_is_wrong_and_what_to_do(spawn: Spawner, tmp_pat
             (("--no-python", ends), "make it executable: chmod +x"),
             (
                 ("--replica-groups", "2", "--no-step-watch", ends),
-                "each has a model of its own. Convert the script",
+                "each has a model of its own. Convert a DDP script",
             ),
             (("--token-file", token, *elsewhere, up), "Cannot connect to host no-such-host"),
             (
