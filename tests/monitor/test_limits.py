@@ -61,10 +61,12 @@ def test_a_new_name_for_every_step_takes_no_more_and_more_memory() -> None:
         for number in range(2000):
             with beats.section(f"later step {number}"):
                 pass
-        held, _ = tracemalloc.get_traced_memory()
+        snapshot = tracemalloc.take_snapshot()
     finally:
         tracemalloc.stop()
-    assert held < 100_000
+    # The log's handlers and other threads allocate too. The names are made in this folder.
+    ours = snapshot.filter_traces([tracemalloc.Filter(True, "*/monitor/*")])
+    assert sum(trace.size for trace in ours.traces) < 100_000
 
 
 @pytest.mark.parametrize("name", ["", "<a>", "\u00e9" * 41, "a" * 10**6, 7], ids=range(5))
