@@ -3,6 +3,7 @@
 import ast
 import contextlib
 import dataclasses
+import functools
 import json
 import shutil
 from collections import Counter
@@ -68,8 +69,7 @@ class Trial:
 
     @property
     def _loop(self):
-        loops = [it for it in ast.walk(ast.parse(self.path.read_text())) if type(it) is ast.For]
-        return next(it for it in loops if "manager." in ast.unparse(it.iter))
+        return _loop_in(self.path)
 
     @property
     def _does_job_need_this_line(self):
@@ -156,6 +156,12 @@ class Trial:
         counts = _counts_in(saved) | {"folds": saved["model"]["folds"].item()}
         expected = dict.fromkeys(counts, self.steps) | {"origin": ORIGIN, "folds": 1}
         return [] if counts == expected else [f"the export has {counts}"]
+
+
+@functools.cache
+def _loop_in(script):
+    loops = [it for it in ast.walk(ast.parse(script.read_text())) if type(it) is ast.For]
+    return next(it for it in loops if "manager." in ast.unparse(it.iter))
 
 
 def _counts_in(saved):
