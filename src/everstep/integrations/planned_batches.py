@@ -14,7 +14,7 @@ import contextlib
 import itertools
 import random
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
@@ -153,8 +153,8 @@ class PlannedSampler(DistributedSampler):
 class _Positions(SampleOrder):
     """The order in which an index tells its epoch, too."""
 
-    def index(self, position: int) -> int:
-        return position
+    def indices(self, positions: Iterable[int]) -> list[int]:
+        return list(positions)
 
 
 def _samplers_in(sampler: Any) -> Iterator[Any]:

@@ -429,15 +429,16 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def _is_at_fault(self, block: list[int], loader: Any) -> bool:
         """Return whether the block is why its read has failed, and not an outage."""
         with self._engine.loading():
-            is_at_fault = fails_alone(loader, [self._order.index(position) for position in block])
+            is_at_fault = fails_alone(loader, self._order.indices(block))
         if not is_at_fault:
             log.warning(_NOT_THE_BATCH_WARNING)
         return is_at_fault
 
     def _accept_batch(self) -> bool:
         """Return whether the script gets the batch that the loader has just delivered."""
-        self._report_start()
         if not self._engine.have_sources_drawn:
+            if not self._has_job_left_epoch:
+                self._engine.iteration_starts(self._start)
             # No sampler or loader has drawn a batch since the previous step, so this batch should
             # begin a new step. But a step is open already if the script has meanwhile reduced a
             # tensor of its own, such as a loss for its log. Abort the open step, if there is one.
@@ -455,18 +456,25 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     @property
     def _drawn_epoch(self) -> int:
-        """The epoch from which the next batch is drawn. That is the loop's, with one exception.
+        """The epoch from which the next batch is drawn."""
+        epoch = self._progress.epoch
+        return epoch if epoch > self._loop_epoch and self._needs_one_step else self._loop_epoch
 
-        The job may have left the loop's epoch while the script has yet to run the lines at its end.
-        Those may need a loss. So the script first makes one step, which has no effect.
+    @property
+    def _has_job_left_epoch(self) -> bool:
+        """Whether the job is beyond the epoch from which the next batch is drawn."""
+        return self._progress.epoch > self._loop_epoch and not self._needs_one_step
+
+    @property
+    def _needs_one_step(self) -> bool:
+        """Whether the loop draws from the job's epoch, if the job has left the loop's.
+
+        The script may have yet to run the lines at its epoch's end. Those may need a loss. So the
+        script first makes one step, which has no effect.
         """
-        if self._progress.epoch <= self._loop_epoch:
-            return self._loop_epoch
         if self._epoch_count:
-            needs_step = not self._has_stepped_in_epoch and self._engine.iteration.discards_step
-        else:
-            needs_step = self._engine.has_step_to_replay(self._start)
-        return self._progress.epoch if needs_step else self._loop_epoch
+            return not self._has_stepped_in_epoch and self._engine.iteration.discards_step
+        return self._engine.has_step_to_replay(self._start)
 
     @property
     def _start(self) -> Start:
@@ -476,11 +484,6 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             return Start(DRAWS, self._loop_epoch, call=1, sampler=self._name)
         return Start(DRAWS, self._loop_epoch)
 
-    def _report_start(self) -> None:
-        """Tell the engine that an iteration starts, unless the end of the epoch comes first."""
-        if not self._engine.have_sources_drawn and self._progress.epoch <= self._drawn_epoch:
-            self._engine.iteration_starts(self._start)
-
     def _warn_of_validation_loop(self) -> None:
         # Warn only if the script has several samplers or loaders. A single one is for training.
         if self._engine.has_several_sources:
@@ -489,7 +492,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def _try_end_epoch(self) -> bool:
         """Return whether the loop's epoch is over, because the job has reached a later epoch."""
         has_uncommitted_batches = bool(self._blocks.used)
-        if has_uncommitted_batches or self._progress.epoch <= self._drawn_epoch:
+        if has_uncommitted_batches or not self._has_job_left_epoch:
             return False
         # Only a commit or a state that was just loaded proves that the job's epoch is up to date.
         engine = self._engine
@@ -515,14 +518,17 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 "members"
             )
         while not self._try_end_epoch():
-            self._report_start()
-            self._engine.begin_work()
+            # Both calls begin the step.
+            if self._engine.have_sources_drawn or self._has_job_left_epoch:
+                self._engine.begin_work()
+            else:
+                self._engine.iteration_starts(self._start)
             # `set_epoch` may have put the loop's epoch ahead of the job's.
             self._skip_to(self._loop_epoch)
             block = self._blocks.prefetch(self._drawn_epoch)
             if block is None:
                 return
-            indices = [self._order.index(position) for position in block]
+            indices = self._order.indices(block)
             if self._exactness is not None:
                 has_workers = self._has_loader_workers
                 indices = self._seeds.for_loader(indices, block[0], has_workers=has_workers)

@@ -47,7 +47,7 @@ def leave_out_samples(
     first_epoch, first = divmod(listed[0], progress.length)
     last_epoch, last = divmod(stream.block(count - 1, 1)[0], progress.length)
     stream.commit([0], count)
-    details = [str(order.index(position)) for position in listed]
+    details = [str(index) for index in order.indices(listed)]
     if count > len(listed):
         details.append(f"and {count - len(listed)} more")
     span = f"from place {first} in epoch {first_epoch} to place {last} in epoch {last_epoch}"

@@ -121,12 +121,12 @@ class RankBlocks:
 
         The numbers begin at the step at hand. If this rank takes two batches in each step, then
         batches 0 and 1 belong to the step at hand, and batches 2 and 3 to the next step.
+        Call `update_slot` first.
         """
-        step_blocks = self._progress.step_blocks(self._slots, self.share)
         # If the step has no block for this rank's slot, the rank repeats another slot's batch. With
         # 2 blocks and 3 slots, slot 2 repeats the batch of slot 0.
-        slot = self._slot % step_blocks
-        number_in_stream = block_number(number, slot, self._slots, step_blocks)
+        slot = self._slot % self._step_blocks
+        number_in_stream = block_number(number, slot, self._slots, self._step_blocks)
         return self._progress.stream.block(number_in_stream, self._progress.batch_size)
 
     def _is_beyond(self, number: int, epoch: int) -> bool:

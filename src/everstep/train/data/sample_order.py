@@ -10,6 +10,7 @@ position in the order, so neither kind of order may ever change.
 import hashlib
 import math
 import struct
+from collections.abc import Iterable
 
 import torch
 
@@ -37,15 +38,21 @@ class SampleOrder:
 
     def index(self, position: int) -> int:
         """Return the dataset's index for a position in the sample stream."""
-        epoch, offset = divmod(position, self._length)
+        return self.indices([position])[0]
+
+    def indices(self, positions: Iterable[int]) -> list[int]:
         if not self._shuffle:
-            return offset
-        if epoch not in self._orders:
-            self._orders = {
-                kept: order for kept, order in self._orders.items() if kept >= epoch - 1
-            }
-            self._orders[epoch] = self._order_of(epoch)
-        return int(self._orders[epoch][offset])
+            return [position % self._length for position in positions]
+        indices = []
+        for position in positions:
+            epoch, offset = divmod(position, self._length)
+            if epoch not in self._orders:
+                self._orders = {
+                    kept: order for kept, order in self._orders.items() if kept >= epoch - 1
+                }
+                self._orders[epoch] = self._order_of(epoch)
+            indices.append(int(self._orders[epoch][offset]))
+        return indices
 
     def _order_of(self, epoch: int) -> "torch.Tensor | ComputedPermutation":
         if self.is_computed:

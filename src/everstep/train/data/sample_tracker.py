@@ -46,7 +46,7 @@ class SampleTracker:
         return f"samples {indices}" if len(numbers) > 1 else f"sample {indices}"
 
     def indices_of(self, positions: Sequence[int]) -> list[int]:
-        return sorted(map(self._order.index, positions))
+        return sorted(self._order.indices(positions))
 
     def skip(self, numbers: Sequence[int], step: int, why: str, *, is_fatal: bool) -> None:  # noqa: ARG002
         record = SkippedSamples(step, self.indices_of(numbers), why)
