@@ -265,12 +265,7 @@ class Follower(ReplicaState):
         # The view may not show this rank's own failure yet, if the leader sent it before the report
         # arrived.
         has_failed = self._has_reported(CollectiveFailed, view.quorum_id)
-        self._set_in_doubt(is_in_doubt=view.is_in_doubt or has_failed)
-
-    def _set_in_doubt(self, *, is_in_doubt: bool) -> None:
-        # The base class's `is_in_doubt` is True while `_resend_failure_at` is not None. The 0.0 is
-        # a placeholder, since only the leader resends a failure.
-        self._resend_failure_at = 0.0 if is_in_doubt else None
+        self.is_in_doubt = view.is_in_doubt or has_failed
 
     def _has_reported(self, event_type: type, occasion: object) -> bool:
         """Return whether this rank has reported such an event in this quorum, attempt or unit."""
@@ -310,7 +305,7 @@ class Follower(ReplicaState):
                 if self.is_frozen or event.quorum_id != quorum_id:
                     return []
                 self._reported[CollectiveFailed] = quorum_id
-                self._set_in_doubt(is_in_doubt=True)
+                self.is_in_doubt = True
                 fields: dict[str, object] = {
                     "quorum": str(quorum_id),
                     "peer": peer,
@@ -322,7 +317,7 @@ class Follower(ReplicaState):
                 if event.quorum_id != quorum_id:
                     return []
                 self._reported[CollectiveFailed] = quorum_id
-                self._set_in_doubt(is_in_doubt=True)
+                self.is_in_doubt = True
             case AskToLeave():
                 self.departure.wants_to_leave = True
             case ReadyToJoin() | Leave() | LookForDonor():

@@ -120,6 +120,8 @@ class Replica(ReplicaState):
 
     # When a learner next checks whether its slow first steps keep the others waiting.
     _check_lateness_at = 0.0
+    # When a member that is in doubt next reports its failure to the lighthouse.
+    _resend_failure_at = 0.0
 
     @property
     def is_departing(self) -> bool:
@@ -178,7 +180,7 @@ class Replica(ReplicaState):
         if self._link.is_beat_due(now):
             out += self._link.send(self.heartbeat(now))
             self._link.schedule_beat(now)
-        if self._resend_failure_at is not None and now >= self._resend_failure_at:
+        if self.is_in_doubt and now >= self._resend_failure_at:
             self._resend_failure_at = now + FAILED_AGAIN_S
             if self.quorum is not None:
                 failed = Failed(self.quorum.id, detail="still waiting for a decision")
@@ -194,7 +196,8 @@ class Replica(ReplicaState):
     def next_deadline(self) -> float | None:
         """Return when `tick` has something to do next, or None."""
         lateness_at = self._check_lateness_at if self._may_be_late else None
-        deadlines = (self._link.next_beat_at, self._resend_failure_at, self._leave_at, lateness_at)
+        resend_at = self._resend_failure_at if self.is_in_doubt else None
+        deadlines = (self._link.next_beat_at, resend_at, self._leave_at, lateness_at)
         reprieve_at = (
             self.departure.reprieve.check_at if self.departure.reprieve is not None else None
         )
@@ -837,7 +840,7 @@ class Replica(ReplicaState):
             self.is_frozen = True
         if self.is_frozen:
             return []
-        # While this deadline is set, `is_in_doubt` is True.
+        self.is_in_doubt = True
         self._resend_failure_at = now + FAILED_AGAIN_S
         peer = None
         if event.peer is not None and 0 <= event.peer < len(self.quorum.members):
@@ -892,6 +895,7 @@ class Replica(ReplicaState):
         ):
             return []
         self.joining.step_aside(setback, detail)
+        self.is_in_doubt = True
         self._resend_failure_at = now + FAILED_AGAIN_S
         stays_out = self.stays_out
         if stays_out:

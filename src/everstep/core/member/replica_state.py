@@ -142,8 +142,8 @@ class ReplicaState:
         # The newest failure round. A member with state is frozen from the Notice until the Grant.
         self.round: FailureRound = NO_ROUND
         self.is_frozen = False
-        # When to report a failed collective to the lighthouse again, or None if none has failed.
-        self._resend_failure_at: float | None = None
+        # This member has reported a failure, or stepped aside, and awaits the decision.
+        self.is_in_doubt = False
         # These members seem to be gone. A Hello names them, in case the lighthouse does not know.
         self._suspects: OrderedSet[MemberId] = OrderedSet()
         # How often this member has lost its training state, by an eviction or otherwise.
@@ -182,11 +182,6 @@ class ReplicaState:
         has_lost_state = self.evictions > 0 and self.lineage is None
         departure = self.departure
         return has_lost_state and departure.has_some_script_ended and not departure.has_left
-
-    @property
-    def is_in_doubt(self) -> bool:
-        """Whether this member has reported a failure, or stepped aside, and awaits the decision."""
-        return self._resend_failure_at is not None
 
     @property
     def waits_since(self) -> float | None:
@@ -288,7 +283,8 @@ class ReplicaState:
 
     @property
     def attempt_id(self) -> AttemptId:
-        return AttemptId(self.step, self.attempt, self.evictions)
+        step = -1 if self.lineage is None else self.lineage.step
+        return AttemptId(step, self.attempt, self.evictions)
 
     def given_in(self, attempt_id: AttemptId) -> int:
         """Return how many units the script gets in an attempt, even if the state was dropped since.
@@ -568,7 +564,7 @@ class ReplicaState:
         self.quorum = None
         self.plan = None
         self.learners = {}
-        self._resend_failure_at = None
+        self.is_in_doubt = False
         self.is_settled = False
         self._proposals.clear()
         return out
@@ -588,7 +584,7 @@ class ReplicaState:
         self.plan = None
         self.learners = {}
         self.lets_in = False
-        self._resend_failure_at = None
+        self.is_in_doubt = False
         self.deferred_vote = None
         self.is_settled = False
         self._suspects.clear()
