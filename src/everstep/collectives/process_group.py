@@ -165,11 +165,13 @@ class ReconfigurableProcessGroup(ABC):
 
     @property
     def rank(self) -> int:
-        return 0 if self.membership is None else self.membership.rank
+        membership = self.membership
+        return 0 if membership is None else membership.rank
 
     @property
     def size(self) -> int:
-        return 1 if self.membership is None else self.membership.size
+        membership = self.membership
+        return 1 if membership is None else membership.size
 
     @abstractmethod
     def close(self) -> None:

@@ -232,8 +232,7 @@ class LastLines(Listener):
 
     def _note_weights(self) -> None:
         is_needed = self.final_state.has_agent and self._is_keeper()
-        step = self._participant.known_step()
-        weights = self._comparison.parameters_in(step) if is_needed else []
+        weights = self._comparison.known_parameters() if is_needed else []
         self._weights_after_loop = Fingerprint(weights)
 
     def _loop_ends(self) -> None:

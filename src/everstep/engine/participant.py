@@ -4,6 +4,7 @@ A script may ask some of them before its Manager starts, or after it has ended. 
 place that knows whether there is a Session.
 """
 
+import functools
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from typing import Any
@@ -27,6 +28,12 @@ _NOT_STARTED = "the Manager is not started: use `with es.Manager() as manager:`,
 _HAS_ENDED = "the Manager has ended: move this into its `with` block, or before shutdown()"
 
 
+@functools.lru_cache(maxsize=1)
+def _names_of(members: tuple[MemberId, ...]) -> tuple[str, ...]:
+    """Each batch asks for these, and a job may have a thousand members."""
+    return tuple(map(str, members))
+
+
 class Participant:
     """Lives as long as the Manager. No question joins the job, and only `numbers` may wait."""
 
@@ -36,6 +43,8 @@ class Participant:
         # The running Session, or else the one that has ended most recently.
         self._latest: Session | None = None
         self.is_running = False
+        # The Manager has run and left the job. Its modules then act as plain ones.
+        self.has_ended = False
         self.main_rank = MainRank()
         self.numbers = OwnNumbers(
             self.settings,
@@ -53,21 +62,22 @@ class Participant:
 
     # ---- what the engine calls
 
-    @property
+    @functools.cached_property
     def session(self) -> Session:
-        """The running Session. Raises ConfigError if there is none."""
-        if self._latest is None or not self.is_running:
-            raise ConfigError(_HAS_ENDED if self.has_ended else _NOT_STARTED)
-        return self._latest
+        """The running Session, which `session_begins` sets. Without one, this raises ConfigError."""
+        raise ConfigError(_HAS_ENDED if self.has_ended else _NOT_STARTED)
 
     def session_begins(self, session: Session) -> None:
-        self._latest = session
+        self.session = self._latest = session
         self.is_running = True
+        self.has_ended = False
         self.times.begin(session.runtime.timekeeper.stopwatch)
 
     def session_ends(self) -> None:
         self._last_step = self.known_step()
         self.is_running = False
+        self.has_ended = True
+        del self.session
 
     def resume_at(self, step: int) -> None:
         """Note the step of the checkpoint with which this process would begin a history."""
@@ -111,11 +121,6 @@ class Participant:
     # ---- this process's progress
 
     @property
-    def has_ended(self) -> bool:
-        """Whether the Manager has run and left the job. Its modules then act as plain ones."""
-        return not self.is_running and self._latest is not None
-
-    @property
     def has_ever_begun(self) -> bool:
         """Whether this group has begun its first step, and so has fetched the job's state."""
         return self._latest is not None and self._latest.stepper.has_ever_begun
@@ -148,8 +153,8 @@ class Participant:
         """Return how many committed steps this group knows of."""
         if not self.is_running or not self.has_ever_begun:
             return self._last_step
-        lineage = self.session.runtime.view().lineage
-        return self._last_step if lineage is None else lineage.step
+        step = self.session.runtime.step()
+        return self._last_step if step < 0 else step
 
     def spent(self) -> Spent:
         """Return this process's time in each activity, since the Manager's start."""
@@ -236,7 +241,7 @@ class Participant:
         """
         begun = self.session.stepper.current_beginning()
         me = begun.members[-1] if begun.is_learner else begun.member
-        return tuple(map(str, begun.members)), str(me)
+        return _names_of(begun.members), str(me)
 
     def group_place(self) -> tuple[int, int]:
         """Return this rank's number within its replica group, and how many ranks that has."""

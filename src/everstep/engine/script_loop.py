@@ -265,8 +265,9 @@ class ScriptLoop:
     def begin_step(self, *, is_for_reduction: bool = False) -> None:
         """Begin a step. If necessary, first join, fetch the state, and enter the quorum.
 
-        If a step has begun already, this only loads the job's state into parts that the script has
-        registered late. While this group does not take part, no step begins.
+        If a step has begun already, this only writes a checkpoint that is due, and loads the job's
+        state into parts that the script has registered late. While this group does not take part,
+        no step begins.
         """
         machine = self.machine
         session = self._participant.session
@@ -280,7 +281,8 @@ class ScriptLoop:
         waits_for_boundary = is_for_reduction and machine.kind is not NO_LOOP
         if machine.takes_part and not waits_for_boundary and not machine.is_between_epochs:
             self._tell(Listener.may_save)
-        if machine.takes_part and not session.stepper.is_in_step:
+        is_new_step = not session.stepper.is_in_step
+        if machine.takes_part and is_new_step:
             if session.finds_itself_left_out:
                 machine.left_out_between_steps()
             self._tell(Listener.before_step_begins)
@@ -288,7 +290,8 @@ class ScriptLoop:
                 self._begin_attempt()
             self.perform()
         if machine.takes_part:
-            self._live_state.load_late()
+            if is_new_step or self._live_state.recovered:
+                self._live_state.load_late()
             self._note_state()
 
     def _begin_attempt(self) -> None:

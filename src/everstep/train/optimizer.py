@@ -6,7 +6,7 @@ state that a joiner fetches.
 
 import dataclasses
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -316,7 +316,7 @@ class Optimizer(torch.optim.Optimizer):
         )
 
         # Parameters that belong to no registered module arrive with the optimizer's state.
-        parameters = list(self._parameters())
+        parameters = self._parameters()
         for number, values in job_state.get("parameters", {}).items():
             parameters[int(number)].detach().copy_(values)
         self._edited_settings.load_state_dict(job_state.get("began_with", ()))
@@ -360,9 +360,8 @@ class Optimizer(torch.optim.Optimizer):
         """Return this rank's parts of the gradients."""
         return [local_part(it.grad) for it in self._parameters() if it.grad is not None]
 
-    def _parameters(self) -> Iterator[torch.Tensor]:
-        for group in self.param_groups:
-            yield from group["params"]
+    def _parameters(self) -> list[torch.Tensor]:
+        return [parameter for group in self.param_groups for parameter in group["params"]]
 
     # ---- what is passed on to the wrapped optimizer
 

@@ -117,9 +117,9 @@ class Comparison:
             host=self._host,
         )
 
-    def parameters_in(self, step: int) -> list[Tensor]:
+    def known_parameters(self) -> list[Tensor]:
         """Return what `parameters` does, but cheaply enough for every step."""
-        return [each.parameter for each in self._parameters.layout(step).watched]
+        return [each.parameter for each in self._parameters.watched()]
 
     @property
     def expects_equal_weights(self) -> bool:
@@ -154,7 +154,7 @@ class Comparison:
 
         `doubt` is called with such steps if this member's weights turn out to differ.
         """
-        if not self._within_steps or not self.parameters_in(step):
+        if not self._within_steps or not self.known_parameters():
             return []
         self._doubt = doubt
         self._saved_steps = [*self._unproven(step), step]

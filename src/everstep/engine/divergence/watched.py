@@ -49,6 +49,12 @@ class WatchedParameters:
             return layout
         return self.look_again()
 
+    def watched(self) -> tuple[Watched, ...]:
+        """Return the current parameters, wherever their values are. This is as cheap as `layout`."""
+        if self._layout is not None and self._is_unchanged():
+            return self._layout.watched
+        return self.look_again().watched
+
     def look_again(self) -> Layout:
         """Collect all parameters again, and return their new layout."""
         self._tables = [

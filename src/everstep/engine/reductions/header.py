@@ -301,6 +301,8 @@ def merge_headers(headers: Sequence[StepHeader]) -> Contributions:
     such a reduction, and before its gradients were reduced, has trained on nothing. So only the
     headers of backward passes count, if there are any.
     """
+    if len(headers) == 1:
+        return headers[0].contributions
     of_backward = [header for header in headers if header.is_of_backward]
     merged = Contributions()
     for header in of_backward or headers:

@@ -64,7 +64,7 @@ class CommittedState:
     def note(self, step: int) -> None:
         """Note that the state is that of `step` now, as a periodic checkpoint would find it."""
         is_on_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-        fingerprint = Fingerprint(self._comparison.parameters_in(step))
+        fingerprint = Fingerprint(self._comparison.known_parameters())
         gpu = torch.cuda.current_device() if is_on_gpu else None
         self._mark = _Mark(step, self._state.loads, fingerprint, gpu)
 

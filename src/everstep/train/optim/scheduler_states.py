@@ -201,7 +201,7 @@ class SchedulerStates:
             return
         # The last checkpoint is written after the function that has made a scheduler has returned.
         # That scheduler still belongs into the checkpoint.
-        dropped = [it for it in self.followed if it.is_dropped and not it.required_name]
+        dropped = [it for it in self.followed if not it.required_name and it.is_dropped]
         if dropped and self._engine.is_running:
             self._dropped = dropped
             self.followed = [it for it in self.followed if it not in dropped]
