@@ -7,6 +7,9 @@ one rank in each of the two groups, this is the README's command for one node. W
 command for several nodes, run twice on this machine. Both jobs have the same
 `gradient_as_bucket_view`, which is on and then off.
 
+Both jobs start anew after every few blocks. How much memory malloc returns to the kernel in each
+step differs from process to process, and the page faults that follow can outweigh Everstep's cost.
+
 Then one of three groups with a small model is killed at random moments. The time runs until the
 slower survivor has completed a step without it. The exit code is 1 if a step was lost.
 """
@@ -19,6 +22,7 @@ import os
 import random
 import secrets
 import signal
+import statistics
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -37,6 +41,7 @@ EVERSTEP = ("everstep", "run", "--job-ranks")
 TORCHRUN = ("torch.distributed.run", "--standalone")
 VIEWS = ("on", "off")
 PATIENCE_S = 300.0
+BLOCKS_PER_START = 4
 GROUPS_WITH_KILLS = 3
 STEPS_AROUND_A_KILL = 60
 
@@ -69,6 +74,15 @@ class Epochs:
     def train(self, steps: int) -> Report:
         self.begin(steps)
         return self.report(0)
+
+    def time_block(self, steps: int, world_size: int) -> Block:
+        """Train an epoch, and return what a step has taken, as the mean over all ranks."""
+        self.begin(steps)
+        reports = [self.report(rank) for rank in range(world_size)]
+        return Block(
+            seconds=statistics.mean(it["seconds"] for it in reports),
+            processor_s=statistics.mean(it["processor_s"] for it in reports),
+        )
 
     def train_until_whole(self, groups: int) -> None:
         """Train until all groups have taken part in a whole epoch."""
@@ -123,15 +137,34 @@ def both_jobs(size: str, ranks: int, views: str, *options: str) -> Iterator[dict
         yield {"plain": plain, "converted": converted}
 
 
-def measure_steps(size: str, ranks: int, views: str, count: int) -> dict[str, Any]:
+def time_one_start(size: str, ranks: int, views: str, count: int) -> dict[str, list[Block]]:
     blocks: dict[str, list[Block]] = {"plain": [], "converted": []}
     with both_jobs(size, ranks, views) as jobs:
         steps = max(2, round(BLOCK_S / jobs["plain"].train(1)["seconds"]))
         for number in range(count):
             for form in sorted(jobs, reverse=number % 2 == 1):
-                report = jobs[form].train(steps)
-                blocks[form].append(Block(report["seconds"], report["processor_s"]))
-    return {form: figures(own, blocks["plain"]) for form, own in blocks.items()}
+                blocks[form].append(jobs[form].time_block(steps, GROUPS * ranks))
+    return blocks
+
+
+def processor_ratio(converted: list[Block], plain: list[Block]) -> float:
+    ratio = sum(it.processor_s for it in converted) / sum(it.processor_s for it in plain)
+    return round(ratio, 3)
+
+
+def measure_steps(size: str, ranks: int, views: str, count: int) -> dict[str, Any]:
+    starts = [
+        time_one_start(size, ranks, views, min(BLOCKS_PER_START, count - done))
+        for done in range(0, count, BLOCKS_PER_START)
+    ]
+    plain = [block for start in starts for block in start["plain"]]
+    converted = [block for start in starts for block in start["converted"]]
+    return {
+        "plain": figures(plain, plain),
+        "converted": figures(converted, plain),
+        "processor_ratio": processor_ratio(converted, plain),
+        "ratios_of_starts": [processor_ratio(it["converted"], it["plain"]) for it in starts],
+    }
 
 
 def measure_memory(size: str, ranks: int, views: str) -> float:
@@ -167,11 +200,12 @@ def measure_kills(kills: int) -> dict[str, Any]:
 def show(rows: list[dict[str, Any]], kills: dict[str, Any]) -> None:
     for row in rows:
         low, median, high = row["converted"]["percent_over_ddp"]
-        own_ms, ddps_ms = row["converted"]["processor_ms"], row["plain"]["processor_ms"]
+        ratios = row["ratios_of_starts"]
         print(
             f"groups of {row['ranks']}, views {row['views']}: "
             f"time over DDP {median:+.1f} % ({low:+.1f} to {high:+.1f}); "
-            f"processor ms {own_ms:.0f}, DDP's {ddps_ms:.0f}, ratio {own_ms / ddps_ms:.3f}; "
+            f"processor time {row['processor_ratio']:.3f} ({min(ratios):.3f} to {max(ratios):.3f}) "
+            f"of DDP's {row['plain']['processor_ms']:.0f} ms; "
             f"a rank's memory {row['memory']:+.2f} models"
         )
     print(

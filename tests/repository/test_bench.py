@@ -62,11 +62,13 @@ def test_steady_state_pairs_plain_ddp_and_everstep(run: Run, ranks: str) -> None
 
 @pytest.mark.soak
 def test_a_converted_script_is_timed_beside_torchrun_and_through_a_kill(run: Run) -> None:
-    options = ("--size=6", "--ranks=1", "--views=on", "--blocks=2", "--kills=1")
+    options = ("--size=6", "--ranks=1", "--views=on", "--blocks=5", "--kills=1")
     found = run("bench/converted.py", *options)
     (row,) = found["rows"]
     assert row["plain"]["percent_over_ddp"] == [0.0, 0.0, 0.0]
     assert row["converted"]["steps_a_second"] > 0
+    lower, higher = sorted(row["ratios_of_starts"])
+    assert lower <= row["processor_ratio"] <= higher
     assert 0 < row["memory"] < 2
     assert found["kills"]["lost"] == 0
 
