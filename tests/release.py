@@ -6,6 +6,8 @@ can be stopped at any time, and goes on where it was. `--status` only prints wha
 
 After a late mend, `--since COMMIT --again PART...` takes over what has passed on that commit,
 except in the parts that the mend touches. A mend of tests alone touches none. The table says so.
+
+To go on in another clone, run `--save` and commit .ci/release-check, where `--since` also looks.
 """
 
 import argparse
@@ -28,6 +30,7 @@ from tests.soak import SOAK, WITHOUT_GROUPS
 
 ROOT = Path(__file__).resolve().parents[1]
 RECORDS = ROOT / "build" / "release-check"
+SAVED_RECORDS = ROOT / ".ci" / "release-check"
 SIMULATOR_MINUTES = 20
 # These parts of the tests are the same with any torch, since they never import it.
 WITHOUT_TORCH = ("checkers", "core", "fuzz", "link", "net", "simulator")
@@ -139,6 +142,17 @@ class Record:
         if earlier._passed_file(part).exists():
             shutil.copy(earlier._passed_file(part), self._passed_file(part))
 
+    def save(self, records: Path, all_parts: Sequence[Part]) -> None:
+        """Replace the record in that folder by as much of this one as `take_over` needs."""
+        entries = self._file.read_text()
+        shutil.rmtree(records, ignore_errors=True)
+        saved = Record(records / self._folder.name)
+        saved._folder.mkdir(parents=True)
+        saved._file.write_text(entries)
+        for part in all_parts:
+            if not self.has_passed(part) and self._passed_file(part).exists():
+                shutil.copy(self._passed_file(part), saved._passed_file(part))
+
     def note(self, part: Part, entry: Mapping[str, object]) -> None:
         self._folder.mkdir(parents=True, exist_ok=True)
         with self._file.with_suffix(".lock").open("w") as lock:
@@ -158,6 +172,12 @@ class Record:
 
     def _passed_file(self, part: Part) -> Path:
         return self._folder / f"{part.name}.passed"
+
+
+def find_record(commit: str, folders: Sequence[Path]) -> Record | None:
+    """Return the commit's record from the first of these folders that has one."""
+    records = (Record(folder / commit) for folder in folders)
+    return next((record for record in records if record.parts), None)
 
 
 def check(
@@ -187,6 +207,7 @@ def main() -> int:
     )
     parser.add_argument("--torches", nargs="+", required=True, help="for the emulated GPUs")
     parser.add_argument("--status", action="store_true")
+    parser.add_argument("--save", action="store_true", help="run nothing, and save the record")
     parser.add_argument("--only", nargs="+", metavar="PART")
     parser.add_argument("-k", dest="keywords", default="", help="as for pytest")
     parser.add_argument("--since", metavar="COMMIT")
@@ -203,10 +224,18 @@ def main() -> int:
     commit = _git("rev-parse", "--short=12", "HEAD")
     record = Record(RECORDS / commit)
     if args.since:
-        earlier = Record(RECORDS / _git("rev-parse", "--short=12", args.since))
+        earlier = find_record(_git("rev-parse", "--short=12", args.since), (RECORDS, SAVED_RECORDS))
+        if earlier is None:
+            parser.error(f"{args.since} has no record: name one in {RECORDS} or {SAVED_RECORDS}")
         for part in all_parts:
             if part.name not in args.again:
                 record.take_over(part, earlier)
+    if args.save:
+        if not record.parts:
+            parser.error("nothing has run on this commit: take a record over with --since")
+        record.save(SAVED_RECORDS, all_parts)
+        print(f"saved: commit {SAVED_RECORDS}, and go on with --since {commit} --again")
+        return 0
     print(f"commit {commit}")
     return check(record, all_parts, [] if args.status else args.only or names, args.keywords)
 

@@ -2,7 +2,7 @@
 
 import sys
 
-from tests.release import Part, Record, check
+from tests.release import Part, Record, check, find_record
 
 TESTS = """
 import pathlib
@@ -39,6 +39,7 @@ def test_a_second_run_repeats_only_what_has_not_passed(tmp_path, monkeypatch, ca
     assert run("tests", keywords="not test_b") == (1, ["begun", "left"], "a")
     assert run("tests") == (1, ["failed", "left"], "ab")
     Record(tmp_path / "second").take_over(parts[0], Record(tmp_path / "first"))
+    Record(tmp_path / "first").save(tmp_path / "saved", parts)
     (tmp_path / "mended").touch()
     assert run("tests") == (1, ["passed", "left"], "abb")
     assert run("tests", "other") == (0, ["passed", "passed"], "abb")
@@ -46,3 +47,9 @@ def test_a_second_run_repeats_only_what_has_not_passed(tmp_path, monkeypatch, ca
     # A later commit goes on from the same place, and its table says so.
     assert run("tests", commit="second") == (1, ["passed", "left"], "abbb")
     assert Record(tmp_path / "second").row_of(parts[0]).endswith("earlier commits, since first")
+
+    # So does another clone, which has only the saved record.
+    folders = (tmp_path / "clone", tmp_path / "saved")
+    assert find_record("second", folders) is None
+    Record(tmp_path / "third").take_over(parts[0], find_record("first", folders))
+    assert run("tests", commit="third") == (1, ["passed", "left"], "abbbb")
