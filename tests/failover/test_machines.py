@@ -301,11 +301,12 @@ def test_a_night_in_which_the_first_node_dies_and_comes_back(spawn, tmp_path):
         wait_until(lambda: mail.exists() and "dashboard: " in mail.read_text(), DEADLINE_S)
         assert "DEGRADED: 2 of 3 groups" in mail.read_text()
         assert "its node cannot be reached" in mail.read_text()
+        wait_until(lambda: "no longer restarted" in mail.read_text(), DEADLINE_S)
         bring_back(nodes, "node0")
         nodes.until_logged("node0", "this group is back")
         nodes.finish()
     titles = re.findall("^Everstep: (.*)", mail.read_text(), re.MULTILINE)
-    assert titles == ["a group is no longer restarted", "the job has finished"]
+    assert titles == ["a node was lost", "a group is no longer restarted", "the job has finished"]
 
 
 @pytest.mark.parametrize(
