@@ -3,6 +3,9 @@
 The loop's machine says when (core/loop/phases.py). What only a committed step changes needs no
 copy: the wrapped modules, the trained parameters, the optimizers' moments and the samplers. The
 other tensors are copied into host memory, since the GPU may have no room for them.
+
+That can take longer than many steps, so it is not timed: a group that was evicted for it would only
+have to fetch the state again. The script's own functions may hang, and stay timed.
 """
 
 import copy
@@ -12,6 +15,7 @@ from typing import Any, NamedTuple
 import torch
 
 from everstep.collectives.torch_private.tensors import writes_unnoticed
+from everstep.engine.member.timekeeper import Timekeeper
 from everstep.engine.state.live_state import LiveState
 from everstep.engine.state.registry import Part
 from everstep.engine.state.wrapped_modules import WrappedModules
@@ -41,7 +45,7 @@ class ObjectCopies:
         self._modules = modules
         self._copies: dict[str, _Copy] = {}
 
-    def take(self) -> None:
+    def take(self, timekeeper: Timekeeper) -> None:
         parts = self._registry.parts
         trained = {
             parameter.untyped_storage()
@@ -54,22 +58,25 @@ class ObjectCopies:
             part = parts.get(name)
             state = self._live_state.recovered[name] if part is None else dict(part.save())
             is_optimizer = name in self._registry.wrapped_optimizers
-            values = [
-                (tensor, tensor.detach().to("cpu", copy=True))
+            tensors = [
+                tensor
                 for tensor in _tensors_in(state)
                 if not (is_optimizer and tensor.numel() > 1) and not _is_among(tensor, trained)
             ]
+            with timekeeper.section("state"):
+                values = [(tensor, tensor.detach().to("cpu", copy=True)) for tensor in tensors]
             self._copies[name] = _Copy(part, _with_same_tensors(state), values)
 
-    def restore(self) -> None:
+    def restore(self, timekeeper: Timekeeper) -> None:
         """Load the copies. The script may be between a forward pass and its backward pass."""
         for name, (part, state, values) in self._copies.items():
             # A part that has been replaced since has got its state from the job.
             if part is not None and self._registry.parts[name] is not part:
                 continue
             with writes_unnoticed(list(_tensors_in(state))):
-                for tensor, value in values:
-                    tensor.detach().copy_(value)
+                with timekeeper.section("state"):
+                    for tensor, value in values:
+                        tensor.detach().copy_(value)
                 # The script may keep what it is given, and change it.
                 self._live_state.load_parts({name: _with_same_tensors(state)}, [name])
 
