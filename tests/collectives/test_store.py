@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 import torch
+from torch.utils.data import DataLoader
 
 from everstep.collectives.sockets import Ends, ends_of, find_sockets
 from everstep.collectives.store import (
@@ -64,6 +65,13 @@ def test_a_hosted_store_listens_on_the_given_address_only_and_not_after_close() 
         assert [e.local for e in listeners(port)] == [("127.0.0.1", port)]
     assert not listeners(port)
     hosted.close()
+
+
+def test_a_store_closes_while_a_loaders_worker_lives(hosted: HostedStore) -> None:
+    for _ in DataLoader(range(1), num_workers=1, multiprocessing_context="fork"):
+        hosted.close()
+        with pytest.raises(PeerLost, match="nothing listens"):
+            client_of(hosted).close()
 
 
 def test_each_member_gets_only_the_values_that_it_wants(hosted: HostedStore) -> None:

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from collections.abc import Iterable
 
+import pytest
+
 from everstep.net import fork_guard
 
 DEADLINE_S = 10.0
@@ -41,6 +43,33 @@ def test_a_child_lets_go_of_a_duplicate_of_a_guarded_socket_too() -> None:
         assert run_in_child("/dev/null", duplicate.fileno()) == 1
         assert run_in_child("socket:", other.fileno()) == 1
         lift()
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", ""], ids=["one address", "all addresses"])
+def test_a_child_lets_go_of_a_connection_that_its_server_has_not_listed_yet(host) -> None:
+    with socket.create_server((host, 0)) as listener:
+        address = ("127.0.0.1", listener.getsockname()[1])
+        with socket.create_connection(address) as caller, listener.accept()[0] as accepted:
+            lift = fork_guard.guard(lambda: [listener.fileno()])
+            try:
+                assert run_in_child("/dev/null", accepted.fileno()) == 1
+                assert run_in_child("socket:", caller.fileno()) == 1
+            finally:
+                lift()
+
+
+def test_a_child_leaves_the_scripts_own_sockets_on_a_guarded_port_as_they_are() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        with socket.create_server(("127.0.0.2", port)) as own:
+            lift = fork_guard.guard(lambda: [listener.fileno()])
+            socket.setdefaulttimeout(DEADLINE_S)
+            try:
+                assert run_in_child("socket:", own.fileno()) == 1
+                assert os.get_blocking(own.fileno())
+            finally:
+                socket.setdefaulttimeout(None)
+                lift()
 
 
 def test_a_guard_that_fails_or_lists_a_closed_descriptor_hinders_neither_the_fork_nor_the_others() -> (

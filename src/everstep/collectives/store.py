@@ -124,8 +124,10 @@ class HostedStore:
         self._stop_writer, stop_reader = socket.socketpair()
         # The Gate accepts only callers that prove that they know the job token.
         gatherings = _Gatherings(Gate(listener, PeerCredentials(secret=token, purpose=PURPOSE)))
-        # A forked child must not keep these sockets open, or it would hide this process's death.
-        self._remove_fork_guard = fork_guard.guard(gatherings.server.fds)
+        # A forked child that kept these sockets open would hide this process's death, and `close`.
+        self._remove_fork_guard = fork_guard.guard(
+            lambda: [self._stop_writer.fileno(), *gatherings.server.fds()]
+        )
         self._thread = threading.Thread(
             target=gatherings.serve, args=(stop_reader,), name="everstep-store", daemon=True
         )

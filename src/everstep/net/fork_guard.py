@@ -11,8 +11,9 @@ and a closed descriptor's number would soon be reused for another file.
 
 import contextlib
 import os
-import stat
-from collections.abc import Callable, Iterable
+import socket
+from collections.abc import Callable, Container, Iterable
+from typing import NamedTuple
 
 # These two have no lock, because a fork could copy a lock while it is held. Single operations on a
 # dict are atomic under the GIL.
@@ -48,36 +49,65 @@ def _replace_in_child() -> None:
         # An exception in one `list_fds` must not leave the other owners' sockets open.
         with contextlib.suppress(Exception):
             guarded_fds.update(list_fds())
-    for fd in guarded_fds | _sharing_a_socket_with(guarded_fds):
+    for fd in guarded_fds | _belonging_to(guarded_fds):
         if fd not in _devnull_fds:
             with contextlib.suppress(OSError):
                 os.dup2(_devnull_fds[0], fd, inheritable=False)
 
 
-def _sharing_a_socket_with(fds: set[int]) -> set[int]:
-    """Return all descriptors of this process that refer to the same socket as one of `fds`.
+def _belonging_to(fds: set[int]) -> set[int]:
+    """Return the duplicates of the sockets among `fds`, and the connections to their listeners.
 
-    Suppose a thread of the parent has duplicated a socket's descriptor to inspect it, just as
-    another thread forks. The child inherits that duplicate, which no guard lists, and it would keep
-    the socket open. It is found by its inode, which all descriptors of a socket share.
+    One thread may fork just as another has duplicated a socket, or has accepted a connection. No
+    guard lists that descriptor yet, and it would keep the socket open. So the kernel is asked: a
+    duplicate has its original's inode, and an accepted connection has its listener's address.
     """
-    inodes = {inode for fd in fds if (inode := _socket_inode(fd)) is not None}
-    if not inodes:
+    guarded = [found for fd in fds if (found := _inspect(fd)) is not None]
+    if not guarded:
         return set()
     try:
-        open_fds = [int(name) for name in os.listdir("/proc/self/fd")]
+        open_fds = {int(name) for name in os.listdir("/proc/self/fd")}
     except OSError:
         # There is no /proc, or no descriptor is left to list it with.
         return set()
-    return {fd for fd in open_fds if _socket_inode(fd) in inodes}
+    inodes = {each.inode for each in guarded}
+    listening_at = {each.address for each in guarded if each.is_listening}
+    return {
+        fd
+        for fd in open_fds - fds
+        if (found := _inspect(fd)) and (found.inode in inodes or found.is_at_any(listening_at))
+    }
 
 
-def _socket_inode(fd: int) -> int | None:
+class _Socket(NamedTuple):
+    inode: int
+    # The local host and port of a TCP socket.
+    address: tuple[str, int] | None = None
+    is_listening: bool = False
+
+    def is_at_any(self, addresses: Container[object]) -> bool:
+        if self.address is None:
+            return False
+        host, port = self.address
+        wildcard = "::" if ":" in host else "0.0.0.0"
+        return self.address in addresses or (wildcard, port) in addresses
+
+
+def _inspect(fd: int) -> _Socket | None:
+    """Return None if the descriptor is not an open socket."""
     try:
-        status = os.fstat(fd)
+        inode = os.fstat(fd).st_ino
+        # Without SOCK_NONBLOCK, Python would apply `setdefaulttimeout()` to the parent's socket.
+        sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=fd)
     except (OSError, OverflowError):
         return None
-    return status.st_ino if stat.S_ISSOCK(status.st_mode) else None
+    try:
+        if sock.family not in (socket.AF_INET, socket.AF_INET6) or sock.proto != socket.IPPROTO_TCP:
+            return _Socket(inode)
+        is_listening = bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
+        return _Socket(inode, sock.getsockname()[:2], is_listening)
+    finally:
+        sock.detach()
 
 
 os.register_at_fork(after_in_child=_replace_in_child)
