@@ -1,12 +1,14 @@
 """Jobs in which a GPU or its NCCL goes wrong. Each is checked as it ends: see `Job.__exit__`."""
 
 import re
+import signal
 
 import pytest
 
 from everstep.core.status.pace import WINDOW_S
 from tests.gpu import EMULATED
-from tests.gpu.jobs import DEADLINE_S, Job
+from tests.gpu.jobs import DEADLINE_S, ROOT, Job
+from tests.kit.agents import start_agent
 from tests.support.waiting import wait_until
 
 pytestmark = EMULATED
@@ -37,6 +39,20 @@ def test_the_others_go_on_without_a_group_whose_gpu_hangs(spawn, tmp_path, model
         job.until(lambda report: report.group == 0 and report.participants == 1)
         assert "group 1" in job.why()
         job.until_whole()
+
+
+@pytest.mark.parametrize("copy", ["checkpoint", "return"])
+def test_the_others_go_on_without_a_gpu_that_hangs_before_its_state_is_copied(
+    spawn, tmp_path, copy
+):
+    script = [str(ROOT / "tests/gpu/hung_copy_script.py"), str(tmp_path), copy]
+    options = ["--replica-groups", "2", "--max-restarts", "1", "--no-standby"]
+    agent = start_agent(spawn, tmp_path, *options, *script, as_typed=True, EVERSTEP_JOIN="wait")
+    try:
+        agent.expect_line("trains on", DEADLINE_S)
+    finally:
+        agent.kill(signal.SIGTERM)
+        agent.wait(DEADLINE_S)
 
 
 def test_a_slow_gpu_is_named(spawn, tmp_path):

@@ -80,7 +80,7 @@ class Saves(Listener):
             if self._participant.session.runtime.has_lighthouse or state.has_checkpointer:
                 state.check()
         if state.checkpoints.is_asked_for:
-            with self._participant.session.runtime.timekeeper.section("checkpoint"):
+            with self._participant.session.runtime.copying("checkpoint"):
                 state.checkpoints.save(state.save_checked())
 
     def step_decided(self, step: DecidedStep) -> None:

@@ -87,9 +87,9 @@ class ScriptLoop:
         for action in self.machine.take_actions():
             match action:
                 case Action.COPY:
-                    self._copies.take(self._participant.session.runtime.timekeeper)
+                    self._copies.take(self._participant.session.runtime)
                 case Action.RESTORE:
-                    self._copies.restore(self._participant.session.runtime.timekeeper)
+                    self._copies.restore(self._participant.session.runtime)
                 case Action.REWIND:
                     self._copies.load_counters(self.machine.position.values_at_boundary)
                 case Action.DROP_COPY:

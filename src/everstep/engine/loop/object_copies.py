@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 
 from everstep.collectives.torch_private.tensors import writes_unnoticed
-from everstep.engine.member.timekeeper import Timekeeper
+from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import LiveState
 from everstep.engine.state.registry import Part
 from everstep.engine.state.wrapped_modules import WrappedModules
@@ -45,7 +45,7 @@ class ObjectCopies:
         self._modules = modules
         self._copies: dict[str, _Copy] = {}
 
-    def take(self, timekeeper: Timekeeper) -> None:
+    def take(self, runtime: MemberRuntime) -> None:
         parts = self._registry.parts
         trained = {
             parameter.untyped_storage()
@@ -63,18 +63,18 @@ class ObjectCopies:
                 for tensor in _tensors_in(state)
                 if not (is_optimizer and tensor.numel() > 1) and not _is_among(tensor, trained)
             ]
-            with timekeeper.section("state"):
+            with runtime.copying("state"):
                 values = [(tensor, tensor.detach().to("cpu", copy=True)) for tensor in tensors]
             self._copies[name] = _Copy(part, _with_same_tensors(state), values)
 
-    def restore(self, timekeeper: Timekeeper) -> None:
+    def restore(self, runtime: MemberRuntime) -> None:
         """Load the copies. The script may be between a forward pass and its backward pass."""
         for name, (part, state, values) in self._copies.items():
             # A part that has been replaced since has got its state from the job.
             if part is not None and self._registry.parts[name] is not part:
                 continue
             with writes_unnoticed(list(_tensors_in(state))):
-                with timekeeper.section("state"):
+                with runtime.copying("state"):
                     for tensor, value in values:
                         tensor.detach().copy_(value)
                 # The script may keep what it is given, and change it.

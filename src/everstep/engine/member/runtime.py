@@ -516,6 +516,18 @@ class MemberRuntime:
                 self._current_fetch = None
 
     @contextlib.contextmanager
+    def copying(self, section: str) -> Iterator[None]:
+        """Run a block that copies the script's tensors, and is not timed.
+
+        The copy would first wait for the script's kernels. They may hang, so that wait is timed.
+        """
+        activity, _ = self.timekeeper.stopwatch.doing
+        if self.gpu is not None and self.gpu.wait(meanwhile=lambda: None):
+            self.timekeeper.mark(activity)
+        with self.timekeeper.section(section):
+            yield
+
+    @contextlib.contextmanager
     def reporting_failure(self, quorum_id: QuorumId) -> Iterator[None]:
         """Catch the failure of a collective in this block, and report it to the machine.
 
