@@ -54,6 +54,9 @@ class Node:
         self.code = None
         self.is_lost = False
         self.link = 0
+        # The link breaks just before the verdict with this number arrives. The first has 0.
+        self.misses_verdict = None
+        self._verdicts = itertools.count()
         self._has_trained = not is_replacement
         self._report = None
         self._start_number = 0
@@ -93,10 +96,15 @@ class Node:
 
     def hear(self, link, message):
         def arrive():
-            if link == self.link and isinstance(message, EndOrder):
+            is_failure = isinstance(message, Incident) and message.ends_with
+            if link != self.link or not (is_failure or isinstance(message, EndOrder)):
+                return
+            if next(self._verdicts) == self.misses_verdict:
+                self.disconnect()
+            elif isinstance(message, EndOrder):
                 has_joined = bool(self._alive) and self.job.has_joined.get(self, False)
                 self.tell(events.EndJudged(self.group, message, has_joined))
-            elif link == self.link and isinstance(message, Incident) and message.ends_with:
+            else:
                 self.job.log.append(message.text)
                 self.tell(events.Closed.with_code(self.group, message.ends_with, message.text))
 

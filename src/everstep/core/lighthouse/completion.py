@@ -77,7 +77,7 @@ class Completion:
         # The links whose reports may yet change, and those of them whose workers are not idle.
         self._busy: set[int] = set()
         self._at_work: set[int] = set()
-        # The links whose scripts are past their loop, or in a rerun.
+        # The links that await a verdict, or whose scripts are past their loop or in a rerun.
         self._at_end: set[int] = set()
         # The links whose reports show that the training is over. Some may have closed.
         self._after_training: dict[int, EndReport] = {}
@@ -126,7 +126,8 @@ class Completion:
         is_after_training = report.is_after_training or report.ending is Ending.TOO_LATE
         _mark(self._busy, link, is_in=report.is_busy)
         _mark(self._at_work, link, is_in=report.is_busy and not report.is_idle)
-        is_at_end = is_after_training or report.is_rerun or report.loop_ended_at is not None
+        awaits_verdict = is_after_training or report.is_training_over
+        is_at_end = awaits_verdict or report.is_rerun or report.loop_ended_at is not None
         _mark(self._at_end, link, is_in=is_at_end)
         if is_new_link:
             self._book.given_up.pop(report.group, None)
@@ -134,7 +135,7 @@ class Completion:
             self._never_joined.setdefault(link, now)
         else:
             self._never_joined.pop(link, None)
-        if is_after_training and self._verdict is EndVerdict.COMPLETE:
+        if awaits_verdict and self._verdict is EndVerdict.COMPLETE:
             return _order(EndOrder(EndVerdict.COMPLETE), [link])
         if is_after_training:
             self._after_training[link] = report

@@ -315,6 +315,8 @@ class EndReport(msgspec.Struct, frozen=True, kw_only=True):
     closed_managers: int = 0
     # The workers start only to run the script's last lines again.
     is_rerun: bool = False
+    # The node has been told that the training is over, and starts nothing until the next verdict.
+    is_training_over: bool = False
     # No worker here does anything that could bring the job to its end.
     is_idle: bool = False
     # This is `--no-progress-timeout`.

@@ -210,6 +210,7 @@ class GroupState(msgspec.Struct):
             is_restart=self.start_number > 1,
             may_rerun=budget.allows_restarts,
             is_rerun=last_lines.rerun is not Rerun.NO,
+            is_training_over=last_lines.is_training_over,
             is_idle=not is_at_work,
             no_progress_s=budget.no_progress_s,
         )

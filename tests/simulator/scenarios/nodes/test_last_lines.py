@@ -1,5 +1,7 @@
 """A node exits with 0 only if the script's last lines have run (G15)."""
 
+import itertools
+
 import msgspec
 import pytest
 
@@ -21,6 +23,7 @@ STORIES = {
     "another rank raises once": ({"2": ["outage", "finishes"]}, [0, 0, 1]),
     "another rank has a typo": ({"2": ["typo"]}, [0, 0, 1]),
     "another rank of the main group raises": ({"0.1": ["typo"]}, [1, 0, 0]),
+    "another rank is killed in the loop": ({"2": ["killed in the loop"]}, [0, 0, 0]),
     "another rank hangs": ({"2": ["hangs"]}, [0, 0, 1]),
     "the storage stays down": ({"0": ["outage"]}, [1, 1, 1]),
     "the main rank is always killed": ({"0": ["killed"]}, [1, 1, 1]),
@@ -50,6 +53,20 @@ def test_a_lost_link_or_lighthouse_turns_no_failure_into_a_success(story, seeds)
             job.after(job.rng.uniform(1.0, 120.0), fault)
         # A node fails if the lighthouse dies before it has told it, and the other nodes are gone.
         assert (0 in job.run()) == (0 in codes), seed
+
+
+def miss_each_verdict(story, seeds, *lighthouse_type):
+    endings, codes = STORIES[story]
+    for seed, group, verdict in itertools.product(seeds, "012", range(4)):
+        job = JobEnd(seed, endings, *lighthouse_type)
+        job.nodes[group].misses_verdict = verdict
+        assert (0 in job.run()) == (0 in codes), (seed, group, verdict)
+
+
+@pytest.mark.parametrize("story", STORIES)
+@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 20), marks=pytest.mark.soak)])
+def test_a_node_that_misses_a_verdict_still_ends(story, seeds):
+    miss_each_verdict(story, seeds)
 
 
 def test_a_rerun_that_fails_in_another_way_is_the_last_and_names_the_first_failure():
@@ -121,3 +138,17 @@ def test_a_lighthouse_that_misjudges_the_end_is_caught(sabotage, endings, violat
 
     with pytest.raises(Violation, match=violation):
         JobEnd(0, endings, Lighthouse).run()
+
+
+class _OverlooksWhoAwaitsAVerdict(Completion):
+    def note_report(self, link, report, now):
+        report = msgspec.structs.replace(report, is_training_over=False)
+        return super().note_report(link, report, now)
+
+
+def test_a_lighthouse_that_overlooks_who_awaits_a_verdict_is_caught():
+    class Lighthouse(SabotagedLighthouse):
+        completion_type = _OverlooksWhoAwaitsAVerdict
+
+    with pytest.raises(Violation, match="does not end"):
+        miss_each_verdict("the main rank is killed in its last save", range(3), Lighthouse)
