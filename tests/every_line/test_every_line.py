@@ -75,7 +75,8 @@ def fault_at(text, kind, **more):
     ("trial", "without_mend", "finding"),
     [
         pytest.param(
-            fault_at("dict(progress)", "kill", is_resumed=True, is_slow_to_start=True),
+            # The third call of the state function is for the other group's first copy.
+            fault_at("dict(progress)", "kill", visit=3, is_resumed=True, is_slow_to_start=True),
             mends.any_group_begins_the_history,
             "'origin': 0.0",
             marks=pytest.mark.soak,

@@ -138,7 +138,7 @@ class Trial:
                     found.append("the state cannot be copied, and the log does not say so")
             elif self._does_job_need_this_line:
                 found.append(f"a line always raises, and the exit codes are {codes}")
-        return found + _flaws_of_checkpoints(folder)
+        return found + _flaws_of_checkpoints(folder) + _flaws_of_final_states(folder)
 
     def _has_ended_without_rank_0(self, folder):
         """Whether the others have finished the loop while rank 0 was away, and kept the weights."""
@@ -190,6 +190,17 @@ def _flaws_of_checkpoints(folder):
         counts = _counts_in(_read_checkpointers(path) if path.is_dir() else torch.load(path))
         if counts != dict.fromkeys(counts, int(number)) | {"origin": ORIGIN}:
             flaws.append(f"{path.name} has {counts}")
+    return flaws
+
+
+def _flaws_of_final_states(folder):
+    flaws = []
+    for metadata in folder.glob("everstep-final-*/step-*/.metadata"):
+        path = metadata.parent
+        model = _read_checkpointers(path)["model"]
+        counts = {"weights": model["age"].item(), "origin": model["origin"].item()}
+        if counts != {"weights": int(path.name.removeprefix("step-")), "origin": ORIGIN}:
+            flaws.append(f"the final state {path.name} has {counts}")
     return flaws
 
 
