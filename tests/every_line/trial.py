@@ -199,7 +199,8 @@ def _flaws_of_final_states(folder):
         path = metadata.parent
         model = _read_checkpointers(path)["model"]
         counts = {"weights": model["age"].item(), "origin": model["origin"].item()}
-        if counts != {"weights": int(path.name.removeprefix("step-")), "origin": ORIGIN}:
+        # The job counts one step for each epoch before the one at which a script has resumed.
+        if counts["weights"] < int(path.name.removeprefix("step-")) or counts["origin"] != ORIGIN:
             flaws.append(f"the final state {path.name} has {counts}")
     return flaws
 
