@@ -121,9 +121,10 @@ class Completion:
 
     def note_report(self, link: int, report: EndReport, now: float) -> list[Effect]:
         is_new_link = link not in self._reports
+        is_judged = self._is_judged(link)
         self._reports[link] = report
         self._idle_max_s = report.no_progress_s or self._idle_max_s
-        is_after_training = report.is_after_training or report.ending is Ending.TOO_LATE
+        is_after_training = _shows_end_of_training(report)
         _mark(self._busy, link, is_in=report.is_busy)
         _mark(self._at_work, link, is_in=report.is_busy and not report.is_idle)
         awaits_verdict = is_after_training or report.is_training_over
@@ -137,7 +138,7 @@ class Completion:
             self._never_joined.pop(link, None)
         if awaits_verdict and self._verdict is EndVerdict.COMPLETE:
             return _order(EndOrder(EndVerdict.COMPLETE), [link])
-        if is_after_training:
+        if is_after_training and not is_judged:
             self._after_training[link] = report
         else:
             self._after_training.pop(link, None)
@@ -145,6 +146,14 @@ class Completion:
         if is_new_link and self._is_open:
             out += _order(EndOrder(EndVerdict.TRAINING_IS_OVER), [link])
         return out
+
+    def _is_judged(self, link: int) -> bool:
+        """Return whether the end that this link last reported has had its verdict.
+
+        Until the verdict arrives, the node's reports still show that end.
+        """
+        last = self._reports.get(link, EndReport())
+        return _shows_end_of_training(last) and link not in self._after_training
 
     def _note_main_rank(self, report: EndReport) -> list[Effect]:
         # An agent of release 0.5 says only whether the training was over.
@@ -325,6 +334,10 @@ class Completion:
         self._never_joined.clear()
         self._idle_since = None
         self._has_unwatched_finisher = False
+
+
+def _shows_end_of_training(report: EndReport) -> bool:
+    return report.is_after_training or report.ending is Ending.TOO_LATE
 
 
 def _mark(links: set[int], link: int, *, is_in: bool) -> None:

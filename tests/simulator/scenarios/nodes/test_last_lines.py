@@ -75,6 +75,21 @@ def test_a_rerun_that_fails_in_another_way_is_the_last_and_names_the_first_failu
     assert job.log[-1].startswith("group 0 died (outage) after the loop")
 
 
+def reruns_for(failures, *lighthouse_type):
+    """Return how many reruns each node is ordered, for several seeds."""
+    counts = set()
+    for seed in range(30):
+        job = JobEnd(seed, {"0": ["outage"] * failures + ["finishes"]}, *lighthouse_type)
+        job.run()
+        counts.add(sum("all groups start again" in line for line in job.log) / len(job.nodes))
+    return counts
+
+
+@pytest.mark.parametrize("failures", [1, 4])
+def test_each_failure_of_the_main_rank_brings_one_rerun(failures):
+    assert reruns_for(failures) == {failures}
+
+
 def test_a_rerun_that_succeeds_warns_once():
     job = JobEnd(0, {"0": ["outage", "outage", "finishes"]})
     job.run()
@@ -152,3 +167,15 @@ def test_a_lighthouse_that_overlooks_who_awaits_a_verdict_is_caught():
 
     with pytest.raises(Violation, match="does not end"):
         miss_each_verdict("the main rank is killed in its last save", range(3), Lighthouse)
+
+
+class _JudgesAnEndAgain(Completion):
+    def _is_judged(self, link):
+        return False
+
+
+def test_a_lighthouse_that_judges_an_end_again_is_caught():
+    class Lighthouse(SabotagedLighthouse):
+        completion_type = _JudgesAnEndAgain
+
+    assert max(reruns_for(4, Lighthouse)) > 4
