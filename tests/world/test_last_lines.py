@@ -140,14 +140,14 @@ for _ in manager.steps(0, 3):
 if dist.get_rank() == 0 and is_first("raised"):
     raise OSError("the storage has failed")
 dist.barrier()
-for _ in manager.steps(0, 40):
+for _ in manager.steps(0, 200):
     step()
     threading.Event().wait(0 if manager.num_participants() == 2 else 1)
 if dist.get_rank() == 0:
     torch.save(net.state_dict(), "model.pt")
 """
     start(script(tmp_path, FRAME + CONVERTED + source)).wait()
-    assert steps_in("model.pt") == {43.0}
+    assert steps_in("model.pt") == {203.0}
 
 
 def test_the_last_lines_run_on_the_node_that_replaces_that_of_rank_0(start, tmp_path):
