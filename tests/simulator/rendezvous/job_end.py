@@ -18,6 +18,7 @@ from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.messages import LinkClosed, SendToNodes
 from everstep.core.rendezvous.node_messages import (
     EndOrder,
+    EndVerdict,
     Incident,
     StateSource,
     WorkersFailed,
@@ -53,6 +54,7 @@ class Node:
         self.group = group
         self.code = None
         self.is_lost = False
+        self.knows_job_is_complete = False
         self.link = 0
         # The link breaks just before the verdict with this number arrives. The first has 0.
         self.misses_verdict = None
@@ -102,6 +104,7 @@ class Node:
             if next(self._verdicts) == self.misses_verdict:
                 self.disconnect()
             elif isinstance(message, EndOrder):
+                self.knows_job_is_complete |= message.verdict is EndVerdict.COMPLETE
                 has_joined = bool(self._alive) and self.job.has_joined.get(self, False)
                 self.tell(events.EndJudged(self.group, message, has_joined))
             else:

@@ -51,8 +51,12 @@ def test_a_lost_link_or_lighthouse_turns_no_failure_into_a_success(story, seeds)
         job = JobEnd(seed, endings)
         for fault in (job.restart_lighthouse, *(node.disconnect for node in job.nodes.values())):
             job.after(job.rng.uniform(1.0, 120.0), fault)
-        # A node fails if the lighthouse dies before it has told it, and the other nodes are gone.
-        assert (0 in job.run()) == (0 in codes), seed
+        job.run()
+        nodes = job.nodes.values()
+        assert any(node.knows_job_is_complete for node in nodes) == (0 in codes), seed
+        for node, code in zip(nodes, codes, strict=True):
+            # A node fails if the lighthouse dies before it has told it, and the main rank's is gone.
+            assert (node.code == 0) == (code == 0 and node.knows_job_is_complete), seed
 
 
 def miss_each_verdict(story, seeds, *lighthouse_type):
