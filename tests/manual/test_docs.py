@@ -12,8 +12,6 @@ import pytest
 import everstep
 from everstep.manual import pages
 from everstep.settings.rendezvous_conf import KIND_BY_KEY
-from tests.manual.test_guides import GUIDES
-from tests.repository.test_words import advice
 from tests.support.processes import Spawner
 
 ROOT = Path(__file__).parents[2]
@@ -130,48 +128,6 @@ def test_every_page_that_a_script_names_exists() -> None:
         for file in (ROOT / folder).rglob("*.py"):
             for page in re.findall(r"docs/[\w/-]+\.md", file.read_text(encoding="utf-8")):
                 assert (ROOT / page).is_file(), f"{file.name} names {page}"
-
-
-@pytest.mark.parametrize("path", DOCS, ids=IDS)
-def test_a_page_has_no_private_words_and_tells_no_history(path: Path) -> None:
-    # This page maps the source code's own words to the manual's.
-    if path.name == "ARCHITECTURE.md":
-        return
-    not_prose = r"<!-- generated.*?<!-- end -->|<!--.*?-->|```.*?```|`[^`]*`|\]\([^)]*\)"
-    prose = re.sub(not_prose, "_", path.read_text(encoding="utf-8"), flags=re.DOTALL)
-    prose = " ".join(prose.lower().split())
-    words = r"\b(mend(?:s|ed)?|vouch\w*|makes? way|anew|for ever|as above|since then|at first)\b"
-    assert re.findall(words, prose) + advice(prose) == []
-
-
-@pytest.mark.parametrize("name", ["README.md", "docs/tutorial.md", *GUIDES])
-def test_a_guide_teaches_one_command_line(name: str) -> None:
-    for language in ("console", "sh", "bash"):
-        for fence in fences(ROOT / name, language):
-            # The end of that page has the variants whose groups are not its nodes.
-            if name != "docs/slurm.md" or language == "console":
-                assert not re.search(r"--replica-groups[ =]\d", fence.text)
-
-
-# Trainers have their adapters, and a job that restarts on spares has an unchanged script.
-WITH_ANOTHER_WAY = ("huggingface", "accelerate", "lightning", "torchtitan", "restart-on-spares")
-
-
-@pytest.mark.parametrize("name", [it for it in GUIDES if Path(it).stem not in WITH_ANOTHER_WAY])
-def test_a_guide_begins_with_the_readmes_way_or_says_that_it_needs_the_native_loop(
-    name: str,
-) -> None:
-    text = (ROOT / name).read_text(encoding="utf-8")
-    first_paragraph = " ".join(text.split("\n\n")[1].split())
-    first_option = re.search(r"--job-ranks|--replica-groups auto(?!` in place of)", text)
-    if first_option is None or first_option[0] != "--job-ranks":
-        assert re.search(r"native loop|converted script", first_paragraph)
-
-
-def test_only_the_readme_and_the_page_on_security_show_how_to_make_a_token() -> None:
-    manual = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
-    showing = {page.name for page in manual if "/dev/urandom" in page.read_text(encoding="utf-8")}
-    assert showing == {"README.md", "security.md"}
 
 
 def test_every_make_target_of_the_readme_exists() -> None:

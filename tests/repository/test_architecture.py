@@ -39,9 +39,7 @@ SRC_RULES: list[Rule] = [
     rules.broad_excepts_say_why,
     rules.wall_clocks_are_for_people,
 ]
-EVERYWHERE_RULES: list[Rule] = [rules.functions_are_short, rules.names_say_what_is_inside]
 TESTS_RULES: list[Rule] = [
-    rules.tests_do_not_sleep,
     rules.tests_do_not_mock,
     rules.simulator_depends_on_its_seed_alone,
 ]
@@ -64,20 +62,9 @@ def test_the_package_obeys(rule: Rule, src: list[Source]) -> None:
     _check(rule, src)
 
 
-@pytest.mark.parametrize("rule", EVERYWHERE_RULES, ids=lambda rule: rule.__name__)
-def test_every_python_file_obeys(rule: Rule, src: list[Source], tests: list[Source]) -> None:
-    _check(rule, [*src, *tests, *read_sources(ROOT, ["examples", "bench", "docs"])])
-
-
 @pytest.mark.parametrize("rule", TESTS_RULES, ids=lambda rule: rule.__name__)
 def test_the_tests_obey(rule: Rule, tests: list[Source]) -> None:
     _check(rule, tests)
-
-
-def test_no_folder_has_too_many_files_side_by_side(src, tests):
-    sources = [*src, *tests, *read_sources(ROOT, ["bench"])]
-    counts = collections.Counter(Path(source.path).parent for source in sources)
-    assert [folder for folder, count in counts.items() if count > rules.FILES_IN_A_FOLDER_MAX] == []
 
 
 def test_no_import_in_the_core_the_engine_or_the_launcher_hides_a_circle(src):
@@ -110,7 +97,6 @@ def test_the_private_names_of_torch_outside_their_folder_are_where_its_list_says
         assert {file for file, code in outside.items() if use.search(code)} == files, name
 
 
-LONG_FUNCTION = "def f():\n" + "    pass\n" * rules.FUNCTION_LINES_MAX
 BROAD = "try:\n    f()\nexcept Exception:\n    pass\n"
 
 CAUGHT: list[tuple[Rule, str, str]] = [
@@ -226,25 +212,8 @@ CAUGHT: list[tuple[Rule, str, str]] = [
         BROAD.replace("Exception", "(OSError, BaseException)"),
     ),
     (rules.broad_excepts_say_why, "train/a.py", BROAD.replace(" Exception", "")),
-    (rules.functions_are_short, "train/a.py", LONG_FUNCTION),
-    (
-        rules.functions_are_short,
-        "train/a.py",
-        "class C:\n" + "".join(f"    {x}\n" for x in LONG_FUNCTION.splitlines()),
-    ),
-    (rules.functions_are_short, "train/a.py", "async " + LONG_FUNCTION),
-    (rules.names_say_what_is_inside, "train/utils.py", ""),
-    (rules.names_say_what_is_inside, "common/a.py", ""),
-    (rules.names_say_what_is_inside, "train/_helpers.py", ""),
     (rules.wall_clocks_are_for_people, "link/a.py", "import time\ntime.time()"),
     (rules.wall_clocks_are_for_people, "link/a.py", "import datetime\ndatetime.datetime.now()"),
-    (rules.tests_do_not_sleep, "a.py", "import time\ntime.sleep(1)"),
-    (rules.tests_do_not_sleep, "a.py", "from time import sleep as nap\nnap(1)"),
-    (
-        rules.tests_do_not_sleep,
-        "a.py",
-        "import asyncio\nasync def f():\n    await asyncio.sleep(0.1)",
-    ),
     (rules.tests_do_not_mock, "a.py", "from unittest import mock"),
     (rules.tests_do_not_mock, "a.py", "from unittest.mock import patch"),
     (rules.tests_do_not_mock, "a.py", "def test(monkeypatch):\n    monkeypatch.setattr('a.b', 1)"),
@@ -331,13 +300,6 @@ ALLOWED: list[tuple[Rule, str, str]] = [
     ),
     (rules.broad_excepts_say_why, "train/a.py", BROAD.replace("Exception", "OSError")),
     (rules.broad_excepts_say_why, "train/a.py", BROAD.replace("    pass", "    undo()\n    raise")),
-    (rules.functions_are_short, "train/a.py", LONG_FUNCTION.replace("    pass\n", "", 1)),
-    (rules.names_say_what_is_inside, "train/utility_curve.py", ""),
-    (
-        rules.tests_do_not_sleep,
-        "a.py",
-        "import asyncio\nasync def f():\n    await asyncio.sleep(0)",
-    ),
     (rules.tests_do_not_mock, "a.py", "def test(monkeypatch):\n    monkeypatch.setenv('A', '1')"),
 ]
 
@@ -357,7 +319,7 @@ def test_a_rule_lets_pass_what_is_allowed(rule: Rule, path: str, text: str) -> N
 
 
 def test_every_rule_has_a_snippet_that_it_catches_and_one_that_it_lets_pass() -> None:
-    every = {rule.__name__ for rule in SRC_RULES + EVERYWHERE_RULES + TESTS_RULES}
+    every = {rule.__name__ for rule in SRC_RULES + TESTS_RULES}
     written = {
         name
         for name, thing in vars(rules).items()

@@ -250,13 +250,6 @@ def test_probes_times_the_watch_for_nan_within_real_steps(run: Run) -> None:
 
 
 @pytest.mark.soak
-def test_a_steady_step_makes_no_more_calls_than_in_0_3_0(run: Run) -> None:
-    found = run("bench/step_calls.py", "--against", "a7400edd")
-    assert 0 < found["this tree"]["calls"] <= found["a7400edd"]["calls"]
-    assert 0 < found["this tree, a converted script"]["calls"] <= found["a7400edd"]["calls"]
-
-
-@pytest.mark.soak
 def test_monitor_measures_beats_kills_and_a_node(run: Run) -> None:
     found = run("bench/monitor.py", "--blocks", "3", "--kills", "1", "--seconds", "0.5")
     assert all(

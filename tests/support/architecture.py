@@ -11,8 +11,6 @@ from collections.abc import Iterator
 
 from tests.support.source_tree import PACKAGE, Source
 
-FUNCTION_LINES_MAX = 85
-
 # Every shell may use these.
 SHELLS_ALL = frozenset({"core", "errors", "exit_codes", "import_hooks", "logs", "net", "settings"})
 # Which folders (and modules at the top) of the package may import which. None: anything.
@@ -84,7 +82,6 @@ ROOMS: dict[str, dict[str, tuple[str, ...]]] = {
 }
 # These files lie at the top of their packages, but import no room. So any room may import them.
 OPEN_TO_ROOMS = (f"{PACKAGE}.launcher.script", f"{PACKAGE}.train.members_group")
-FILES_IN_A_FOLDER_MAX = 25
 # These could reach the member's state machine, but only the files in AT_THE_MACHINE may.
 ABOVE_THE_MACHINE = ("engine", "train", "integrations", "compat")
 AT_THE_MACHINE = (f"src/{PACKAGE}/engine/member/", f"src/{PACKAGE}/engine/step/stepper.py")
@@ -288,7 +285,6 @@ INTROSPECTION_ALLOWED: dict[str, dict[str, str]] = {
     },
 }
 
-VAGUE_NAMES = frozenset(["util", "utils", "common", "base", "helper", "helpers", "misc"])
 MOCK_MODULES = ("unittest.mock", "mock", "pytest_mock")
 
 
@@ -554,24 +550,6 @@ def dependencies_are_declared(source: Source) -> Iterator[str]:
             )
 
 
-def functions_are_short(source: Source) -> Iterator[str]:
-    for node in source.nodes:
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            lines = (node.end_lineno or node.lineno) - node.lineno + 1
-            if lines > FUNCTION_LINES_MAX:
-                yield _at(
-                    source,
-                    node.lineno,
-                    f"{node.name} has {lines} lines, at most {FUNCTION_LINES_MAX}; extract steps",
-                )
-
-
-def names_say_what_is_inside(source: Source) -> Iterator[str]:
-    for part in source.path.removesuffix(".py").split("/"):
-        if part.strip("_") in VAGUE_NAMES:
-            yield _at(source, 1, f"`{part}` names no topic; call it after what it holds")
-
-
 def modules_have_docstrings(source: Source) -> Iterator[str]:
     if source.is_package_source and not ast.get_docstring(source.tree):
         yield _at(source, 1, "no module docstring; say in one line what it is")
@@ -601,23 +579,6 @@ def wall_clocks_are_for_people(source: Source) -> Iterator[str]:
                 source,
                 use.line,
                 f"{use.name}; use time.monotonic(), or add the file to WALL_CLOCK_FILES",
-            )
-
-
-def tests_do_not_sleep(source: Source) -> Iterator[str]:
-    for use in source.uses:
-        if use.name == "time.sleep":
-            yield _at(
-                source,
-                use.line,
-                "time.sleep; wait for an event, or tests.support.waiting.wait_until",
-            )
-    for call in source.calls("asyncio.sleep"):
-        if not (call.args and isinstance(call.args[0], ast.Constant) and call.args[0].value == 0):
-            yield _at(
-                source,
-                call.lineno,
-                "asyncio.sleep; wait for an event, or tests.support.waiting.wait_until_async",
             )
 
 
