@@ -417,6 +417,7 @@ class Wires:
 
     def _read(self, hop: int, length: int, is_patient: bool) -> bytes:
         sock = self.incoming[hop]
+        peer = self.rank_behind(hop)
         assert sock is not None
         data = b""
         while len(data) < length:
@@ -425,15 +426,14 @@ class Wires:
             except BlockingIOError as error:
                 # The kernel's timeout has run out (see `_set_blocking_with_timeout`).
                 if not is_patient:
-                    raise self._connection_error(self.rank_behind(hop), error) from None
+                    raise self._connection_error(peer, error) from None
                 self.check()
                 continue
             except OSError as error:
-                lost = self._named_by(data, self.rank_behind(hop))
-                raise self._connection_error(lost, error) from None
+                raise self._connection_error(self._named_by(data, peer), error) from None
             if not part:
-                lost = self._named_by(data, self.rank_behind(hop))
-                raise self._connection_error(lost, ConnectionResetError("closed by peer"))
+                closed = ConnectionResetError("closed by peer")
+                raise self._connection_error(self._named_by(data, peer), closed)
             data += part
         return data
 

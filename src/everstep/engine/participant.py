@@ -43,8 +43,6 @@ class Participant:
         # The running Session, or else the one that has ended most recently.
         self._latest: Session | None = None
         self.is_running = False
-        # The Manager has run and left the job. Its modules then act as plain ones.
-        self.has_ended = False
         self.main_rank = MainRank()
         self.numbers = OwnNumbers(
             self.settings,
@@ -62,22 +60,21 @@ class Participant:
 
     # ---- what the engine calls
 
-    @functools.cached_property
+    @property
     def session(self) -> Session:
-        """The running Session, which `session_begins` sets. Without one, this raises ConfigError."""
-        raise ConfigError(_HAS_ENDED if self.has_ended else _NOT_STARTED)
+        """The running Session. Raises ConfigError if there is none."""
+        if self._latest is None or not self.is_running:
+            raise ConfigError(_HAS_ENDED if self.has_ended else _NOT_STARTED)
+        return self._latest
 
     def session_begins(self, session: Session) -> None:
-        self.session = self._latest = session
+        self._latest = session
         self.is_running = True
-        self.has_ended = False
         self.times.begin(session.runtime.timekeeper.stopwatch)
 
     def session_ends(self) -> None:
         self._last_step = self.known_step()
         self.is_running = False
-        self.has_ended = True
-        del self.session
 
     def resume_at(self, step: int) -> None:
         """Note the step of the checkpoint with which this process would begin a history."""
@@ -121,6 +118,11 @@ class Participant:
     # ---- this process's progress
 
     @property
+    def has_ended(self) -> bool:
+        """Whether the Manager has run and left the job. Its modules then act as plain ones."""
+        return not self.is_running and self._latest is not None
+
+    @property
     def has_ever_begun(self) -> bool:
         """Whether this group has begun its first step, and so has fetched the job's state."""
         return self._latest is not None and self._latest.stepper.has_ever_begun
@@ -153,8 +155,8 @@ class Participant:
         """Return how many committed steps this group knows of."""
         if not self.is_running or not self.has_ever_begun:
             return self._last_step
-        step = self.session.runtime.step()
-        return self._last_step if step < 0 else step
+        lineage = self.session.runtime.view().lineage
+        return self._last_step if lineage is None else lineage.step
 
     def spent(self) -> Spent:
         """Return this process's time in each activity, since the Manager's start."""

@@ -70,7 +70,7 @@ class LoopMachine:
     """The shell calls the events, and then performs `take_actions()`. It only reads the fields."""
 
     def __init__(self) -> None:
-        self._enter(Phase.RUNNING)
+        self.phase = Phase.RUNNING
         # This is the position of the state that the process holds.
         self.position = Position()
         # This is how far the script has come since its own boundary. It is the same object as
@@ -102,15 +102,24 @@ class LoopMachine:
 
     # ---- what is decided
 
-    def _enter(self, phase: Phase) -> None:
-        self.phase = phase
-        # The script's reductions and votes go to the other groups.
-        self.takes_part = phase not in APART
-        self.may_begin_step = self.takes_part and phase is not Phase.DEFERRING
-        # The script has yet to reach the boundary of the state that it has loaded.
-        self.is_before_position = phase in BEFORE_POSITION
-        # The script runs lines whose effect its state has already.
-        self.is_replay = phase in (Phase.SEEKING, Phase.SEEKING_ALONE, Phase.REPLAYING)
+    @property
+    def takes_part(self) -> bool:
+        """Whether the script's reductions and votes go to the other groups."""
+        return self.phase not in APART
+
+    @property
+    def may_begin_step(self) -> bool:
+        return self.phase not in APART and self.phase is not Phase.DEFERRING
+
+    @property
+    def is_before_position(self) -> bool:
+        """Whether the script has yet to reach the boundary of the state that it has loaded."""
+        return self.phase in BEFORE_POSITION
+
+    @property
+    def is_replay(self) -> bool:
+        """Whether the script runs lines whose effect its state has already."""
+        return self.phase in (Phase.SEEKING, Phase.SEEKING_ALONE, Phase.REPLAYING)
 
     @property
     def discards_step(self) -> bool:
@@ -169,7 +178,7 @@ class LoopMachine:
         if transition is None:
             return
         was_off_position = self.phase in OFF_POSITION
-        self._enter(transition.to)
+        self.phase = transition.to
         self._actions += transition.actions
         if self.phase in OFF_POSITION:
             self.offset = Offset()

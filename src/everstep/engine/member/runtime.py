@@ -359,11 +359,6 @@ class MemberRuntime:
         with self.changed:
             return view_of(self.replica)
 
-    def step(self) -> int:
-        """Return `view().step`, without the cost of a whole view."""
-        with self.changed:
-            return self.replica.step
-
     def wait_until(self, is_reached: Callable[[MemberView], bool], timeout_s: float) -> bool:
         """Wait until `is_reached` accepts the view. Return False if the time runs out first.
 

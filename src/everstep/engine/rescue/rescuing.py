@@ -62,7 +62,7 @@ class Rescuing(Listener):
         if self._state.step is not None:
             return
         self._worker_deaths.install()
-        step = self._runtime.step()
+        step = self._runtime.view().step
         # A joiner's script may have yet to register some parts of the state that it has received.
         if step >= 0 and not self._live_state.expects_more_parts:
             self._state.note(step)

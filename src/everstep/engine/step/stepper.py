@@ -115,8 +115,6 @@ class Stepper:
 
         # These belong to the current attempt. `_begun` is None between two attempts.
         self._begun: Beginning | None = None
-        # An attempt has begun, even if nothing has been reduced in it yet.
-        self.is_in_step = False
         self._reduction_log = ReductionLog(self._note_reduction)
         self._deferred: list[Reduction] = []
         self._attempt = AttemptRecord()
@@ -140,6 +138,11 @@ class Stepper:
         self._unequal_digests = UnequalDigests(
             self._runtime, along, self._comparison, self._recovery
         )
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether an attempt has begun, even if nothing has been reduced in it yet."""
+        return self._begun is not None
 
     @property
     def is_open(self) -> bool:
@@ -200,7 +203,6 @@ class Stepper:
         # Make moves until this rank is settled. The machine shows that by asking for Reduce.
         self._drive(lambda move: isinstance(move, Reduce) or replica.has_leader_begun)
         self._begun = self._runtime.begin_attempt()
-        self.is_in_step = True
         self.along.step_begun(self._begun)
 
     def get_ready(self) -> None:
@@ -636,7 +638,6 @@ class Stepper:
         first_reduction_groups = self._first_reduction_groups()
         self._reduction_log.clear()
         self._begun = None
-        self.is_in_step = False
         self._attempt = AttemptRecord()
         self._timekeeper.step_ended()
         pause = self._timekeeper.stopwatch.pause
