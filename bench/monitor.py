@@ -19,7 +19,6 @@ import statistics
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -210,7 +209,7 @@ def _serve_node(seconds: float) -> None:
             stack.enter_context(rank(monitor, number, BUSY, str(each)))
         after_kb = pss_kb()
         cpu, begun = time.process_time(), time.monotonic()
-        threading.Event().wait(seconds)
+        time.sleep(seconds)
         cpu_percent = 100 * (time.process_time() - cpu) / (time.monotonic() - begun)
     print(
         json.dumps(

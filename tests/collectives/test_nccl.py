@@ -540,7 +540,7 @@ with NcclProcessGroup(device, environ=os.environ, uses_nccl_when_alone=True) as 
                 # The group before is freed by a thread. The current one has a thread too.
                 deadline = time.monotonic() + 10.0
                 while helpers() > 1 and time.monotonic() < deadline:
-                    threading.Event().wait(0.01)
+                    time.sleep(0.01)
                 torch.cuda.synchronize()
                 answer = torch.cuda.mem_get_info()[0] >> 20
         except StepInterrupted as error:

@@ -14,6 +14,7 @@ import runpy
 import signal
 import sys
 import threading
+import time
 from pathlib import Path
 
 from everstep.core.lighthouse.state.job_config import JobConfig
@@ -58,7 +59,7 @@ def main():
         if has_struck_before:
             BACK.touch()
         else:
-            threading.Event().wait(0.05 if BACK.exists() else 0.5)
+            time.sleep(0.05 if BACK.exists() else 0.5)
 
     def on_line(frame, event, _):
         if event != "line":
@@ -78,7 +79,7 @@ def main():
 
     if has_struck_before and "SLOW_START" in os.environ and not BACK.exists():
         BACK.touch()
-        threading.Event().wait(2 * JobConfig.join_timeout_s)
+        time.sleep(2 * JobConfig.join_timeout_s)
     sys.argv = [script, steps]
     sys.settrace(on_call)
     threading.settrace(on_call)

@@ -9,7 +9,7 @@ import json
 import os
 import signal
 import sys
-import threading
+import time
 import types
 from pathlib import Path
 
@@ -63,7 +63,7 @@ class Script:
         strike("neighbour", os.environ.get("LOCAL_RANK") == "1")
         if self.is_main():
             # The export takes longer than a rank may live on after its group's failure in a step.
-            threading.Event().wait(EXIT_GRACE_S + 3 if ENDING.place == "neighbour" else 0)
+            time.sleep(EXIT_GRACE_S + 3 if ENDING.place == "neighbour" else 0)
             strike("export", True)
             append("exports", self.best if ENDING.keeps_best else self.net.weight.item())
         if ENDING.has_barrier:

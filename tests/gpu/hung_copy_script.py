@@ -6,7 +6,7 @@ The second argument says before which copy. Group 1 says when it trains alone af
 import os
 import signal
 import sys
-import threading
+import time
 from pathlib import Path
 
 import torch
@@ -53,4 +53,4 @@ with es.Manager(backend="nccl") as manager:
             if result.committed and result.participants == 1:
                 if had_hung:
                     print("trains on", flush=True)
-                threading.Event().wait(PAUSE_S)
+                time.sleep(PAUSE_S)

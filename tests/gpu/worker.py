@@ -84,7 +84,7 @@ def follow_network(folder: Path) -> None:
     """Take the network down whenever the test says so. A joiner makes no steps to take orders in."""
     while True:
         fakegpu.take_network_down((folder / f"network-down-{GROUP}").exists())
-        threading.Event().wait(0.02)
+        time.sleep(0.02)
 
 
 def obey(folder: Path, net: Net, step_s: float) -> None:
@@ -192,7 +192,7 @@ def main() -> None:
                 sys.stdout.write(line + "\n")
                 # A group that starts again needs the cores more than these steps do.
                 if result.participants < GROUPS:
-                    threading.Event().wait(PAUSE_S)
+                    time.sleep(PAUSE_S)
 
 
 if __name__ == "__main__":

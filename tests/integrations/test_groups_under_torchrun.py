@@ -20,7 +20,7 @@ MARGIN_STEPS = 200  # that nobody has made when all have read where to stop
 
 # Each rank appends to a file of its own; all ranks of all groups end after the step that `stop` names.
 SCRIPT = """
-import os, sys, threading
+import os, sys, time
 from pathlib import Path
 import torch
 import everstep as es
@@ -42,7 +42,7 @@ with open(folder / f"{group}.{rank}.log", "a", buffering=1) as log, es.Manager()
         result = optimizer.step()
         step = result.step
         print("STEP", step, int(result.committed), result.participants, file=log)
-        threading.Event().wait(0.02)
+        time.sleep(0.02)
     weights = " ".join(f"{w:.9g}" for p in net.parameters() for w in p.flatten().tolist())
     print("WEIGHTS", manager.lineage(), weights, file=log)
 """

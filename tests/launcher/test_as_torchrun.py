@@ -169,8 +169,8 @@ def test_training_outlives_the_terminal_under_nohup(
 ) -> None:
     """Not under torchrun."""
     goes_on = tmp_path / "goes on"
-    text = "import os, sys, threading\nprint('up', flush=True)\nwhile not os.path.exists(sys.argv[1]):\n"
-    source = script(tmp_path, text + " threading.Event().wait(0.02)\n")
+    text = "import os, sys, time\nprint('up', flush=True)\nwhile not os.path.exists(sys.argv[1]):\n"
+    source = script(tmp_path, text + " time.sleep(0.02)\n")
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as `nohup` hands it on
     try:
         arguments = [*launcher[1:], "--standalone", source, str(goes_on)]

@@ -109,11 +109,11 @@ def test_the_second_signal_ends_a_job_in_the_middle_of_a_step(
 def test_a_terminal_that_closes_lets_a_script_save(spawn: Spawner, tmp_path: Path) -> None:
     """Its shell sends a SIGHUP, and the kernel another."""
     source = """
-import os, signal, sys, threading
+import os, signal, sys, time
 def save(*_):
     print("saves", flush=True)
     while not os.path.exists(sys.argv[1]):
-        threading.Event().wait(0.01)
+        time.sleep(0.01)
     print("saved", flush=True)
     os._exit(0)
 signal.signal(signal.SIGHUP, save)

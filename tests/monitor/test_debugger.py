@@ -10,7 +10,7 @@ from tests.kit.agents import script, start_agent, stderr_of
 soak = pytest.mark.soak
 DEADLINE_S = 120.0
 # The person takes more than twice the timeouts below.
-THINKS = "p __import__('threading').Event().wait(7)"
+THINKS = "p __import__('time').sleep(7)"
 OF_AGENT = "--ft-rank-section-timeouts=inspect:3"
 OF_LIGHTHOUSE = ("--stuck-timeout=3", "--stuck-kill-timeout=4")
 

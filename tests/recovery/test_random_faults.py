@@ -125,7 +125,7 @@ def test_a_state_arrives_whole_or_not_at_all(seed: int) -> None:
         began_at = time.monotonic()
         with Running(fetch) as running:
             if rng.random() < 0.2:
-                threading.Event().wait(rng.uniform(0.0, 0.05))
+                time.sleep(rng.uniform(0.0, 0.05))
                 fetch.abort()
             running.wait()
         assert time.monotonic() - began_at < 9.0

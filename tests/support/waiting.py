@@ -1,7 +1,6 @@
 """The one place where tests poll. Prefer an event, a line of output or a file descriptor; this is the last resort."""
 
 import asyncio
-import threading
 import time
 from collections.abc import Callable
 
@@ -17,11 +16,10 @@ def wait_until(
 ) -> None:
     """Return as soon as `predicate()` is true; fail the test after `deadline_s` seconds, saying what was awaited."""
     deadline = time.monotonic() + deadline_s
-    never = threading.Event()
     while not predicate():
         if time.monotonic() >= deadline:
             raise AssertionError(_complaint(predicate, deadline_s, what))
-        never.wait(every_s)
+        time.sleep(every_s)
 
 
 async def wait_until_async(
@@ -32,12 +30,7 @@ async def wait_until_async(
     while not predicate():
         if time.monotonic() >= deadline:
             raise AssertionError(_complaint(predicate, deadline_s, what))
-        tick = asyncio.Event()
-        handle = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, tick.set)
-        try:
-            await tick.wait()
-        finally:
-            handle.cancel()
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
 def quickest(measure: Callable[[], float], limit_s: float, attempts: int = 10) -> float:

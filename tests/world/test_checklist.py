@@ -16,7 +16,7 @@ BLOCKS = [
 ]
 # A line `@ WORDS` stands for the guide's block that has those words.
 SCRIPT = """
-import copy, json, os, signal, threading
+import copy, json, os, signal, time
 from pathlib import Path
 import torch, torch.distributed as dist
 import everstep as es
@@ -75,7 +75,7 @@ def train(batch):
     if steps == 7 and rank == 0 and is_first("rank 0 has died"):
         os.kill(os.getpid(), signal.SIGKILL)
     if manager.num_participants() < 2:
-        threading.Event().wait(0.5 if steps < 150 else 5)
+        time.sleep(0.5 if steps < 150 else 5)
     elif steps >= 170 and steps % 5 == 0 and is_first(f"all have died {rank}"):
         os.kill(os.getpid(), signal.SIGKILL)
 

@@ -55,7 +55,7 @@ def test_a_typo_in_a_line_of_rank_0_stops_the_job_and_its_weights_are_written(
     source = f"""
 for n in manager.steps(0, 10**9):
     if os.path.exists("third"):
-        threading.Event().wait({step_s})
+        time.sleep({step_s})
     step()
     if dist.get_rank() == 0 and n % 10 == 9:
         Path("reached").write_text(str(n))
@@ -136,7 +136,7 @@ os.listdir("mount")
 STOPS_HALF_WAY = """
     if epoch == 20 and is_first("stopped"):
         os.kill(os.getppid(), signal.SIGTERM)
-        threading.Event().wait(1)
+        time.sleep(1)
 """
 
 

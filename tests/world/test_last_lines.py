@@ -16,7 +16,7 @@ from tests.world.jobs import DEADLINE_S
 pytestmark = pytest.mark.soak
 
 FRAME = """
-import os, signal, sys, threading
+import os, signal, sys, threading, time
 from pathlib import Path
 import torch, torch.distributed as dist
 import everstep as es
@@ -142,7 +142,7 @@ if dist.get_rank() == 0 and is_first("raised"):
 dist.barrier()
 for _ in manager.steps(0, 200):
     step()
-    threading.Event().wait(0 if manager.num_participants() == 2 else 1)
+    time.sleep(0 if manager.num_participants() == 2 else 1)
 if dist.get_rank() == 0:
     torch.save(net.state_dict(), "model.pt")
 """
@@ -157,7 +157,7 @@ for _ in manager.steps(0, 5):
 if dist.get_rank() == 0:
     if is_first("exporting"):
         # The export has been under way for a while, so its node has reported the loop's end.
-        threading.Event().wait(5)
+        time.sleep(5)
         print(os.getppid(), file=open("agent", "w"), flush=True)
         threading.Event().wait()
     torch.save(net.state_dict(), "model.pt")
@@ -201,9 +201,9 @@ for _ in manager.steps(0, 5):
 dist.barrier()
 if dist.get_rank() == {slow_rank} and is_first("signalled"):
     # Meanwhile the other rank ends its script, and waits for this one.
-    threading.Event().wait(1)
+    time.sleep(1)
     os.kill(os.getpid(), signal.SIGTERM)
-    threading.Event().wait(1)
+    time.sleep(1)
 dist.destroy_process_group()
 """
     job = start(script(tmp_path, FRAME + CONVERTED + source), ranks=2).wait()

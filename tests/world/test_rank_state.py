@@ -11,7 +11,7 @@ soak = pytest.mark.soak
 
 # Each iteration is a step. The rank of DEATHS[step] dies there, and the others go slowly meanwhile.
 FRAME = """
-import json, os, signal, threading, types
+import json, os, signal, time, types
 import numpy, torch, torch.distributed as dist
 import everstep as es
 
@@ -27,7 +27,7 @@ for step in manager.steps(10**9):
     model(torch.ones(2)).sum().backward()
     optimizer.step()
     is_whole = manager.num_participants() * int(os.environ["EVERSTEP_GROUP_SIZE"]) == dist.get_world_size()
-    threading.Event().wait(0 if is_whole else 0.2)
+    time.sleep(0 if is_whole else 0.2)
     progress["whole_steps"] += is_whole
     now = progress["whole_steps"] if is_whole else 0
 {each_step}

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.soak
 
 def compute_for(seconds):
     """Stand for a batch that takes long. The tests pass however long it really takes."""
-    threading.Event().wait(seconds)
+    time.sleep(seconds)
     return 1.0
 
 

@@ -1,7 +1,7 @@
 """With `manager.enumerate()`, a group returns within the epoch, at the batch of the others."""
 
 import collections
-import threading
+import time
 
 import pytest
 import torch
@@ -148,10 +148,10 @@ def test_the_others_train_while_a_group_reads_a_long_way_forward():
         for batch in generator(numbers, group):
             if group == 1:
                 others["batches"] = len(numbers.read)
-                threading.Event().wait(batch_loop.SLOW_AFTER_S / 50)
+                time.sleep(batch_loop.SLOW_AFTER_S / 50)
             elif numbers is not others.setdefault("first life", numbers):
                 steps_seen.append(others["batches"])
-                threading.Event().wait(batch_loop.SLOW_AFTER_S / 200)
+                time.sleep(batch_loop.SLOW_AFTER_S / 200)
             yield batch
 
     job = Job(slow, dies_at=80)

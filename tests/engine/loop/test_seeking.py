@@ -2,6 +2,7 @@
 
 import collections
 import threading
+import time
 
 import pytest
 import torch
@@ -95,7 +96,7 @@ class Job:
 
     def _await_other(self, manager, epoch, i):
         if (epoch, i) == (0, 1) and self._is_slow:
-            threading.Event().wait(SLOW_AFTER_S)
+            time.sleep(SLOW_AFTER_S)
         if (epoch, i) == (0, DIES_AT + 2) and self._prepares:
             assert self._is_in_epoch.wait(DEADLINE_S)
         if (epoch, i) == (self._ready_in, 2 if self._ready_in else DIES_AT + 2):
@@ -148,7 +149,7 @@ def test_a_loader_that_is_slower_than_the_job_joins_in_the_next_epoch(caplog):
             for index, batch in enumerate(super().__iter__()):
                 if self._is_behind and index == 3:
                     wait_until(lambda: len(self._job.trained[0]) > len(BATCHES) + 2, DEADLINE_S)
-                    threading.Event().wait(SLOW_AFTER_S)
+                    time.sleep(SLOW_AFTER_S)
                 yield batch
 
     Job(Slow, ready_in=1, is_slow=True).assert_returned()
@@ -235,7 +236,7 @@ class Sleepy(torch.utils.data.Dataset):
 
     def __getitem__(self, index):
         if torch.utils.data.get_worker_info().id == 0:
-            threading.Event().wait(0.02)
+            time.sleep(0.02)
         return torch.tensor([float(index)])
 
 

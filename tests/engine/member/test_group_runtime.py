@@ -4,7 +4,6 @@ import contextlib
 import os
 import signal
 import socket
-import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -104,7 +103,7 @@ def obstinate(rank: int, port: int, pipe: Connection) -> None:
         while True:
             with contextlib.suppress(BaseException):
                 manager.start_step()
-                threading.Event().wait(0.01)
+                time.sleep(0.01)
 
 
 @pytest.mark.soak

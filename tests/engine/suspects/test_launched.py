@@ -7,7 +7,7 @@ from tests.support.waiting import wait_until
 
 DEADLINE_S = 150.0
 SCRIPT = """
-import math, os, signal, sys, threading, torch
+import math, os, signal, sys, threading, time, torch
 from torch.utils.data import DataLoader
 import everstep as es
 from tests.engine.suspects.spoilt import Numbers
@@ -35,7 +35,7 @@ with es.Manager() as manager:
         optimizer.zero_grad()
         (model(batch.sin()).sum() * (math.nan if is_nan else 1.0)).backward()
         optimizer.step()
-        threading.Event().wait(0.02)
+        time.sleep(0.02)
 """
 SKIPPED = "samples 300, 301, 302, 303, which failed on group 1 and on group 0"
 

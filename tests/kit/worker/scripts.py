@@ -336,7 +336,7 @@ class Worker:
             if self.plan.stall_holds_gil:
                 ctypes.PyDLL(None).usleep(int(self.plan.stall_s * 1e6))
             else:
-                threading.Event().wait(self.plan.stall_s)
+                time.sleep(self.plan.stall_s)
 
     def strike(self, point: str) -> None:
         at_step = self.plan.at_step or self.first_step + self.plan.after_steps
@@ -408,7 +408,7 @@ class Worker:
                     self._before_forward()
                     bulk.advance()
                     if self.plan.pace_s:  # stands for an accelerator that is busy
-                        threading.Event().wait(self.plan.pace_s)
+                        time.sleep(self.plan.pace_s)
                     loss = loss_of(model, x, y)
                     loss.backward()  # type: ignore[no-untyped-call]
                     mean = loss.detach().clone()

@@ -14,6 +14,7 @@ import random
 import signal
 import sys
 import threading
+import time
 
 import torch
 from torch.utils.data import DataLoader, TensorDataset
@@ -46,7 +47,7 @@ def fail_at_random(seed):
             raise outage.pop()
         if chance.random() < 0.05:
             if chance.random() < 0.3:
-                threading.Event().wait(0.2 * chance.random())
+                time.sleep(0.2 * chance.random())
                 return
             if chance.random() < 0.03:
                 outage.extend([ERRORS[0]] * 10)
