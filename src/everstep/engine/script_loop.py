@@ -90,6 +90,7 @@ class ScriptLoop:
                     self._copies.take(self._participant.session.runtime)
                 case Action.RESTORE:
                     self._copies.restore(self._participant.session.runtime)
+                    self._tell(Listener.objects_restored)
                 case Action.REWIND:
                     self._copies.load_counters(self.machine.position.values_at_boundary)
                 case Action.DROP_COPY:

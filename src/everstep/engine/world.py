@@ -14,6 +14,7 @@ from everstep.core.loop.phases import Phase
 from everstep.core.restarts.script_note import Rerun
 from everstep.engine.absence import Absence
 from everstep.engine.engine import Engine
+from everstep.engine.loop.listeners import Listener
 from everstep.engine.range_loop import Unit
 from everstep.engine.rank_state import RankState
 from everstep.engine.ranks.copies import Copies
@@ -40,6 +41,16 @@ _NO_STATE = (
     "the loop begins, and Everstep has not been given the model. Before it, write `model = "
     "es.DistributedDataParallel(manager, model)` and `optimizer = es.Optimizer(manager, optimizer)`"
 )
+
+
+class _SharedGenerators(Listener):
+    """Undoes the random draws that a script makes on its way to the job's position."""
+
+    def __init__(self, streams: RandomStreams) -> None:
+        self._streams = streams
+
+    def objects_restored(self) -> None:
+        self._streams.restore_shared()
 
 
 class World:
@@ -73,6 +84,7 @@ class World:
         engine.ranges.require(self)
         engine.registry.has_ranks = True
         engine.listeners.add(self._rank_state)
+        engine.listeners.add(_SharedGenerators(self._streams))
         engine.last_lines.world_begins()
         # A sum is scaled to the world's size, so a count of tokens stays right through a failure.
         engine.advice.expect_scaled_counts()

@@ -14,11 +14,11 @@ import torch
 from torch.utils.data import IterableDataset, RandomSampler
 
 from everstep.engine.api import Trait
-from everstep.engine.loop.loader_batches import loader_like
 from everstep.engine.ranks.regrouping import start_again_as_groups
 from everstep.errors import ConfigError
 from everstep.integrations.planned_batches import PlannedBatches, PlannedSampler, has_plain_order
 from everstep.integrations.versions import OLDEST, lacks
+from everstep.recovery.loader_batches import loader_like
 from everstep.settings.config import PLACE_ARGUMENTS
 from everstep.train import formats
 from everstep.train.checkpoints.finite import describe_nonfinite, is_finite

@@ -13,6 +13,8 @@ Begin with transport.py for the interface, and then http_transport.py, the defau
   *check*: its digest must equal the primary's.
 - Ranks that hold copies each fetch one *slice* of the chunks, and get the rest from each other.
 - A *relay* is a joiner that is also the donor of other joiners.
+
+seeker.py restores the one kind of state that cannot be copied: the position of a loader.
 """
 
 import torch

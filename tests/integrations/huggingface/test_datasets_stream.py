@@ -11,8 +11,8 @@ import torch
 import everstep as es
 from everstep.integrations.datasets_stream import Guard, guarded
 from everstep.integrations.huggingface import prepare
+from everstep.recovery.batch_checksum import checksum_of
 from everstep.recovery.packing import pack, unpack
-from everstep.train.data.seeker import checksum_of
 
 pytestmark = pytest.mark.extra
 datasets = pytest.importorskip("datasets")

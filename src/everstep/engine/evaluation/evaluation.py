@@ -38,10 +38,10 @@ from everstep.core.types import MemberId
 from everstep.engine.evaluation.evaluation_buffers import EvaluationBuffers
 from everstep.engine.evaluation.evaluation_handover import BufferHandover
 from everstep.engine.evaluation.evaluation_peers import EvaluationPeers
-from everstep.engine.loop.loader_batches import indices_of, loader_like
 from everstep.engine.member.group_peers import GroupPeers
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.errors import ConfigError
+from everstep.recovery.loader_batches import indices_of, loader_like
 
 # A group waits for the others' sums up to this many times as long as its own share took.
 SHARE_TIMEOUT_FACTOR = 5.0

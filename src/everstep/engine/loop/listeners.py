@@ -49,6 +49,9 @@ class Listener:
     def session_begins(self) -> None:
         """The Manager has started."""
 
+    def objects_restored(self) -> None:
+        """The script has reached the position of a loaded state, and its objects were reset to it."""
+
     def at_boundary(self) -> None:
         """An iteration starts, and groups are about to be let in."""
 

@@ -24,6 +24,9 @@ class RandomStreams:
         self._rank = rank
         # The names of the generators from which all ranks draw the same numbers.
         self._shared: set[str] = set()
+        # The states that those generators were last given, and torch's seed in that state.
+        self._loaded: dict[str, Any] = {}
+        self._loaded_seed = 0
 
     def digests(self) -> torch.Tensor:
         """Return a digest of each generator, and its negation, for a minimum over all ranks."""
@@ -46,6 +49,21 @@ class RandomStreams:
                 generator.set_state(state[generator.name])
             else:
                 generator.seed(_digest((self._rank, state[generator.name])))
+        self._loaded = {name: state[name] for name in self._shared & state.keys()}
+        self._loaded_seed = torch.initial_seed()
+
+    def restore_shared(self) -> None:
+        """Give the shared generators their loaded states again.
+
+        Those states already include what the script draws at the start of the epoch, and what its
+        loader draws up to the job's batch.
+        """
+        # Another seed than the donor's shows that this epoch seeds each rank differently.
+        if "torch" in self._loaded and torch.initial_seed() != self._loaded_seed:
+            return
+        for generator in generators():
+            if generator.name in self._loaded:
+                generator.set_state(self._loaded[generator.name])
 
 
 def _without_arrays(state: object) -> object:

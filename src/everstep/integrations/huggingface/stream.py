@@ -30,7 +30,8 @@ from everstep.errors import ConfigError
 from everstep.integrations.datasets_stream import Guard, guarded, is_shuffled
 from everstep.integrations.trainer import is_position
 from everstep.integrations.versions import check_version
-from everstep.train.data.seeker import checksum_of
+from everstep.recovery.batch_checksum import checksum_of
+from everstep.recovery.packing import pack
 from everstep.train.data.shard_readers import Shelf
 from everstep.train.manager import Manager, engine_of
 from everstep.train.sharded_loader import ShardedLoader
@@ -302,9 +303,8 @@ class _Part:
         self._loader = loader
         self._cut = cut
         self._guard = guard
-        # How many batches the loader has yielded, for any part, and the most recent of them.
+        # How many batches the loader has yielded, for any part.
         self._count = 0
-        self._latest: Any = None
 
     def __iter__(self) -> Iterator[Any]:
         try:
@@ -324,7 +324,6 @@ class _Part:
         for batch in self._loader:
             owner = self._count // ranks % parts
             self._count += 1
-            self._latest = batch
             if part in (None, owner):
                 yield batch
             if self._count >= length:
@@ -345,15 +344,17 @@ class _ResumablePart(_Part):
         self._has_own_shuffle = has_own_shuffle
 
     def state_dict(self) -> dict[str, Any] | None:
-        """Return the position, or None if it cannot be sent, or cannot be trusted."""
+        """Return the position, or None if it cannot be sent."""
         state = {
             "count": self._count,
             "stream": self._state_holder.state_dict(),
             "has_own_shuffle": self._has_own_shuffle,
         }
-        # A batch of pictures has no digest by which a seek could be checked.
-        is_trusted = _is_of_datasets(self._loader.dataset) or checksum_of([self._latest])
-        return state if is_trusted and checksum_of([state]) else None
+        try:
+            pack(state)
+        except ConfigError:
+            return None
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         # Release 0.4.0 has stored the library's state of a shuffle. If nothing is loaded, the

@@ -10,9 +10,9 @@ import statistics
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from everstep.engine.loop.loader_batches import indices_of
 from everstep.engine.reductions.header import Contribution
 from everstep.engine.reductions.sample_sources import LeftOut
+from everstep.recovery.loader_batches import indices_of
 from everstep.train.data.sample_order import SampleOrder
 from everstep.train.data.sampler_progress import SamplerProgress
 from everstep.train.data.shard_queue import ShardQueue

@@ -1,7 +1,7 @@
 """Reads one shard of a ShardedLoader, from the first batch that the job has not trained on.
 
-seeker.py gets the loader to that batch. The ranks of a group take the loader's batches in turn. So
-all positions here count batch sets.
+recovery/seeker.py gets the loader to that batch. The ranks of a group take the loader's batches in
+turn. So all positions here count batch sets.
 """
 
 import contextlib
@@ -9,11 +9,11 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from everstep.engine.loop.loader_batches import indices_of
 from everstep.errors import EverstepError
+from everstep.recovery.loader_batches import indices_of
 from everstep.recovery.packing import pack, unpack
+from everstep.recovery.seeker import Bookmark, Seeker, is_stateful
 from everstep.train.data.read_errors import UnreadablePiece
-from everstep.train.data.seeker import Bookmark, Seeker, is_stateful
 from everstep.train.data.shard_queue import batch_after
 
 

@@ -1,4 +1,4 @@
-"""Reads the script's own loader for `manager.enumerate()`, from any batch on (seeker.py).
+"""Reads the script's own loader for `manager.enumerate()`, from any batch on (recovery/seeker.py).
 
 Each rank's loader has a state of its own, which must outlive its node. So the groups share their
 bookmarks from time to time.
@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset, SequentialSampler
 from everstep.core.loop.position import LoaderState
 from everstep.engine.batch_loop import STATE_EVERY_BATCHES
 from everstep.errors import ConfigError
-from everstep.train.data.seeker import Bookmark, Seeker, is_stateful
+from everstep.recovery.seeker import Bookmark, Seeker, is_stateful
 
 _UNSENDABLE = (
     "the loader's state_dict() cannot be sent, so a group that returns reads its epoch from the "
@@ -70,7 +70,8 @@ class OwnLoader:
         if self.has_indices:
             return True
         self.first_batch()
-        if not self.is_stateful:
+        if not self._seeker.can_verify:
+            self._is_state_incomplete = True
             return False
         if self._seeker.has_complete_state():
             return True
@@ -85,7 +86,11 @@ class OwnLoader:
         is_found = True
         if state is not None and self.is_stateful and not self._is_state_incomplete:
             self._takes_bookmarks = True
-            is_found = seeker.go_to(Bookmark(state.batch, state.content, *state.checksums))
+            bookmark = Bookmark(state.batch, state.content, *state.checksums)
+            if state.checksums:
+                is_found = seeker.go_to(bookmark)
+            else:
+                seeker.go_to_unverified(bookmark)
         elif self.has_indices:
             loader = self._loader
             indices = iter(loader.sampler if loader.batch_sampler is None else loader.batch_sampler)

@@ -1,4 +1,4 @@
-"""Brings a script's loader to a given batch, for a ShardedLoader and for `manager.enumerate()`.
+"""Brings a script's loader to a given batch, without running the body of its loop.
 
 There are three ways. The first that is at hand is used:
 
@@ -7,24 +7,29 @@ There are three ways. The first that is at hand is used:
 3. Read from the beginning, and drop the batches.
 
 A state may be incomplete: a shuffled stream of the `datasets` library leaves its buffer out. So a
-bookmark also has a checksum of the batch that came next, and the seeker compares that.
+bookmark also has a checksum of the batch that came next, and the seeker compares that. A bookmark
+whose batch could not be hashed is never loaded.
+
+Opening and reading a loader draws from the global random generators. So restore those after the
+seek, and not before it.
 """
 
 import itertools
 import logging
-from collections import UserDict
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
-import xxhash
-
-from everstep.engine.loop.loader_batches import loader_like
-from everstep.errors import ConfigError
+from everstep.recovery.batch_checksum import UNKNOWN, checksum_of
+from everstep.recovery.loader_batches import loader_like
 from everstep.recovery.packing import pack, unpack
 
 _READS_AGAIN = (
     "a loader did not continue at the saved position after load_state_dict(), so it is read again "
     "from its beginning"
+)
+_CANNOT_VERIFY = (
+    "a loader's batches cannot be hashed, so its saved position cannot be verified, and it is read "
+    "from its beginning. To avoid that, let it yield batches that copy.deepcopy() accepts"
 )
 _IS_RANDOM = (
     "a loader gives other batches than it did before, as with an augmentation that is not seeded. "
@@ -35,14 +40,14 @@ log = logging.getLogger("everstep")
 
 
 class Bookmark(NamedTuple):
-    """The state of a loader after this many reads. A checksum of 0 is unknown."""
+    """The state of a loader after this many reads."""
 
     position: int
     # This is the packed `state_dict()`.
     state: bytes
-    next_checksum: int = 0
+    next_checksum: int = UNKNOWN
     # This is the checksum of the first read. Only a loader that repeats it can be checked at all.
-    first_checksum: int = 0
+    first_checksum: int = UNKNOWN
 
 
 class Seeker:
@@ -60,7 +65,7 @@ class Seeker:
         self.position = 0
         # This is the newest bookmark that was taken or has passed its check.
         self.bookmark: Bookmark | None = None
-        self._first_checksum = 0
+        self._first_checksum = UNKNOWN
         self._first_state = b""
 
     def read(self, *, takes_bookmark: bool = False) -> list[Any]:
@@ -98,10 +103,13 @@ class Seeker:
         self.position = position
 
     def go_to(self, bookmark: Bookmark) -> bool:
-        """Go to the bookmark, or to the beginning if its state is incomplete.
+        """Go to the bookmark, or to an earlier position if its state cannot be verified.
 
         Return False if the loader can be brought to neither.
         """
+        if bookmark.next_checksum == UNKNOWN:
+            log.warning(_CANNOT_VERIFY)
+            return self.position <= bookmark.position or self.rewind()
         is_repeatable = self._reopen is not None or self._repeats(bookmark.first_checksum)
         self._first_checksum = bookmark.first_checksum
         if self._load(bookmark):
@@ -112,8 +120,17 @@ class Seeker:
         log.warning(_READS_AGAIN)
         return self.rewind()
 
+    def go_to_unverified(self, bookmark: Bookmark) -> None:
+        """Load a state from a checkpoint of release 0.5, which stored no checksums."""
+        self._load(bookmark)
+
+    @property
+    def can_verify(self) -> bool:
+        """Whether the loader has a state, and batches that can be hashed. Call `begin` first."""
+        return self._first_checksum != UNKNOWN
+
     def has_complete_state(self) -> bool:
-        """Try a bookmark of this reader's own, after `begin`. What cannot be checked is complete."""
+        """Return whether a bookmark of this reader's own can be used. Call `begin` first."""
         self.read(takes_bookmark=True)
         bookmark = self.bookmark
         assert bookmark is not None
@@ -121,7 +138,7 @@ class Seeker:
             return True
         # A loader that gives different batches after the same state has random contents.
         once = checksum_of(self.read())
-        return not self._load(bookmark._replace(next_checksum=once))
+        return once != UNKNOWN and not self._load(bookmark._replace(next_checksum=once))
 
     def rewind(self) -> bool:
         """Go back to the beginning. Return False if the loader does not begin as it has before."""
@@ -137,7 +154,7 @@ class Seeker:
         """Return whether the loader begins with the batch with which the earlier reader's did."""
         if not self._first_state:
             self.begin()
-        return first_checksum in (0, self._first_checksum)
+        return first_checksum in (UNKNOWN, self._first_checksum)
 
     def _load(self, bookmark: Bookmark) -> bool:
         """Load the state, and return whether the loader then yields the expected batches."""
@@ -147,7 +164,7 @@ class Seeker:
         ahead = list(itertools.islice(batches, self._batches_per_read))
         self._batches = itertools.chain(ahead, batches)
         self.position = bookmark.position
-        is_right = bookmark.next_checksum in (0, checksum_of(ahead))
+        is_right = checksum_of(ahead) == bookmark.next_checksum != UNKNOWN
         if is_right and bookmark.position:
             self.bookmark = bookmark
         return is_right
@@ -155,13 +172,3 @@ class Seeker:
 
 def is_stateful(loader: object) -> bool:
     return hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")
-
-
-def checksum_of(batches: list[Any]) -> int:
-    """Return a hash of the batches, or 0 if they hold objects that `pack` cannot serialize."""
-    # A tokenizer's batch is a mapping of its own class.
-    batches = [dict(it) if isinstance(it, UserDict) else it for it in batches]
-    try:
-        return xxhash.xxh3_64_intdigest(pack(batches))
-    except ConfigError:
-        return 0
