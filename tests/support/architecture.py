@@ -27,13 +27,15 @@ MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "monitor": SHELLS_ALL | {"monitor"},
     "collectives": SHELLS_ALL | {"collectives"},
     "recovery": SHELLS_ALL | {"recovery", "collectives"},
+    "inspection": SHELLS_ALL | {"inspection", "recovery", "collectives"},
+    "memory": SHELLS_ALL | {"memory", "inspection", "recovery", "collectives", "monitor"},
     "lighthouse": SHELLS_ALL | {"lighthouse", "link"},
     "launcher": SHELLS_ALL | {"launcher", "lighthouse", "monitor", "link"},
     "commands": SHELLS_ALL | {"commands", "launcher", "link"},
     "inprocess": SHELLS_ALL | {"inprocess", "running_function", "collectives", "monitor"},
     "engine": SHELLS_ALL
-    | {"engine", "running_function", "collectives", "recovery", "monitor", "link"},
-    "train": SHELLS_ALL | {"train", "engine", "collectives", "recovery", "monitor"},
+    | {"engine", "running_function", "inspection", "collectives", "recovery", "monitor", "link"},
+    "train": SHELLS_ALL | {"train", "engine", "inspection", "collectives", "recovery", "monitor"},
     "integrations": SHELLS_ALL
     | {"integrations", "train", "engine", "recovery", "inprocess", "monitor", "link"},
     "compat": SHELLS_ALL | {"compat", "train", "engine"},
@@ -95,7 +97,7 @@ ALWAYS_IMPORTABLE = (
 
 TORCH_UNITS = frozenset(
     {"collectives", "inprocess", "recovery", "engine", "train", "integrations", "compat", "demo"}
-    | {"campaign"}
+    | {"campaign", "inspection", "memory"}
 )
 TENSOR_MAKERS = (
     *("arange", "empty", "empty_strided", "eye", "full", "linspace", "ones", "tensor", "zeros"),
@@ -276,7 +278,7 @@ INTROSPECTION_ALLOWED: dict[str, dict[str, str]] = {
         # These only shape what people read.
         "collectives/torch_private/collective_hook.py": "torch has no hook for collectives",
         "engine/default_group.py": "warns only of collectives that are not torch's own",
-        "engine/state/script_variables.py": "names the state that nobody has registered",
+        "inspection/script_variables.py": "names the state that nobody has registered",
         "inprocess/restart_log.py": "shows a traceback without our frames",
         "launcher/cut_checkpoint.py": "torch.load's errors do not name the file",
         "monitor/agent_notes.py": "shows equal tracebacks once",

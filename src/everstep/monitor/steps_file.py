@@ -10,6 +10,7 @@ import contextlib
 import logging
 import os
 import struct
+import weakref
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -25,6 +26,9 @@ _FIELDS = struct.Struct("<QQ?")
 # `is_done` is the last byte of the three fields.
 _DONE_OFFSET = _FIELDS.size - 1
 _DEPARTED_OFFSET = _FIELDS.size
+
+# Each running Manager has a StepsFile in here, with or without an agent.
+_in_use: "weakref.WeakSet[StepsFile]" = weakref.WeakSet()
 
 
 class Progress(NamedTuple):
@@ -59,6 +63,11 @@ def read_note(path: Path) -> ScriptNote:
         return ScriptNote()
 
 
+def is_manager_running() -> bool:
+    """Return whether this process has an es.Manager that has started, and has not ended."""
+    return bool(_in_use)
+
+
 class StepsFile:
     """Writes the file in the worker. A write costs a microsecond. After an error, writing stops."""
 
@@ -69,6 +78,7 @@ class StepsFile:
         self._fd = -1
 
     def open(self) -> None:
+        _in_use.add(self)
         if self._path and self._fd < 0:
             try:
                 self._fd = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)
@@ -118,6 +128,7 @@ class StepsFile:
                 self.close()
 
     def close(self) -> None:
+        _in_use.discard(self)
         if self._fd >= 0:
             with contextlib.suppress(OSError):
                 os.close(self._fd)

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from torch import nn
 
 from everstep.engine.divergence.comparison import NOTHING, Comparison
-from everstep.engine.divergence.parameter_bytes import values_in_memory
 from everstep.engine.divergence.weight_parts import PART_BYTES_MIN
 from everstep.engine.state.registry import Part, Registry
+from everstep.inspection.parameter_bytes import values_in_memory
 
 DTYPES = [
     torch.float32,

@@ -11,8 +11,8 @@ from torch import nn
 from everstep.collectives.votes import ProcessGroupWithVotes
 from everstep.engine.divergence.comparison import NOTHING, Comparison
 from everstep.engine.divergence.findings import Conclusion, Finding
-from everstep.engine.divergence.parameter_bytes import values_in_memory
 from everstep.errors import PeerLost, StepInterrupted
+from everstep.inspection.parameter_bytes import values_in_memory
 from tests.engine.divergence.rounded import STEPS, trained
 from tests.engine.divergence.test_comparison import DTYPES, comparing, flip, frozen, model_of
 from tests.engine.divergence.together import together

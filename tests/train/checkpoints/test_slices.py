@@ -10,7 +10,7 @@ import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 import everstep as es
-from everstep.train.checkpoints.slices import row_sums
+from everstep.recovery.checksums import row_sums
 from tests.kit.groups import Processes, run_groups
 from tests.kit.loop import make_step
 from tests.support.waiting import wait_until

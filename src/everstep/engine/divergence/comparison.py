@@ -37,12 +37,12 @@ from everstep.engine.divergence.findings import (
 )
 from everstep.engine.divergence.first_difference import differing_columns, first_difference
 from everstep.engine.divergence.optimizer_settings import settings_of, take_over_settings
-from everstep.engine.divergence.parameter_bytes import is_dense, local_values, values_in_memory
 from everstep.engine.divergence.rounding import differs_by_rounding
 from everstep.engine.divergence.watched import WatchedParameters
 from everstep.engine.divergence.weight_digest import Digest
 from everstep.engine.state.rank_values import RankValues
 from everstep.engine.state.registry import Registry
+from everstep.inspection.parameter_bytes import is_dense, local_values, values_in_memory
 
 # A member sends this with its vote when it has no digest. It is larger than any digest.
 NOTHING = 1 << 62

@@ -4,17 +4,13 @@ A *fingerprint* has torch's count of the writes to each parameter, and a sample 
 sample reveals writes by way of `.data`, which torch does not count.
 """
 
-import collections
 from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
 from everstep.collectives.torch_private.tensors import writes_to
-from everstep.engine.divergence.parameter_bytes import is_dense, local_values
-
-# This many elements are sampled from each parameter, whatever its size.
-SAMPLE_ELEMENTS = 1024
+from everstep.inspection.parameter_bytes import samples_of
 
 
 class Fingerprint:
@@ -34,17 +30,3 @@ class Fingerprint:
             torch.equal(sample.view(torch.uint8), now._samples[kind].view(torch.uint8))
             for kind, sample in self._samples.items()
         )
-
-
-@torch.no_grad()
-def samples_of(parameters: Sequence[Tensor]) -> dict[tuple[torch.device, torch.dtype], Tensor]:
-    """Return a copy of the middle of each parameter, as one tensor for each device and dtype."""
-    samples = collections.defaultdict(list)
-    for values in map(local_values, parameters):
-        if values is None or not (values.is_contiguous() or is_dense(values)):
-            continue
-        elements = values.numel()
-        length = min(elements, SAMPLE_ELEMENTS)
-        start = values.storage_offset() + (elements - length) // 2
-        samples[values.device, values.dtype].append(values.as_strided((length,), (1,), start))
-    return {kind: torch.cat(pieces) for kind, pieces in samples.items()}

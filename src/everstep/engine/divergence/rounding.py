@@ -23,7 +23,7 @@ from torch import Tensor
 
 from everstep.collectives.process_group import ReduceOp
 from everstep.collectives.votes import ProcessGroupWithVotes
-from everstep.engine.divergence.parameter_bytes import local_values
+from everstep.inspection.parameter_bytes import local_values
 
 # This stands for the 0.84 above, with room to spare.
 VALUES_SLACK = 2.0

@@ -12,7 +12,7 @@ import torch
 import xxhash
 from torch import Tensor
 
-from everstep.engine.divergence.parameter_bytes import is_dense, local_values, values_in_memory
+from everstep.inspection.parameter_bytes import is_dense, local_values, values_in_memory
 from everstep.recovery.manifest import dtype_name
 from everstep.recovery.sharded import is_sharded, local_of
 from everstep.recovery.snapshot import memory_of

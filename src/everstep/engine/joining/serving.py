@@ -20,10 +20,10 @@ import torch
 from everstep.core.member.attempts import AttemptId, Beginning
 from everstep.core.member.learners import CatchUpStage
 from everstep.core.types import QuorumId
-from everstep.engine.divergence.parameter_bytes import local_values
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.state.live_state import LiveState
 from everstep.engine.state.registry import Registry
+from everstep.inspection.parameter_bytes import local_values
 from everstep.recovery import HttpTransport, Snapshot
 from everstep.recovery.pieces import NO_PARAMETER, LiveSnapshot, Role, Roles
 

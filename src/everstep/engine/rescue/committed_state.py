@@ -18,9 +18,9 @@ from torch import Tensor
 from everstep.collectives.torch_private.tracing import untraced
 from everstep.engine.divergence.comparison import Comparison
 from everstep.engine.divergence.fingerprint import Fingerprint
-from everstep.engine.divergence.parameter_bytes import local_values
 from everstep.engine.state.live_state import LiveState
 from everstep.errors import EverstepError
+from everstep.inspection.parameter_bytes import local_values
 from everstep.recovery.sharded import is_sharded
 
 BETWEEN_STEPS = (

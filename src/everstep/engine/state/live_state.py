@@ -19,11 +19,11 @@ from everstep.engine.state.late_entries import LateEntries
 from everstep.engine.state.rank_values import RankValues
 from everstep.engine.state.registry import Part, Registry
 from everstep.engine.state.saved_positions import SavedPositions
-from everstep.engine.state.saved_values import SavedValues
 from everstep.errors import (
     ConfigError,
     RecoveryFailed,
 )
+from everstep.inspection.saved_values import SavedValues
 from everstep.recovery import Snapshot
 from everstep.recovery.fit import REFUSAL, WHY_CHARS_MAX
 from everstep.recovery.layout import check_size, check_travels
@@ -258,7 +258,8 @@ class LiveState:
                 raise
             log.error("after a failure no group could come back: %s", _why_unsendable(error))
             return
-        saved = SavedValues(state, self.registry)
+        parts = self.registry.own_parts | self.registry.parts
+        saved = SavedValues(state, {name: part.owner for name, part in parts.items()})
         del state
         saved.state_dropped()
         self.on_checked(saved)

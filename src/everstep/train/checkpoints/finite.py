@@ -9,8 +9,8 @@ from collections.abc import Collection, Mapping
 
 import torch
 
-from everstep.engine.divergence.parameter_bytes import local_values
 from everstep.engine.state.registry import Registry
+from everstep.inspection.parameter_bytes import local_values
 
 # torch finds no maximum of 8-bit floats, so they are widened, this many at a time.
 _WIDENED_MAX = 1 << 22

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 
 import torch
 
+from everstep.recovery.checksums import bytes_of
 from everstep.recovery.layout import as_bytes
 
 BLOCK_BYTES = 32 << 20
@@ -22,11 +23,6 @@ BLOCK_BYTES = 32 << 20
 HostValues = Callable[[], torch.Tensor]
 
 log = logging.getLogger("everstep")
-
-
-def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
-    """Do as `as_bytes`, but apply a conjugation or negation that torch has only noted as a flag."""
-    return as_bytes(tensor.resolve_conj().resolve_neg())
 
 
 def copy_later(tensors: Mapping[str, torch.Tensor]) -> dict[str, HostValues]:

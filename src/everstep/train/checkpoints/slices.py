@@ -11,21 +11,17 @@ In whatever order they come, each distinct tensor is copied once.
 """
 
 import dataclasses
-import functools
-import logging
 import struct
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 
 import torch
-import xxhash
 
 from everstep.collectives.store import REQUEST_BYTES_MAX
 from everstep.engine.member.rank_exchange import Posted
+from everstep.recovery.checksums import tensor_checksums
 from everstep.recovery.sharded import is_sharded, local_of
-from everstep.recovery.snapshot import memory_of
 from everstep.train.checkpoints import dcp_format
-from everstep.train.checkpoints.host_copies import bytes_of
 
 # This posts one rank's value, and returns those of the ranks that have come.
 Exchange = Callable[[bytes], Posted]
@@ -34,11 +30,6 @@ Exchange = Callable[[bytes], Posted]
 _ENTRY = struct.Struct("<Q8s")
 # The checksums travel in one request. In a state with more tensors, the smallest are not divided.
 _TENSORS_MAX = (REQUEST_BYTES_MAX - 1024) // _ENTRY.size
-_ROW_WORDS = 1 << 16
-# A GPU sums this many rows at a time, for which it needs 32 MiB.
-_BATCH_ROWS = 64
-
-log = logging.getLogger("everstep")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -57,7 +48,7 @@ def divide(
 ) -> Division:
     """Find out which rank copies each of `tensors`, which are those of `state`."""
     tensors = _divisible(state, tensors)
-    checksums = _checksums(tensors)
+    checksums = tensor_checksums(tensors)
     entries = (_ENTRY.pack(tensors[path].nbytes, it) for path, it in checksums.items())
     posted = exchange(b"".join(entries))
     writer_of = _choose_writers(posted)
@@ -96,56 +87,3 @@ def _divisible(
     ]
     paths.sort(key=lambda path: (-tensors[path].nbytes, path))
     return {path: local_of(tensors[path]) for path in paths[:_TENSORS_MAX]}
-
-
-def _checksums(tensors: Mapping[str, torch.Tensor]) -> dict[str, bytes]:
-    """Return a checksum of each tensor's path, dtype, shape and values."""
-    on_host = dict(tensors)
-    for device in {tensor.device for tensor in tensors.values() if not tensor.is_cpu}:
-        on_device = {path: it for path, it in tensors.items() if it.device == device}
-        on_host.update(_sums_on_host(on_device))
-    checksums = {}
-    for path, tensor in tensors.items():
-        checksum = xxhash.xxh3_64(repr((path, tensor.dtype, tensor.shape)).encode())
-        checksum.update(memory_of(bytes_of(on_host[path])))
-        checksums[path] = checksum.digest()
-    return checksums
-
-
-def _sums_on_host(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Return the `row_sums` of one GPU's tensors."""
-    try:
-        sums = {path: row_sums(it) for path, it in tensors.items()}
-        joined = torch.cat([batch for batches in sums.values() for batch in batches]).cpu()
-    except torch.OutOfMemoryError:
-        # A rescue may come while the activations fill the GPU. The host gets the same sums.
-        log.warning("a checkpoint's copy is slower, since the GPU has no memory for the checksums")
-        return {path: torch.cat(row_sums(it.cpu())) for path, it in tensors.items()}
-    lengths = [sum(map(len, batches)) for batches in sums.values()]
-    return dict(zip(sums, torch.split(joined, lengths), strict=True))
-
-
-def row_sums(tensor: torch.Tensor) -> list[torch.Tensor]:
-    """Reduce each row of the tensor's 32-bit words to a number, on its device and in batches.
-
-    Each word is multiplied by the random 64-bit factor of its column. So any two rows that differ
-    have the same sum with a chance of 2**-32 at worst. The cheaper sum in weight_digest.py is made
-    for faults, and would take two masks with equal sums of rows and columns for the same.
-    """
-    words = bytes_of(tensor)
-    # Bytes that make no aligned words count as one word each.
-    if words.storage_offset() % 4 == 0 and len(words) % 4 == 0:
-        words = words.view(torch.int32)
-    in_full_rows = len(words) - len(words) % _ROW_WORDS
-    full_rows = words[:in_full_rows].view(-1, _ROW_WORDS)
-    batches = [*torch.split(full_rows, _BATCH_ROWS), words[None, in_full_rows:]]
-    factors = _factors(words.device)
-    return [(rows * factors[: rows.shape[1]]).sum(1) for rows in batches if rows.numel()]
-
-
-@functools.cache
-def _factors(device: torch.device) -> torch.Tensor:
-    """Return a pseudo-random number for each column, the same on every rank."""
-    factors = torch.empty(_ROW_WORDS, dtype=torch.int64, device="cpu")
-    generator = torch.Generator("cpu").manual_seed(0)
-    return factors.random_(-(2**63), None, generator=generator).to(device)

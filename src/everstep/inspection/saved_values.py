@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 
-from everstep.engine.state.registry import Registry
 from everstep.recovery.sharded import local_of
 
 # Of a longer list only this many items are looked at. It holds data, and no model.
@@ -18,9 +17,10 @@ ITEMS_MAX = 100_000
 
 
 class SavedValues:
-    """What one result of `LiveState.save` has held. It keeps no tensor alive."""
+    """What one saved state has held. It keeps no tensor alive."""
 
-    def __init__(self, state: Mapping[str, object], registry: Registry) -> None:
+    def __init__(self, state: Mapping[str, object], owners: Mapping[str, object]) -> None:
+        """`owners` has the object behind each part of the state."""
         self._tensors: list[tuple[weakref.ref[Any], tuple[int, ...]]] = []
         self._addresses: set[int] = set()
         self._copied_shapes: set[tuple[int, ...]] = set()
@@ -28,7 +28,7 @@ class SavedValues:
         self.floats: set[float] = set()
         self.has_unused_optimizer = False
         for name, part in state.items():
-            owner = (registry.parts.get(name) or registry.own_parts[name]).owner
+            owner = owners[name]
             may_hold_others = not isinstance(owner, torch.optim.Optimizer | torch.amp.GradScaler)
             for value in _values_in(part):
                 if isinstance(value, torch.Tensor):

@@ -4,11 +4,17 @@ A parameter may be sharded over ranks, be without values, or have gaps in its me
 functions, a caller need not tell those cases apart.
 """
 
+import collections
+from collections.abc import Sequence
+
 import torch
 from torch import Tensor
 
 from everstep.recovery.layout import as_bytes, raw_view
 from everstep.recovery.sharded import is_sharded, local_of
+
+# This many elements are sampled from each parameter, whatever its size.
+SAMPLE_ELEMENTS = 1024
 
 
 def local_values(parameter: Tensor) -> Tensor | None:
@@ -50,3 +56,17 @@ def is_dense(values: Tensor) -> bool:
                 return False
             expected *= size
     return True
+
+
+@torch.no_grad()
+def samples_of(parameters: Sequence[Tensor]) -> dict[tuple[torch.device, torch.dtype], Tensor]:
+    """Return a copy of the middle of each parameter, as one tensor for each device and dtype."""
+    samples = collections.defaultdict(list)
+    for values in map(local_values, parameters):
+        if values is None or not (values.is_contiguous() or is_dense(values)):
+            continue
+        elements = values.numel()
+        length = min(elements, SAMPLE_ELEMENTS)
+        start = values.storage_offset() + (elements - length) // 2
+        samples[values.device, values.dtype].append(values.as_strided((length,), (1,), start))
+    return {kind: torch.cat(pieces) for kind, pieces in samples.items()}

@@ -2,7 +2,7 @@
 
 torch keeps no list of these objects, and only the script's variables have a name for them. So the
 search begins with the variables of the functions on this thread's stack, and follows attributes,
-closures and small containers. It decides nothing but a warning (unregistered_state.py).
+closures and small containers. It decides nothing but warnings.
 """
 
 import collections
@@ -25,8 +25,8 @@ STATEFUL = (torch.nn.Module, torch.optim.Optimizer, torch.amp.GradScaler)
 _LEAVES = (str, bytes, int, float, type(None), type, types.ModuleType, torch.Tensor)
 
 
-def find_stateful() -> dict[str, Any]:
-    """Return each such object under the shortest expression for it, such as `self.ema`."""
+def find_objects(kinds: tuple[type, ...]) -> dict[str, Any]:
+    """Return each object of these classes under the shortest expression for it, such as `self.ema`."""
     found = {}
     # This holds the objects too, so that no id is used twice.
     seen: dict[int, object] = {}
@@ -38,13 +38,38 @@ def find_stateful() -> dict[str, Any]:
         if issubclass(kind, _LEAVES) or id(value) in seen or _is_ours(kind.__module__):
             continue
         seen[id(value)] = value
-        if issubclass(kind, STATEFUL):
+        if issubclass(kind, kinds):
             found[name] = value
         if depth < DEPTH_MAX and len(seen) + len(queue) < OBJECTS_MAX:
             # An object may be of any kind, and another thread may be changing it.
             with contextlib.suppress(Exception):
                 queue.extend((*member, depth + 1) for member in _members(name, value))
     return found
+
+
+def calling_module() -> str:
+    """Return the name of the module that has called Everstep."""
+    return next((str(frame.f_globals.get("__name__")) for frame in _script_frames()), "")
+
+
+def integer_variables(module: str) -> dict[str, int]:
+    """Return the integers that this module's functions on the stack see, and those of `self`."""
+    variables: dict[str, object] = {}
+    for frame in _script_frames():
+        if frame.f_globals.get("__name__") == module:
+            variables = frame.f_globals | _locals_of(frame) | variables
+    attributes = getattr(variables.get("self"), "__dict__", {})
+    variables |= {f"self.{name}": value for name, value in attributes.items()}
+    return {name: value for name, value in variables.items() if type(value) is int}
+
+
+def _script_frames() -> Iterator[types.FrameType]:
+    """Yield the frames on this thread's stack that are not Everstep's, the innermost first."""
+    frame: types.FrameType | None = sys._getframe()
+    while frame is not None:
+        if not _is_ours(frame.f_globals.get("__name__")):
+            yield frame
+        frame = frame.f_back
 
 
 def _is_ours(module: object) -> bool:
@@ -54,11 +79,8 @@ def _is_ours(module: object) -> bool:
 def _variables() -> list[tuple[str, object]]:
     """Return the variables of the functions on the stack, the outermost function's first."""
     variables: list[tuple[str, object]] = []
-    frame: types.FrameType | None = sys._getframe()
-    while frame is not None:
-        if not _is_ours(frame.f_globals.get("__name__")):
-            variables[:0] = {**frame.f_globals, **_locals_of(frame)}.items()
-        frame = frame.f_back
+    for frame in _script_frames():
+        variables[:0] = {**frame.f_globals, **_locals_of(frame)}.items()
     return [(name, value) for name, value in variables if not name.startswith("__")]
 
 
