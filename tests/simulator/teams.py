@@ -207,6 +207,8 @@ class Script:
         self.optimizers = optimizers
         # If set, those turns are an epoch's steps, and the last is the empty attempt at a top.
         self.has_epochs = False
+        # If this is set, the boundaries at other steps than its multiples are in mid-epoch.
+        self.steps_per_epoch = 0
         # A stop of the job waits for such a top.
         self.stops_at_top = False
         self.loop_type = LoopMachine

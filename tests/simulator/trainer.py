@@ -356,7 +356,9 @@ class Trainer(Party):
         """The next step's optimizer. Who was left out skips what is left of its iteration."""
         self._turn = 0 if is_evicted else (self._turn + 1) % self._world.script.optimizers
         if self._world.script.has_epochs:
-            self._loop.take_turn(is_boundary=self._turn + 1 == self._world.script.optimizers)
+            self._loop.take_turn(
+                self.replica.step, is_boundary=self._turn + 1 == self._world.script.optimizers
+            )
 
     @functools.cached_property
     def _loop(self) -> EpochLoop:
@@ -384,6 +386,7 @@ class Trainer(Party):
             ends_iteration=terms.ends_iteration,
             holds_joiners=terms.holds_joiners,
             holds_end=terms.holds_end,
+            is_mid_epoch=terms.is_mid_epoch,
             stage=stage,
         )
 
@@ -506,6 +509,9 @@ class Trainer(Party):
                 raise Violation(f"R7 {self.name} serves its state in the middle of a step")
             if self._world.script.has_epochs and self._turn:
                 raise Violation(f"T4d {self.name} serves its state in the middle of an epoch")
+            has_waited = any(quorum.members[rank].waits_for_epoch for rank in plan.source_of)
+            if has_waited and self._loop.is_mid_epoch(replica.step):
+                raise Violation(f"T4f {self.name} serves a group that waits for the next epoch")
             self.offer = Offer(quorum.id, self.memory)
             self._world.checkers.served(self.name, plan.lineage, self.weights)
             self._world.faults.reached("Served", self)

@@ -187,6 +187,8 @@ class AskDonor(msgspec.Struct, frozen=True, tag="ask-donor"):
     last_donor: str = ""
     # The sender knows `Donor.are_all_busy`. Release 0.3 does not, and gets a busy donor instead.
     can_wait: bool = False
+    # Why the sender cannot enter in mid-epoch. It exits, and its group's next process waits (T4f).
+    cannot_enter: str = ""
 
 
 class AskSetupHost(msgspec.Struct, frozen=True, tag="ask-setup-host"):
@@ -439,6 +441,8 @@ class Donor(msgspec.Struct, frozen=True, tag="donor"):
     loop: LoopProgress | None = None
     # Those members are too few to train, so they do not get further in that loop.
     lacks_groups: bool = False
+    # Why the asking group is admitted only at the start of an epoch, or "".
+    waits_for_epoch: str = ""
 
     @property
     def exists(self) -> bool:

@@ -156,6 +156,8 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     # The member has failed earlier in this history, and has rejoined
     # (core/lighthouse/state/ending.py).
     has_returned: bool = False
+    # In a proposal that adds this member: it may be admitted only at the start of an epoch (T4f).
+    waits_for_epoch: bool = False
 
 
 # `dict=True` gives each instance the `__dict__` that `cached_property` needs.

@@ -5,7 +5,8 @@ iteration, and its lines after the loop find the variables that they expect.
 
 A group that returns must bring its loader to the job's batch. Where that is quick, it joins first,
 and the others wait. Otherwise it prepares before it joins: it tries the loader's state, or reads
-forward while the others train. If it does not get there, it joins in the next epoch.
+forward while the others train. The loop's body never runs for a batch that the job has passed. A
+group that does not reach the job's batch restarts, and waits for the next epoch (mid_epoch.py).
 """
 
 import contextlib
@@ -21,12 +22,12 @@ import torch
 from everstep.core.loop.kinds import NO_LOOP, RANGE_BATCHES, Start
 from everstep.core.loop.phases import Phase
 from everstep.core.loop.position import LoaderState
-from everstep.core.messages import Donor
 from everstep.core.types import MemberId
+from everstep.engine.mid_epoch import CannotEnter, describe
 from everstep.engine.participant import Participant
 from everstep.engine.range_loop import RangeLoop, Unit
 from everstep.engine.script_loop import ScriptLoop
-from everstep.errors import ConfigError, GroupFailed, first_line
+from everstep.errors import ConfigError, GroupFailed
 from everstep.monitor.script_line import script_line
 
 # Once a loader has been read for this long, a joiner prepares before it joins. The epoch may end
@@ -55,12 +56,8 @@ _ADVICE = (
     "Give manager.enumerate() torch's own DataLoader or a loader with a complete state_dict(), and "
     "put loggers and other wrappers around the call (`everstep help reference/convert`)"
 )
-_CANNOT_SKIP = f"the loader has failed on its way to the job's batch: %s. {_ADVICE}"
-_WAITS = f"this group joins in the next epoch, since its loader cannot skip batches: %s. {_ADVICE}"
-_TOO_SLOW = (
-    "this group joins in the next epoch, since this one has ended before its loader has reached the "
-    f"others. {_ADVICE}"
-)
+_CANNOT_SKIP = f"the loader raised %s while it skipped to the job's batch. {_ADVICE}"
+_TOO_SLOW = f"the epoch ended before the loader had reached the job's batch. {_ADVICE}"
 _NOT_FOUND = (
     "the loader's load_state_dict() does not give the saved position, and it cannot be rewound. This "
     "rank may repeat or miss samples until the epoch ends"
@@ -76,8 +73,6 @@ class Reader(Protocol):
     # It reaches any batch without reading a sample.
     has_indices: bool
     is_stateful: bool
-    # It is an iterator, so there is no second try.
-    is_one_shot: bool
 
     @property
     def position(self) -> int:
@@ -94,9 +89,6 @@ class Reader(Protocol):
 
     def read(self) -> list[Any]:
         """Return a list with the next batch, or an empty one at the end."""
-
-    def first_batch(self) -> list[Any]:
-        """Return what the first `read` has returned, or would."""
 
     def latest_state(self, call: int) -> LoaderState | None: ...
 
@@ -118,8 +110,6 @@ class BatchLoop:
         self._machine = loop.machine
         self._participant = participant
         self._may_warn_of_prefetch = True
-        # The loader has raised when its batches were dropped, as a logger does that expects a loss.
-        self._cannot_skip = False
 
     def iterate(self, reader: Reader, thread: threading.Thread) -> Iterator[tuple[int, Any]]:
         """Yield the batches from the job's current one on. The script's loop runs on `thread`."""
@@ -149,9 +139,8 @@ class BatchLoop:
             ranges.join_late()
         if machine.is_before_position:
             position = machine.position
-            if ranges.is_in_past_epoch or (has_prepared and call < position.call):
-                yield from self._pass_through(reader, has_prepared=has_prepared)
-                return
+            if ranges.is_in_past_epoch:
+                raise CannotEnter(_TOO_SLOW)
             if call < position.call:
                 return
             self._go_to_position(reader, call, has_prepared=has_prepared)
@@ -166,7 +155,9 @@ class BatchLoop:
         first = reader.position
         for index in itertools.count(first):
             with loop.loading():
-                batch = reader.read()
+                batch = (
+                    self._read_jobs_batch(reader) if machine.is_before_position else reader.read()
+                )
             if not batch:
                 self._end(index)
                 return
@@ -218,102 +209,50 @@ class BatchLoop:
         position = self._machine.position
         if has_prepared and (self._ranges.number, call) != (position.number, position.call):
             raise GroupFailed(_WENT_BACK)
-        # Running groups are only a few batches into this call. Rather than risk its only try at
-        # skipping those, the script makes their iterations alone, which has no effect.
-        is_unproven = reader.is_one_shot and not reader.is_stateful
-        if position.is_live and (self._cannot_skip or is_unproven) and not has_prepared:
-            return
         if has_prepared and reader.position > position.batch and not reader.is_stateful:
             raise GroupFailed(_WENT_BACK)
         state = position.loader_states.get(self._participant.settings().replica_group_id)
-        with self._participant.section("loader"):
-            try:
-                is_found = reader.seek(
-                    position.batch, state if state and state.call == call else None
-                )
-            except Exception as error:
-                # The script's loader may raise anything.
-                self._warn(_CANNOT_SKIP, _describe(error))
-                raise
+        with self._participant.section("loader"), self._skipping():
+            is_found = reader.seek(position.batch, state if state and state.call == call else None)
         if not is_found:
             self._warn(_NOT_FOUND)
 
-    def _pass_through(self, reader: Reader, *, has_prepared: bool) -> Iterator[tuple[int, Any]]:
-        """Get the script through a call that the job has left behind.
-
-        Its lines after the loop may need a loss, or a score from the last iteration. So it makes
-        one iteration with the last index, which has no effect. A loop without gradients is a
-        validation, and gets all its batches.
-        """
-        if has_prepared and not self._cannot_skip:
-            self._warn(_TOO_SLOW)
-        if not torch.is_grad_enabled() and not has_prepared:
-            while batch := reader.read():
-                yield reader.position - 1, batch[0]
-            return
-        for batch in reader.first_batch():
-            yield max(0, reader.length - 1), batch
-        self._loop.drop_gradients()
+    def _read_jobs_batch(self, reader: Reader) -> list[Any]:
+        """Read the first batch after the seek. Only now does a generator finish the skipped one."""
+        if reader.has_indices:
+            return reader.read()
+        with self._skipping():
+            return reader.read()
 
     # ---- a group that has yet to join
 
     def _prepare(self, reader: Reader, call: int) -> None:
-        """Return once the loader can follow the others', or they are about to leave this call."""
-        try:
-            self._read_forward(reader, call)
-        except _LoaderFailed as failed:
-            self._cannot_skip = True
-            self._warn(_WAITS, _describe(failed.error))
-            self._await_next_epoch(call, failed.error)
-
-    def _read_forward(self, reader: Reader, call: int) -> None:
-        with _failures_of_loader():
+        """Return once the loader can follow the others'. Raises CannotEnter if it never will."""
+        with self._skipping():
             if reader.jumps():
                 return
-        while self._is_within(job := self._participant.ask_for_job(), call):
-            assert job.loop is not None
-            if reader.position >= job.loop.batch:
+        while (job := self._participant.ask_for_job().loop) is not None:
+            if (job.epoch, job.slow_call) != (self._ranges.number, call):
+                raise CannotEnter(_TOO_SLOW)
+            if reader.position >= job.batch:
                 return
             ask_at = time.monotonic() + ASK_EVERY_S
-            with _failures_of_loader():
-                while reader.position < job.loop.batch and time.monotonic() < ask_at:
+            with self._skipping():
+                while reader.position < job.batch and time.monotonic() < ask_at:
                     if not reader.read():
-                        raise ConfigError(
-                            _TOO_SHORT.format(batch=job.loop.batch, epoch=job.loop.epoch)
-                        )
+                        raise ConfigError(_TOO_SHORT.format(batch=job.batch, epoch=job.epoch))
 
-    def _await_next_epoch(self, call: int, error: Exception) -> None:
-        while self._is_within(job := self._participant.ask_for_job(), call):
-            if job.lacks_groups:
-                # The epoch does not end without this group.
-                raise error
-            self._participant.pause(ASK_EVERY_S)
-
-    def _is_within(self, job: Donor, call: int) -> bool:
-        """Return whether the others may yet come to a boundary in this call."""
-        loop = job.loop
-        if loop is None or (loop.epoch, loop.slow_call) != (self._ranges.number, call):
-            return False
-        return job.lacks_groups or not 0 < loop.batches <= loop.batch + 1
+    @contextlib.contextmanager
+    def _skipping(self) -> Iterator[None]:
+        """Turn an exception of the loader, which may be of any class, into CannotEnter."""
+        try:
+            yield
+        except Exception as error:
+            if self._ranges.entry.is_in_partial_epoch:
+                raise CannotEnter(_CANNOT_SKIP % describe(error)) from error
+            # The job resumes from a checkpoint, so no group would finish the epoch.
+            self._warn(_CANNOT_SKIP, describe(error))
+            raise
 
     def _warn(self, text: str, *values: object) -> None:
         self._participant.session.runtime.log.warning(text, *values)
-
-
-class _LoaderFailed(Exception):
-    def __init__(self, error: Exception) -> None:
-        self.error = error
-
-
-@contextlib.contextmanager
-def _failures_of_loader() -> Iterator[None]:
-    """Tell the loader's exceptions, which may be of any class, from those of the job."""
-    try:
-        yield
-    except Exception as error:
-        # The script's loader may raise anything.
-        raise _LoaderFailed(error) from error
-
-
-def _describe(error: Exception) -> str:
-    return f"{type(error).__name__}: {first_line(error)}"

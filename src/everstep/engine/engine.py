@@ -152,6 +152,7 @@ class Engine:
         self._own_handler = OwnSigtermHandler(participant, may_warn=drain_on_sigterm)
         for listener in (
             self.ranges,
+            self.ranges.entry,
             MissingBoundaries(self._machine, participant, self.samples),
             self.join_choice,
             self.saves,

@@ -18,6 +18,7 @@ from everstep.core.restarts.script_note import Rerun
 from everstep.engine.last_lines import LastLines
 from everstep.engine.loop.listeners import DecidedStep, Listener, Order
 from everstep.engine.loop.progress import Progress
+from everstep.engine.mid_epoch import MidEpochEntry
 from everstep.engine.participant import Participant
 from everstep.engine.script_loop import ScriptLoop
 from everstep.engine.state.live_state import LiveState
@@ -35,6 +36,12 @@ _REPEATS_EPOCH = (
 )
 _JOINS_AT_EPOCH = (
     "this group joins at the top of the next epoch, or at a batch of manager.enumerate()"
+)
+_WAITS_FOR_EPOCH = "this group waits for the start of the next epoch, because %s"
+_REPEATS_LINES = (
+    "rank 0 continues in a later loop of the script, so it runs the code between the loops again, with "
+    "the job's current weights. A model that it saves there overwrites that of the earlier stage. "
+    "Save it in the last iteration of its loop, or only if the file does not exist"
 )
 _RETURNS_AT_EPOCH = f"a group returns only at the top of the next epoch. For any step, {_THE_LINE}"
 _NEVER_RETURNS = (
@@ -114,6 +121,7 @@ class RangeLoop(Listener):
         self._on_first_loop = on_first_loop
         self.world: WorldEvents | None = None
         self.progress = Progress()
+        self.entry = MidEpochEntry(self._machine, participant, lambda: last_lines.has_loop_ended)
         # The loop that the script is within, and the number of its iteration at hand.
         self._own = Range()
         self.unit: Unit | None = None
@@ -211,6 +219,9 @@ class RangeLoop(Listener):
             self.has_overruled_script = True
             self.number = job.epoch
             self.slow_call = job.slow_call
+        position = self._machine.position
+        is_behind_others = self._machine.is_before_position and position.is_live
+        self.entry.is_in_partial_epoch = job is not None or (is_behind_others and position.call > 0)
         if self.world is not None:
             self.world.loop_begins()
 
@@ -234,10 +245,19 @@ class RangeLoop(Listener):
         """Return where the job is, if this group should prepare its loader before it joins."""
         if own.unit != Unit.EPOCH or self._participant.has_ever_begun:
             return None
-        job = self._participant.ask_for_job(of_all_ranks=True).loop
-        if job is not None and not job.batch:
+        answer = self._participant.ask_for_job(of_all_ranks=True)
+        job = answer.loop
+        if job is None:
+            return None
+        if answer.waits_for_epoch:
+            self.entry.is_second_try = True
+            if not answer.lacks_groups:
+                self._warn_once(_WAITS_FOR_EPOCH % answer.waits_for_epoch)
+            return None
+        if not job.batch:
             announce(self._participant.session.runtime.log, _JOINS_AT_EPOCH)
-        return job if job is not None and job.slow_call and job.epochs == own.stop else None
+        is_at_last_batch = 0 < job.batches <= job.batch + 1
+        return job if job.slow_call and job.epochs == own.stop and not is_at_last_batch else None
 
     def _join(self, unit: Unit) -> None:
         """Join the job. If it is running, wait for a boundary of its loop, and take its state."""
@@ -275,6 +295,8 @@ class RangeLoop(Listener):
         if self._is_in_past_loop:
             if own in position.ranges[index + 1 :] and position.is_live:
                 self._warn_once(_EQUAL_LOOPS)
+            if self.world is not None and self._participant.numbers.rank() == 0:
+                self._warn_once(_REPEATS_LINES)
         # Scripts differ by one in which number they save. This group might overwrite a checkpoint
         # that is further ahead than that.
         elif own.start > number + 1 and not self._live_state.has_checkpointer:
@@ -316,15 +338,13 @@ class RangeLoop(Listener):
     def _count_on(self) -> None:
         machine = self._machine
         position = machine.position
-        if self.is_in_past_epoch:
-            self.number = position.number
-            return
         if machine.is_before_position or machine.phase is Phase.PREPARING:
             text = _NO_CALL.format(batch=position.batch, epoch=self.number)
             if not machine.takes_part:
                 raise ConfigError(text)
             self._warn_once(text)
         self.number += 1
+        self.entry.is_in_partial_epoch = False
         self.has_overruled_script = False
         if self.unit is Unit.EPOCH:
             self.progress.epoch_begins(self._participant.known_step(), has_one_ended=True)
@@ -341,6 +361,12 @@ class RangeLoop(Listener):
 
     def at_boundary(self) -> None:
         self._show_progress()
+
+    def batches_end(self) -> None:
+        # A group that comes now enters at the next boundary, and has no loader to read forward.
+        if self.progress.slow_call:
+            self.progress.note_slow_call(0)
+            self._show_progress()
 
     def before_step_begins(self) -> None:
         self.check_keeps_place()

@@ -303,13 +303,6 @@ class ScriptLoop:
         self._participant.main_rank.step_begun(session.runtime, session.stepper.current_beginning())
         self._tell(Listener.step_begun)
 
-    def drop_gradients(self) -> None:
-        """Forget the passes that the script has made alone, as if it had skipped their step."""
-        self.end_open_step()
-        for optimizer in self._live_state.registry.wrapped_optimizers.values():
-            if optimizer.inner is not None:
-                optimizer.inner.zero_grad()
-
     def _note_state(self) -> None:
         if self.machine.is_resumable:
             self._tell(Listener.between_steps)

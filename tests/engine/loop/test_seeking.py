@@ -50,7 +50,17 @@ def within_logger(job):
 class Job:
     """Group 1 dies in epoch 0, and the other waits until it is `ready_in` an epoch to go on."""
 
-    def __init__(self, make_loader, *, ready_in, is_slow=False, prepares=True, before_loop=None):
+    def __init__(
+        self,
+        make_loader,
+        *,
+        ready_in,
+        is_slow=False,
+        prepares=True,
+        before_loop=None,
+        falls_back=False,
+    ):
+        self._falls_back = falls_back
         self._make_loader = make_loader
         self._ready_in = ready_in
         self._is_slow = is_slow
@@ -61,7 +71,16 @@ class Job:
         self.meters = {}
         # For each life, the epoch, the index and the batch of each step that has committed.
         self.trained = collections.defaultdict(list)
-        self.results = run_groups(2, self._script)
+        # The epoch and the index of each iteration of the group that returns.
+        self.iterations = []
+        self.results = run_groups(2, self._restarting)
+
+    def _restarting(self, manager, group):
+        try:
+            return self._script(manager, group)
+        except es.GroupFailed as error:
+            manager.__exit__(type(error), error, None)
+            raise Crash from error
 
     def _script(self, manager, group):
         self.starts += group
@@ -71,14 +90,15 @@ class Job:
         counts = {"steps": 0, "epochs": 0}
         manager.register("counts", counts)
         kept = self._before_loop and self._before_loop(life)
-        if life == "returned" and self._prepares:
+        if life == "returned" and self._prepares and self.starts == 2:
             participant = manager._engine.participant
             wait_until(lambda: participant.ask_for_job().loop.slow_call, DEADLINE_S)
         for epoch in manager.epochs(3):
-            score = None
             if life == "returned":
                 self._is_in_epoch.set()
             for i, x in manager.enumerate(kept or self._make_loader(self)):
+                if life == "returned":
+                    self.iterations.append((epoch, i))
                 if (life, i) == (1, DIES_AT):
                     raise Crash
                 if make_step(model, optimizer, x / len(BATCHES)):
@@ -87,10 +107,6 @@ class Job:
                 self.meters[threading.current_thread()] = 1
                 if life == 0:
                     self._await_other(manager, epoch, i)
-                if i == len(BATCHES) - 1:
-                    score = 1
-            # A script can validate in its last iteration only if its loader has a length.
-            assert score or self._make_loader is not Stuck
             counts["epochs"] += 1
         return net.state_dict(), counts
 
@@ -99,20 +115,27 @@ class Job:
             time.sleep(SLOW_AFTER_S)
         if (epoch, i) == (0, DIES_AT + 2) and self._prepares:
             assert self._is_in_epoch.wait(DEADLINE_S)
-        if (epoch, i) == (self._ready_in, 2 if self._ready_in else DIES_AT + 2):
-            replica = manager._engine.participant.session.runtime.replica
+        replica = manager._engine.participant.session.runtime.replica
+        if self._falls_back and (epoch, i) == (self._ready_in - 1, len(BATCHES) - 3):
+            wait_until(lambda: replica.does_proposal_await_epoch, DEADLINE_S)
+        first_try = (self._ready_in, 2 if self._ready_in else DIES_AT + 2)
+        if self._falls_back:
+            first_try = None if self._prepares else (0, DIES_AT + 2)
+        if (epoch, i) == first_try:
             wait_until(
                 lambda: replica.does_proposal_await_boundary or len(replica.quorum.members) > 1,
                 DEADLINE_S,
             )
 
     def assert_returned(self):
-        assert self.starts == 2
+        assert self.starts == 2 + self._falls_back
         assert_same_weights([weights for weights, _ in self.results])
         assert [counts for _, counts in self.results] == [{"steps": 210, "epochs": 3}] * 2
         returned = self.trained["returned"]
         assert returned == self.trained[0][-len(returned) :]
         assert returned[0][0] == self._ready_in
+        assert self.iterations == [(epoch, i) for epoch, i, _ in returned]
+        assert (returned[0][1] == 0) == self._falls_back
 
 
 @pytest.mark.parametrize("prepares", [True, False])
@@ -121,18 +144,22 @@ def test_a_stream_whose_state_lacks_its_buffer_is_read_from_its_beginning(prepar
 
 
 def test_a_loader_that_cannot_be_brought_there_joins_in_the_next_epoch(caplog):
-    Job(Stuck, ready_in=1).assert_returned()
-    assert len(said(caplog, "joins in the next epoch")) == 1
+    Job(Stuck, ready_in=1, falls_back=True).assert_returned()
+    assert len(said(caplog, "waits for the start of the next epoch")) == 1
 
 
-def test_a_logger_within_the_call_is_not_made_to_skip_if_the_way_is_short():
-    Job(within_logger, ready_in=0, prepares=False).assert_returned()
+def test_a_generator_is_read_forward_without_the_loops_body():
+    Job(lambda _: (it for it in BATCHES), ready_in=0, prepares=False).assert_returned()
 
 
-@pytest.mark.soak
-def test_if_the_way_is_long_it_joins_in_the_next_epoch_and_is_told_where_loggers_belong(caplog):
-    Job(within_logger, ready_in=1, is_slow=True).assert_returned()
-    (warning,) = said(caplog, "joins in the next epoch")
+@pytest.mark.parametrize("is_slow", [False, pytest.param(True, marks=pytest.mark.soak)])
+def test_a_logger_within_the_call_waits_for_the_next_epoch_and_is_told_where_it_belongs(
+    is_slow, caplog
+):
+    Job(
+        within_logger, ready_in=1, is_slow=is_slow, prepares=is_slow, falls_back=True
+    ).assert_returned()
+    (warning,) = said(caplog, "waits for the start of the next epoch")
     assert "ZeroDivisionError" in warning
     assert "around the call" in warning
 
@@ -152,8 +179,8 @@ def test_a_loader_that_is_slower_than_the_job_joins_in_the_next_epoch(caplog):
                     time.sleep(SLOW_AFTER_S)
                 yield batch
 
-    Job(Slow, ready_in=1, is_slow=True).assert_returned()
-    assert len(said(caplog, "has ended before its loader has reached")) == 1
+    Job(Slow, ready_in=2, is_slow=True, falls_back=True).assert_returned()
+    assert len(said(caplog, "because the epoch ended before the loader")) == 1
 
 
 def test_a_resume_that_fails_on_its_way_says_where_loggers_belong(tmp_path, caplog):

@@ -1,6 +1,6 @@
 """Gives a rank of the virtual world the loop's machine, which says what its votes admit."""
 
-from everstep.core.loop.kinds import RANGE_STEPS, Start
+from everstep.core.loop.kinds import RANGE_BATCHES, RANGE_STEPS, Start
 from everstep.core.loop.phases import Phase
 from everstep.core.loop.turns import FIRST_OPTIMIZER, ONLY_REDUCTIONS
 
@@ -22,9 +22,14 @@ class EpochLoop:
         self._machine.vote_begins(self._turn)
         return self._machine.vote_terms(has_checkpoints=self._script.stops_at_top)
 
-    def take_turn(self, *, is_boundary):
+    def take_turn(self, step, *, is_boundary):
         self._machine.decided(self._turn, is_committed=True, is_entry_vote_due=False)
         if self._machine.phase is Phase.AT_BOUNDARY:
             self._machine.boundary_passed()
         if is_boundary:
-            self._machine.iteration_starts(Start(RANGE_STEPS))
+            self._machine.iteration_starts(
+                Start(RANGE_BATCHES if self.is_mid_epoch(step) else RANGE_STEPS)
+            )
+
+    def is_mid_epoch(self, step):
+        return bool(self._script.steps_per_epoch and step % self._script.steps_per_epoch)

@@ -7,6 +7,7 @@ last made progress, and alone decides for the whole job:
     can make steps                                       never
     stands still, and each group has failed three times
         at the same place with a certain error           at once                        93
+    needs a group that cannot enter in mid-epoch         at once                        1
     stands still for any other reason                    after --no-progress-timeout    1
     has never made a step                                at the third attempt           93
 
@@ -43,6 +44,7 @@ GROUPS_MAX = 10_000
 _WOULD_FAIL_AGAIN = f"{ATTEMPTS} attempts in a row raised this, so it would fail again"
 _NOBODY_SAVES = f"{ATTEMPTS} attempts in a row raised this on the main rank, so nobody would save"
 _DISAGREES = "the job cannot begin with all its ranks, so all of them end"
+_CANNOT_REJOIN = "it cannot enter in mid-epoch, and the others are too few to finish the epoch"
 _OTHER_ERROR = "a new process lacks what the first one had"
 _NO_FIRST_STEP = f"{ATTEMPTS} attempts in a row ended before the first step"
 
@@ -67,7 +69,8 @@ class _Series:
     def add(self, failed: WorkersFailed, attempt: FailedAttempt, now: float) -> None:
         # Each node of a group may report the same attempt. Most of them have only lost a peer.
         if self._attempts and attempt.round and attempt.round == self.latest.round:
-            if self.latest.error or not attempt.error:
+            says_more = attempt.cannot_rejoin or (attempt.error and not self.latest.error)
+            if self.latest.cannot_rejoin or not says_more:
                 return
             self._attempts.pop()
         self._attempts.append(attempt)
@@ -253,6 +256,9 @@ class JobClock:
             if culprit := self._culprit_among(failing):
                 return _ends_for(culprit, _NO_FIRST_STEP, culprit.latest.code_without_step)
             return None
+        stranded = {group: it for group, it in failures.items() if it.latest.cannot_rejoin}
+        if self._state.has_holder() and (culprit := self._culprit_among(stranded)):
+            return _ends_for(culprit, _CANNOT_REJOIN, CODE_FAILED)
         certain = {group: it for group, it in failures.items() if it.is_certain}
         if certain and not self._groups_besides(certain) and self._founding.is_state_gone:
             return _ends_for(_latest_of(certain.values()), _WOULD_FAIL_AGAIN, CODE_DO_NOT_RESTART)

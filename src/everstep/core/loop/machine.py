@@ -44,6 +44,7 @@ class VoteTerms(NamedTuple):
     ends_iteration: bool
     holds_joiners: bool
     holds_end: bool = False
+    is_mid_epoch: bool = False
 
 
 class Belief(NamedTuple):
@@ -139,6 +140,11 @@ class LoopMachine:
         return self.kind is not NO_LOOP or self._belief.needs_entry_vote
 
     @property
+    def is_mid_epoch(self) -> bool:
+        """Whether the latest iteration to start was a batch of `manager.enumerate()`."""
+        return self.kind is RANGE_BATCHES
+
+    @property
     def may_end_iteration(self) -> bool:
         """Whether the script's own code at an iteration's end may follow the latest step."""
         return self.needs_entry_vote or self._belief.ends_iteration
@@ -147,7 +153,9 @@ class LoopMachine:
         if self.kind is NO_LOOP:
             return VoteTerms(self._belief.ends_iteration, holds_joiners=False)
         if self.phase is Phase.AT_BOUNDARY and self._belief.ends_iteration:
-            return VoteTerms(ends_iteration=True, holds_joiners=False)
+            return VoteTerms(
+                ends_iteration=True, holds_joiners=False, is_mid_epoch=self.is_mid_epoch
+            )
         # A stop waits for the next boundary, so that the resume need not replay a step (T4e). It
         # does not wait in a validation's votes, which may take longer than its notice.
         is_boundary_near = self._is_step_at_vote and not self.kind.is_epoch

@@ -118,6 +118,8 @@ class Ballot(msgspec.Struct, frozen=True, array_like=True, tag="votes", kw_only=
     holds_joiners: bool = False
     # The script's iteration goes on after this step, and the job should not end before it (T4e).
     holds_end: bool = False
+    # The script is within `manager.enumerate()`, where some joiners cannot enter (T4f).
+    is_mid_epoch: bool = False
 
 
 class VoteCast(msgspec.Struct, frozen=True):

@@ -56,12 +56,19 @@ class Proposals:
             return False
         return not newest.members or has_joiners(newest, quorum)
 
+    def awaits_epoch(self, quorum: Quorum) -> bool:
+        """Return whether the newest proposal has a joiner that cannot enter in mid-epoch."""
+        newest = self.newest
+        return newest is not None and any(
+            member.waits_for_epoch and not quorum.is_member(member.id) for member in newest.members
+        )
+
     def choose(self, quorum: Quorum, learners: dict[int, CatchUpStage], ballot: Ballot) -> QuorumId:
         """Return the quorum to vote for: the newest proposal, or else the current quorum.
 
         `quorum` is the current one, and `learners` has the quorum ranks of its learners.
 
-        The member puts a proposal off, by voting for the current quorum, in four cases:
+        The member puts a proposal off, by voting for the current quorum, in five cases:
 
         - The proposal keeps only learners, so nobody would hold the state. The proposal
           waits until one of them has become a full member (P4).
@@ -72,6 +79,7 @@ class Proposals:
           `manager.epochs()`. This wait has no limit (T4d).
         - The proposal ends the job, and the ballot holds that until the iteration is over. The
           members' grace for leaving limits this wait (T4e).
+        - The script is in mid-epoch, and a joiner waits for the start of an epoch (T4f).
         """
         if ballot.holds_joiners:
             self.may_hold_joiners = True
@@ -82,6 +90,8 @@ class Proposals:
         if learners and not _keeps_a_full_member(proposal, full_members=quorum.without(learners)):
             return quorum.id
         if ballot.holds_end and not proposal.members:
+            return quorum.id
+        if ballot.is_mid_epoch and self.awaits_epoch(quorum):
             return quorum.id
         if ballot.holds_joiners:
             return quorum.id if has_joiners(proposal, quorum) else newest

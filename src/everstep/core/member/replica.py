@@ -858,7 +858,7 @@ class Replica(ReplicaState):
     ) -> list[Effect]:
         """Handle an event of a process that does not hold the state yet."""
         match event:
-            case LookForDonor(reads_from):
+            case LookForDonor(reads_from, cannot_enter):
                 config = self.config
                 # `serves_at` has one address for each rank of this group.
                 ranks = len(self.joining.serves_at)
@@ -869,6 +869,7 @@ class Replica(ReplicaState):
                     ranks,
                     last_donor=reads_from,
                     can_wait=True,
+                    cannot_enter=cannot_enter,
                 )
                 return self._link.send(request)
             case StepAside(quorum_id, setback, detail):

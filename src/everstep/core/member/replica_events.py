@@ -56,6 +56,8 @@ class LookForDonor(msgspec.Struct, frozen=True, array_like=True, tag="looks"):
 
     # The name of the donor from which this rank is reading, if any.
     reads_from: str = ""
+    # This is as in AskDonor.
+    cannot_enter: str = ""
 
 
 class StepAside(msgspec.Struct, frozen=True, array_like=True, tag="steps-aside"):

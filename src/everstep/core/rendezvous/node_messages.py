@@ -404,6 +404,8 @@ class FailedAttempt(msgspec.Struct, frozen=True, kw_only=True):
     has_own_budget: bool = False
     # A job that ends for this failure before its first step exits with this code.
     code_without_step: int = 93
+    # The group has failed to enter in mid-epoch for the second time in a row.
+    cannot_rejoin: bool = False
 
 
 class WorkersFailed(msgspec.Struct, frozen=True, kw_only=True, tag="workers_failed"):

@@ -35,9 +35,10 @@ def attempt_for_clock(
     start: FailedStart, gone: WorkerGone, policy: BudgetPolicy
 ) -> FailedAttempt | None:
     """Return what the job's clock is told, or None if the user's options replace that clock."""
+    cannot_rejoin = any(note.cannot_rejoin for note in gone.notes)
     is_as_under_torchrun = start.steps is None and not policy.is_automatic
     if is_as_under_torchrun or policy.no_progress_cycles is not None:
-        return None
+        return FailedAttempt(cannot_rejoin=True) if cannot_rejoin else None
     error = gone.error
     attempt = FailedAttempt(
         position=start.position,
@@ -55,6 +56,7 @@ def attempt_for_clock(
         is_certain=gone.has_programming_error or is_out_of_memory,
         is_of_main=_is_of_main(gone),
         is_mistake=gone.has_mistake,
+        cannot_rejoin=cannot_rejoin,
     )
 
 

@@ -16,7 +16,8 @@ The *policy* says which workers start again after a failure:
 
 The *budget* (budget.py) says how often workers start again. Only failures use it up. A restart is
 free if other nodes have ended the rendezvous round, if new nodes have come, or if this node was
-evicted. It is also free just after the lighthouse has lost contact to a node of the round.
+evicted. It is also free just after the lighthouse has lost contact to a node of the round, and if
+the group could not enter in mid-epoch and now waits for the next epoch.
 
 Two kinds of failure are never followed by a restart:
 
@@ -550,7 +551,7 @@ class RestartMachine:
             return self._give_up(group, CODE_FAILED, why, "its rendezvous is closed", now)
         if group.is_job_stopped:
             return self._give_up(group, CODE_FAILED, why, "no restart: the job is stopped", now)
-        if now < group.excused_until:
+        if now < group.excused_until or any(note.waits_for_epoch for note in gone.notes):
             return self._restart_for_free(group, why, now)
         start = describe_start(group, gone, now)
         attempt = attempt_for_clock(start, gone, self._config.budget)

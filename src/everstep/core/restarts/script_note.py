@@ -45,3 +45,7 @@ class ScriptNote(msgspec.Struct, frozen=True, kw_only=True):
     raised_in_step: int = 0
     had_batch: bool = False
     was_within_step: bool = False
+    # The group could not enter in mid-epoch, and its next process waits for the next epoch.
+    waits_for_epoch: bool = False
+    # This is as in FailedAttempt.
+    cannot_rejoin: bool = False

@@ -242,6 +242,9 @@ class Alarms:
                 else "groups are no longer restarted"
             )
             raised.append((Alarm(AlarmCause.GIVEN_UP, title), given_up))
+        if stranded := _groups_that_cannot_rejoin(summary):
+            alarm = Alarm(AlarmCause.GIVEN_UP, "a group cannot rejoin in the last epoch")
+            raised.append((alarm, stranded))
         if ask.knows_failing_groups and (failing := _failing_groups(summary)):
             title = "a group keeps failing" if len(failing) == 1 else "groups keep failing"
             raised.append((Alarm(AlarmCause.KEEPS_FAILING, title), failing))
@@ -330,6 +333,14 @@ def _given_up_groups(summary: Summary) -> list[_Occurrence]:
         for row in summary["groups"]
         if row["state"] == GroupState.FAILED
         and (row["is_given_up"] or summary["at"] >= row["since"] + STANDSTILL_S)
+    ]
+
+
+def _groups_that_cannot_rejoin(summary: Summary) -> list[_Occurrence]:
+    return [
+        _Occurrence(AlarmCause.GIVEN_UP, row["since"], row["name"])
+        for row in summary["groups"]
+        if row.get("cannot_rejoin")
     ]
 
 

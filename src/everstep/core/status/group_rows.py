@@ -105,6 +105,7 @@ def _default_row(
         "has_agent": _has_agent(record, job),
         "can_restart": bool(report.get("can_restart")),
         "is_given_up": record.state is GroupState.FAILED and report.get("exit_code") is not None,
+        "cannot_rejoin": member is not None and bool(member.get("cannot_rejoin")),
         "why": _why(record, job),
         **as_entries(next_advice),
         "turns": [

@@ -379,7 +379,9 @@ class Stepper:
         header = StepHeader(contribution, is_of_backward=is_of_backward)
         if self._loop.needs_entry_vote:
             with self._runtime.changed:
-                if self._replica.does_proposal_await_boundary:
+                # A group may wait for days, and the start of an epoch has an entry vote anyway.
+                is_held = self._loop.is_mid_epoch and self._replica.does_proposal_await_epoch
+                if self._replica.does_proposal_await_boundary and not is_held:
                     header.ask_for_entry_vote()
         self._attempt.headers.append(header)
         return header

@@ -40,12 +40,10 @@ class OwnLoader:
         self._seeker = Seeker(self._loader)
         self.length = length_of(self._loader)
         self.is_stateful = is_stateful(self._loader)
-        self.is_one_shot = isinstance(self._loader, Iterator)
         self.has_indices = _has_indices(self._loader)
         self._takes_bookmarks = self.is_stateful and not self.has_indices
         # A state that has failed its trial is not loaded again.
         self._is_state_incomplete = False
-        self._first_batch: list[Any] | None = None
 
     @property
     def position(self) -> int:
@@ -59,17 +57,10 @@ class OwnLoader:
             self.has_indices = _has_indices(self._loader)
             self._takes_bookmarks = not self.has_indices
 
-    def first_batch(self) -> list[Any]:
-        if self._first_batch is None:
-            # A loader that raises here is not asked again.
-            self._first_batch = []
-            self._first_batch = self._seeker.begin()
-        return self._first_batch
-
     def jumps(self) -> bool:
         if self.has_indices:
             return True
-        self.first_batch()
+        self._seeker.begin()
         if not self._seeker.can_verify:
             self._is_state_incomplete = True
             return False
@@ -82,7 +73,6 @@ class OwnLoader:
 
     def seek(self, batch: int, state: LoaderState | None = None) -> bool:
         seeker = self._seeker
-        self._first_batch = []
         is_found = True
         if state is not None and self.is_stateful and not self._is_state_incomplete:
             self._takes_bookmarks = True

@@ -44,13 +44,18 @@ class Donors:
 
         An answer without addresses means that there is none.
         """
+        if request.cannot_enter:
+            self._state.wait_for_epoch(request.replica_id, request.cannot_enter)
         answer = self._name_donor(request, now)
         holder = next(iter(self._state.connected_holders()), None)
         if holder is None or holder.heartbeat.loop is None:
             return answer
         lacks_groups = not self._state.can_train()
         return msgspec.structs.replace(
-            answer, loop=holder.heartbeat.loop, lacks_groups=lacks_groups
+            answer,
+            loop=holder.heartbeat.loop,
+            lacks_groups=lacks_groups,
+            waits_for_epoch=self._state.waiting_for_epoch.get(request.replica_id, ""),
         )
 
     def _name_donor(self, request: AskDonor, now: float) -> Donor:

@@ -10,6 +10,8 @@ A failure is handled by a round instead (failure_rounds.py). These are rules G4 
 docs/protocol.md.
 """
 
+import msgspec
+
 from everstep.core.events import EventKind, of_member, of_quorum
 from everstep.core.lighthouse.membership.handover import Handover
 from everstep.core.lighthouse.state import releases
@@ -95,6 +97,8 @@ class Proposer:
         joiners = self._members_to_add(current)
         staying = {m.id: m for m in current.members if m.id not in self._state.leaving}
         has_leavers = len(staying) < len(current.members)
+        # The groups that wait for an epoch would hold up the other joiners, so those go first.
+        joiners = {m.id: m for m in joiners.values() if not m.waits_for_epoch} or joiners
         if joiners and staying and has_leavers and self._may_hold_joiners(current):
             # The leavers cannot wait for as long as the joiners may have to, so they go first.
             return staying
@@ -128,8 +132,16 @@ class Proposer:
             if is_still_busy or peer.is_away:
                 continue
             # `with_has_returned` notes in the Member whether its group returns after a failure.
-            added[member] = self._state.ending.with_has_returned(peer.address)
+            address = self._state.ending.with_has_returned(peer.address)
+            waits = self._must_wait_for_epoch(peer, current)
+            added[member] = msgspec.structs.replace(address, waits_for_epoch=waits)
         return added
+
+    def _must_wait_for_epoch(self, joiner: Peer, current: Quorum) -> bool:
+        """Return whether the joiner cannot enter in mid-epoch, and the members can finish it (T4f)."""
+        needed = max(self._state.config.min_replicas, joiner.hello.min_replicas)
+        cannot_enter = joiner.member.replica_id in self._state.waiting_for_epoch
+        return cannot_enter and len(current.members) >= needed
 
     def _runs_release(self, joiner: Peer, job_releases: tuple[str, ...] | None) -> bool:
         """Return whether the joiner runs the job's release of Everstep. A test overrides this."""

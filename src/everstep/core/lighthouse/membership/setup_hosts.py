@@ -35,6 +35,7 @@ class SetupHosts:
             request.replica_id, request.nonce, request.workers, now
         ):
             return JOB_FINISHED
+        self._note_replacement(request.replica_id, now)
         holders = self._state.connected_holders()
         of_members = [peer.heartbeat.setup_at for peer in holders if peer.heartbeat.setup_at]
         if of_members:
@@ -49,6 +50,18 @@ class SetupHosts:
         self._asked_at.move_to_end(link)
         self._forget_the_silent(now)
         return SetupHost(next(iter(self._addresses.values())), groups=len(self._addresses))
+
+    def _note_replacement(self, group: str, now: float) -> None:
+        """Stop waiting for a missed group's state, since its present process is in its setup.
+
+        That process says Hello only after its setup, for which it needs the groups that hold the
+        state. And a lighthouse without a record admits those only once this group is accounted for.
+        """
+        holders = self._state.holders
+        stranger = holders.strangers.get(group)
+        is_holder_alive = stranger is not None and stranger.is_here(now)
+        if group in holders.missed and not is_holder_alive:
+            holders.note_gone(group)
 
     @property
     def is_job_starting(self) -> bool:

@@ -18,6 +18,7 @@ from everstep.core.lighthouse.state.roster import Peer, Roster
 from everstep.core.lighthouse.state.suspicions import Suspicions
 from everstep.core.messages import Effect, JournalRecord, Persist
 from everstep.core.types import (
+    BoundedDict,
     Member,
     MemberId,
     OrderedSet,
@@ -27,6 +28,8 @@ from everstep.core.types import (
 
 # The journal reserves this many incarnations at a time, so that a group's start costs no write.
 INCARNATIONS_RESERVED = 1000
+WAITING_FOR_EPOCH_MAX = 10_000
+REASON_CHARS_MAX = 600
 
 
 class JobState:
@@ -61,6 +64,9 @@ class JobState:
             ask_before_s=config.heartbeat_timeout_s / 2,
         )
         self.joiners: OrderedSet[MemberId] = OrderedSet()
+        # For each group whose next process must not enter in mid-epoch, the reason. This is not
+        # journalled: after a restart of the lighthouse, such a group just tries once more.
+        self.waiting_for_epoch: dict[str, str] = BoundedDict(WAITING_FOR_EPOCH_MAX)
         # A journal, even a damaged one, shows that a lighthouse has served this job before.
         was_served_before = record is not None or is_journal_damaged
         record = record or JournalRecord(
@@ -162,8 +168,14 @@ class JobState:
         """Let the process wait for a quorum. One that waits already keeps its place."""
         self.joiners.add(member)
 
+    def wait_for_epoch(self, group: str, reason: str) -> None:
+        self.waiting_for_epoch[group] = reason[:REASON_CHARS_MAX]
+
     def stop_joining(self, member: MemberId) -> None:
         """End the process's wait for a quorum, if it is a joiner."""
+        # The wait for an epoch applies to one process, so a restart with a corrected script ends it.
+        if member in self.joiners:
+            self.waiting_for_epoch.pop(member.replica_id, None)
         self.joiners.discard(member)
 
     def begin_leaving(self, member: MemberId) -> None:
@@ -244,6 +256,7 @@ class JobState:
         """Make these joiners the first quorum of a new history, and return it."""
         first = self.quorums.found(members, self.config.history, start_step)
         self._let_in(first)
+        self.waiting_for_epoch.clear()
         self.ending.history_begins(members)
         # A job that resumes from a checkpoint has made steps in an earlier run.
         self.has_stepped = self.has_stepped or start_step > 0

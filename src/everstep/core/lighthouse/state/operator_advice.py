@@ -138,22 +138,30 @@ def describe_missed(state: JobState, now: float) -> str:
     if len(names) == 1:
         return (
             f"group {names[0]} may hold the job's state, and has been missed since {since}. "
-            f"{how_to_give_up(config, names[0])}"
+            f"{how_to_give_up(state, names[0], now)}"
         )
     return (
         f"groups {_listed(names)} may hold the job's state, and have been missed since {since}. "
         "Bring their processes back if they may still be alive: restarting a group discards the "
         "state that it holds. For each group that is gone for good, run a command like "
-        f"`{_command(config, 'drain', names[0])}`. {how_to_begin_anew(config)}"
+        f"`{_command(config, 'drain', names[0])}`. {_about_the_state(state, now)}"
     )
 
 
-def how_to_give_up(config: JobConfig, group: str) -> str:
+def how_to_give_up(state: JobState, group: str, now: float) -> str:
     return (
         "Bring its process back if it may still be alive: restarting the group discards the state "
         "that it holds. If it is gone for good, "
-        f"`{_command(config, 'drain', group)}` stops the wait for it. {how_to_begin_anew(config)}"
+        f"`{_command(state.config, 'drain', group)}` stops the wait for it. "
+        f"{_about_the_state(state, now)}"
     )
+
+
+def _about_the_state(state: JobState, now: float) -> str:
+    """Suggest a new history only if no living group is known to hold the weights."""
+    if any(stranger.is_here(now) for stranger in state.holders.strangers.values()):
+        return "The job then continues with the state of the groups that are connected"
+    return how_to_begin_anew(state.config)
 
 
 def how_to_begin_anew(config: JobConfig) -> str:

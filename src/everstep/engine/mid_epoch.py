@@ -1,0 +1,85 @@
+"""The fallback for a group that cannot enter in mid-epoch: it restarts, and waits for the next epoch.
+
+That happens if its loader cannot reach the job's batch, or if its script raises a programming error
+in the epoch in which it has entered, as for a variable that only batch 0 sets. The process tells the
+lighthouse why before it exits. The lighthouse then has the group's next process admitted only at the
+start of an epoch (rule T4f of docs/protocol.md).
+
+If the other groups are too few to train, that process is admitted at once and tries again. If it
+fails too, the job cannot go on (core/lighthouse/job_clock.py).
+"""
+
+from collections.abc import Callable
+
+from everstep.collectives.torch_private.loader_errors import is_from_data_loader
+from everstep.core.error_kinds import ErrorKind, chain_of, judge_error
+from everstep.core.loop.machine import LoopMachine
+from everstep.core.member.replica_events import LookForDonor
+from everstep.engine.joining.first_weights import ANSWER_TIMEOUT_S
+from everstep.engine.loop.listeners import Listener
+from everstep.engine.participant import Participant
+from everstep.errors import EverstepError, GroupFailed, first_line
+
+_PROGRAMMING_ERRORS = (ErrorKind.WRONG_VALUE, ErrorKind.PROGRAMMING, ErrorKind.CANNOT_START)
+_SCRIPT_RAISED = (
+    "its script raised {} after it had entered in mid-epoch. If it needs a variable from an earlier "
+    "batch, set that before the loop"
+)
+
+
+class CannotEnter(GroupFailed):
+    """The group's loader cannot reach the job's batch."""
+
+
+class MidEpochEntry(Listener):
+    """Watches a process from its entry in mid-epoch to the end of that epoch."""
+
+    def __init__(
+        self, machine: LoopMachine, participant: Participant, has_loop_ended: Callable[[], bool]
+    ) -> None:
+        self._machine = machine
+        self._participant = participant
+        self._has_loop_ended = has_loop_ended
+        # The script has missed the first batches of its current epoch.
+        self.is_in_partial_epoch = False
+        # The group's previous process has already failed to enter.
+        self.is_second_try = False
+
+    def script_ends(self, error: BaseException | None) -> None:
+        if error is None or not self.is_in_partial_epoch or self._has_loop_ended():
+            return
+        runtime = self._participant.session.runtime
+        reason = _reason_to_wait(error)
+        if reason:
+            self._tell_lighthouse(reason)
+        if not self.is_second_try:
+            # All ranks of the group see the answer, so none of its nodes counts the restart.
+            runtime.steps_file.note(waits_for_epoch=bool(runtime.view().donor.waits_for_epoch))
+        elif reason and not self._machine.is_between_epochs:
+            # An outage of the storage proves nothing about the next try.
+            is_transient = any(isinstance(cause, OSError) for cause in chain_of(error))
+            runtime.steps_file.note(cannot_rejoin=not is_transient)
+
+    def _tell_lighthouse(self, reason: str) -> None:
+        """Wait for the answer, so that the reason arrives before the group's next process does."""
+        runtime = self._participant.session.runtime
+        answers = runtime.view().donors_named
+        runtime.feed(LookForDonor(cannot_enter=reason))
+        runtime.wait_until(
+            lambda view: view.donors_named > answers and bool(view.donor.waits_for_epoch),
+            ANSWER_TIMEOUT_S,
+        )
+
+
+def _reason_to_wait(error: BaseException) -> str:
+    """Return why the next process should wait for an epoch, or "" if the error has another cause."""
+    if isinstance(error, CannotEnter):
+        return str(error)
+    if isinstance(error, EverstepError) or is_from_data_loader(error):
+        return ""
+    is_programming_error = judge_error(error) in _PROGRAMMING_ERRORS
+    return _SCRIPT_RAISED.format(describe(error)) if is_programming_error else ""
+
+
+def describe(error: BaseException) -> str:
+    return f"{type(error).__name__} ({first_line(error)})"
