@@ -61,7 +61,7 @@ def test_the_status_shows_the_epoch_and_the_scripts_step_and_keeps_the_jobs_for_
     with job_that_reports(Heartbeat(step=43, last_step=3503, loop=RESUMED)) as running:
         text = printed_status(running, capsys)
         summary = json.loads(printed_status(running, capsys, "--json"))["summary"]
-    assert "epoch 3 (6 more to go), batch 41 of 500  step 1,540 of 5,000" in text
+    assert "epoch 3 (6 more to go), batch 41 of 500  about step 1,540 of 5,000" in text
     assert "`everstep rollback` count without them: for those this is step 43" in text
     assert [line for line in text.splitlines() if line.startswith("a ") and " 1,540" in line]
     assert (summary["step"], summary["last_step"]) == (43, 3503)
@@ -79,7 +79,7 @@ def test_top_and_the_list_of_jobs_show_the_same_and_the_expected_end():
     beats = [Heartbeat(step=step, last_step=163, loop=RESUMED) for step in range(40, 44)]
     summary = summary_after(*beats)
     first, *_ = view(summary, 200, 24)
-    assert "epoch 3 (6 more to go), batch 41 of 500  step 1,540 of 1,660" in first
+    assert "epoch 3 (6 more to go), batch 41 of 500  about step 1,540 of 1,660" in first
     assert first.endswith("done in 2 h")
     assert "1,540" in jobs_table([summary], 200)
 
@@ -115,6 +115,29 @@ def test_a_script_that_counts_its_epochs_from_1_is_not_shown_as_resumed(start, u
                     optimizer.step()
                 if epoch == 3:
                     assert summary_in_epoch_3(running)["uncounted_steps"] == uncounted
+
+
+def test_without_an_estimate_the_status_counts_from_the_resume():
+    loop = LoopProgress(epoch=3, epochs=10, resumed_epoch=3)
+    text = explanation.of_job(summary_after(Heartbeat(step=52, loop=loop)), "")
+    assert "step 49 since the resume" in text
+
+
+@pytest.mark.parametrize(("start", "has_moments", "warnings"), [(1, 0, 0), (1, 1, 1), (3, 0, 1)])
+def test_a_resumed_script_that_asks_for_the_step_is_warned(start, has_moments, warnings, caplog):
+    net = torch.nn.Linear(2, 1)
+    adam = torch.optim.Adam(net.parameters())
+    if has_moments:
+        net(torch.ones(2)).backward()
+        adam.step()
+    with es.Manager() as manager:
+        model, optimizer = es.DistributedDataParallel(manager, net), es.Optimizer(manager, adam)
+        for _ in manager.epochs(start, 5):
+            optimizer.zero_grad()
+            model(torch.ones(2)).backward()
+            optimizer.step()
+            manager.current_step()
+    assert caplog.text.count("current_step() is not the number of updates") == warnings
 
 
 def summary_in_epoch_3(running):

@@ -4,7 +4,7 @@ import dataclasses
 import random
 
 LOOPS = ("steps", "epochs", "enumerate", "only enumerate", "sampler", "exact", "shards")
-LOADERS = ("plain", "subclass", "generator", "stream", "stream without its buffer")
+LOADERS = ("plain", "subclass", "generator", "prefetcher", "stream", "stream without its buffer")
 
 
 @dataclasses.dataclass(frozen=True)

@@ -40,6 +40,14 @@ class ShuffledStream:
         self._loaded = {"read": state["read"], "buffer": list(state["buffer"])}
 
 
+def prefetched(batches):
+    ahead = []
+    for batch in batches:
+        yield from ahead
+        ahead = [batch]
+    yield from ahead
+
+
 def make_loader(kind, samples, batch_size):
     batches = list(samples.split(batch_size))
     match kind:
@@ -49,6 +57,8 @@ def make_loader(kind, samples, batch_size):
             return OwnDataLoader(samples, batch_size)
         case "generator":
             return (batch for batch in batches)
+        case "prefetcher":
+            return prefetched(batches)
     return ShuffledStream(batches, saves_buffer=kind == "stream")
 
 

@@ -107,7 +107,8 @@ class Return:
         finally:
             if group == 0:
                 self._may_return.set()
-        assert self._habits.loop != "exact" or script.sampler.is_exact
+        # After an abort, the sampler cannot know that this script breaks by the job's step.
+        assert self._habits.loop != "exact" or script.sampler.is_exact or self._habits.breaks
         return script.result()
 
 

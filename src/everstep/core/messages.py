@@ -258,6 +258,8 @@ class LoopProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     # If a group that returns should read its loader forward before it joins: which call of
     # `manager.enumerate()` in this epoch has that loader, counted from 1.
     slow_call: int = 0
+    # The script has resumed by itself at this epoch, and each earlier one counts as one step.
+    resumed_epoch: int = 0
 
 
 class Heartbeat(msgspec.Struct, frozen=True, tag="heartbeat"):

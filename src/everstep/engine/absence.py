@@ -4,6 +4,7 @@ import time
 from collections.abc import Set
 
 from everstep.engine.engine import Engine
+from everstep.monitor import agent_notes
 
 # Once rank 0 has been away for this long, the job reports that it writes no checkpoints.
 UNSAVED_AFTER_S = 60.0
@@ -79,5 +80,11 @@ class Absence:
 
     def _warn(self, text: str, *values: object) -> None:
         participant = self._engine.participant
-        if participant.is_first_rank_present():
-            participant.session.runtime.log.warning(text, *values)
+        if not participant.is_first_rank_present():
+            return
+        log = participant.session.runtime.log
+        line = text % values
+        prefix, _ = log.describe(line, {})
+        # Many scripts silence the logging of all ranks but 0.
+        if self._ranks.rank == 0 or not agent_notes.leave_warning(f"{prefix} {line}"):
+            log.warning("%s", line)

@@ -270,6 +270,7 @@ class EngineApi:
         if is_asked_by_script:
             self.declare(Trait.READS_COUNT)
             self._loop.current_step()
+            self._engine.ranges.warn_if_count_is_short("manager.current_step()")
         is_yet_to_join = participant.is_running and not participant.has_ever_begun
         if is_yet_to_join and self.registry.wrapped_optimizers:
             self._loop.begin_step()
@@ -324,7 +325,7 @@ class EngineApi:
         the script may use the part, unless the step's forward pass is still to come. Until then the
         script may still be setting the part up, as with a scheduler for a new optimizer.
         """
-        self._live_state.register(part, may_replace=self._participant.has_ever_begun)
+        self._live_state.register(part, may_replace=self._is_training)
         done = self._machine.since_vote
         # Only a wrapped module tells the engine of its forward pass.
         is_forward_ahead = self.modules.wrapped_so_far and not (
@@ -332,6 +333,15 @@ class EngineApi:
         )
         if loads_at_once and not is_forward_ahead:
             self._live_state.load_if_late(part.name)
+
+    @property
+    def _is_training(self) -> bool:
+        """Whether the script's setup is over. A group may be in its loop before it joins."""
+        return self._participant.has_ever_begun or self._engine.ranges.has_begun
+
+    def default_name(self, name: str, wrapped: object) -> str:
+        """Return the name of a module or an optimizer that the script wraps without giving one."""
+        return self.registry.default_name(name, wrapped, may_replace=self._is_training)
 
     def add_optimizer(self, name: str, optimizer: WrappedOptimizer) -> str:
         """Note a wrapped optimizer, and return the `turn` that identifies it to `decide`."""

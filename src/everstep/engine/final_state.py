@@ -2,6 +2,9 @@
 
 If the job's work is not done in the end, the agent has the copy written as a checkpoint. It imports
 no torch, so it runs `python -m everstep.engine.final_state FOLDER FILE...` for that.
+
+One group keeps the job's state. In a converted script, the ranks of the other groups keep the parts
+that are their own, such as rank 0's best weights (state/rank_values.py).
 """
 
 import functools
@@ -12,13 +15,15 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from typing import Any
 
 from everstep.engine.joining.held_state import KeptStart
 from everstep.engine.participant import Participant
 from everstep.engine.ranks.rank_layout import RankLayout
 from everstep.engine.state.kept_file import Box, Facts, KeptFile
 from everstep.engine.state.live_state import LiveState
-from everstep.errors import first_line
+from everstep.engine.state.registry import Part
+from everstep.errors import ConfigError, first_line
 from everstep.monitor import agent_notes, saves
 from everstep.net.memory_file import free_memory_bytes
 from everstep.recovery import Snapshot
@@ -34,6 +39,13 @@ _NOT_KEPT = (
     "the final state cannot be kept in host memory, so a failure after the loop would end the "
     "job: %s"
 )
+_OWN_STATE_IS_LOST = (
+    "the last lines cannot run again: some of the registered state belongs to single ranks, as a "
+    "copy of the best weights does, and rank 0's is lost"
+)
+# A complete copy has the objects that only this rank has registered under this key of the engine's
+# part. Other ranks and Checkpointers would refuse them as parts.
+_OWN_PARTS = "own_parts"
 
 log = logging.getLogger("everstep")
 
@@ -73,6 +85,56 @@ class FinalState:
         else:
             self._is_kept = True
         return self._is_kept
+
+    def keep_own_parts(self) -> None:
+        """Copy the parts that belong to this rank, unless all of the state is kept here."""
+        paths = final_state_paths()
+        names = self._own_names()
+        if paths is None or self._is_kept or not names:
+            return
+        participant = self._participant
+        is_for_disk = participant.numbers.rank() == 0 and self._live_state.rank_values.has_own_state
+        facts = Facts(
+            step=participant.known_step(),
+            history=participant.history(),
+            rank=0,
+            writers=int(is_for_disk),
+            boxes={},
+            own_parts=names,
+            is_partial=True,
+        )
+        try:
+            with participant.session.runtime.timekeeper.section("checkpoint"), saves.not_a_hang():
+                snapshot = Snapshot.lend({name: dict(self._part(name).save()) for name in names})
+                _check_fits(snapshot.total_bytes)
+                _file_at(paths[0]).write(facts, snapshot)
+        except Exception as error:
+            # The script's own `state_dict` functions may raise anything, and its training is done.
+            _clear(paths[0])
+            participant.session.runtime.log.warning(_NOT_KEPT, first_line(error))
+
+    def restore_own_parts(self) -> None:
+        """Load this rank's own parts for a rerun. Raises ConfigError if rank 0's are lost."""
+        paths = final_state_paths()
+        facts = None if paths is None else _file_at(paths[0]).facts()
+        if paths is None or facts is None:
+            if self._participant.numbers.rank() == 0 and self._live_state.rank_values.has_own_state:
+                raise ConfigError(_OWN_STATE_IS_LOST)
+            return
+        state: dict[str, Any] = _file_at(paths[0]).read(lambda _, local: local)[0]
+        state |= state.get("everstep", {}).get(_OWN_PARTS, {})
+        for name in facts.own_parts:
+            self._part(name).load(state[name])
+
+    def _own_names(self) -> tuple[str, ...]:
+        if not self._live_state.registry.has_ranks:
+            return ()
+        is_rank_zero = self._participant.numbers.rank() == 0
+        return tuple(self._live_state.rank_values.parts_of_rank(is_rank_zero=is_rank_zero))
+
+    def _part(self, name: str) -> Part:
+        registry = self._live_state.registry
+        return registry.own_parts.get(name) or registry.parts[name]
 
     def rescue(self) -> None:
         """See to it that the state outlives a job that ends before the script has saved it."""
@@ -126,6 +188,8 @@ class FinalState:
             engines_part = state["everstep"]
             assert isinstance(engines_part, dict)
             engines_part |= edits
+            if own_parts := self._live_state.registry.own_parts:
+                engines_part[_OWN_PARTS] = {name: dict(it.save()) for name, it in own_parts.items()}
             rank, writers = participant.group_place()
             if self._rank_layout.copies_of_all() is not None:
                 writers = 1
@@ -146,6 +210,8 @@ class FinalState:
                 rank=rank,
                 writers=writers,
                 boxes=boxes,
+                own_parts=self._own_names(),
+                resumed_epoch=participant.status.resumed_epoch,
             )
             file.write(facts, snapshot)
 

@@ -241,6 +241,8 @@ class LastLines(Listener):
         self._loops_ended += 1
         if self._loops_ended == 1:
             self._copy_if_keeper(has_all_loops=True)
+        if self.rerun is Rerun.NO:
+            self.final_state.keep_own_parts()
         # A group may have returned only after the last iteration.
         has_missed_it = not self._has_iterated and self._role is None and self._has_job_trained()
         self._note_end(owes_iteration=has_missed_it)

@@ -65,6 +65,11 @@ _IS_AHEAD = (
     "this script resumes at {unit} {start}, but the other groups are only at {unit} {number}, so "
     "they have not found its checkpoint. Let all nodes read the same one, and start the job again"
 )
+_IS_NO_COUNT = (
+    "the script has resumed by itself at epoch {epoch}, and Everstep counts each earlier epoch as one "
+    "step. So {what} is not the number of updates. For file names and schedules, keep a counter in "
+    "your checkpoint, and register it"
+)
 _HAS_LOST_PLACE = (
     "the other groups have continued without this one in the middle of its loop. It exits, so that "
     "its script neither uses nor saves outdated weights, and joins them again after its restart"
@@ -236,8 +241,10 @@ class RangeLoop(Listener):
             # The group that has resumed furthest begins the history. How many steps the earlier
             # epochs had is not known, so each counts as one.
             self._participant.script_has_loaded(own.start)
-            # Many scripts count their epochs from 1, so that start is no sign of a resume.
-            has_resumed = unit is Unit.EPOCH and own.start > 1
+            # Many scripts count their epochs from 1, so that start alone is no sign of a resume.
+            optimizers = self._live_state.registry.optimizers.values()
+            has_moments = any(optimizer.state for optimizer in optimizers)
+            has_resumed = unit is Unit.EPOCH and (own.start > 1 or has_moments)
             self.progress = Progress(resumed_epochs=own.start if has_resumed else 0)
             self.progress.epoch_begins(own.start, has_one_ended=False)
 
@@ -317,8 +324,16 @@ class RangeLoop(Listener):
         if may_replay_epoch and machine.phase is Phase.RUNNING:
             self._loop.keep_counters()
         self._show_progress()
+        if is_first and self._live_state.has_checkpointer:
+            self.warn_if_count_is_short("the N in a Checkpointer's step-N")
         if is_first and machine.phase is not Phase.RUNNING and self._participant.is_main():
             self._announce_resume(machine.position)
+
+    def warn_if_count_is_short(self, what: str) -> None:
+        """Warn once if `what`, which shows the job's step, lacks the steps before a resume."""
+        epoch = self.progress.resumed_epochs
+        if epoch and self._participant.is_running and self._participant.is_main():
+            self._warn_once(_IS_NO_COUNT.format(epoch=epoch, what=what))
 
     def _announce_resume(self, position: Position) -> None:
         log = self._participant.session.runtime.log

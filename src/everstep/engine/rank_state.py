@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from everstep.engine.divergence.weight_digest import sum_of
 from everstep.engine.engine import Engine
 from everstep.engine.loop.listeners import Listener
 from everstep.engine.range_loop import Unit
@@ -49,7 +50,8 @@ class RankState(Listener):
                 if participant.numbers.rank() == first_rank:
                     participant.session.runtime.log.warning(_ONLY_SOME_REGISTER, name)
         self._values.is_rerun = is_rerun
-        self._values.begin(may_warn=participant.group_place()[0] == 0)
+        group = participant.numbers.job_ranks().group_number
+        self._values.begin(group, sum_of, may_warn=participant.group_place()[0] == 0)
 
     def _names(self) -> list[str]:
         return [name for name, part in self._engine.registry.parts.items() if part.is_scripts]

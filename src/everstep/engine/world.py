@@ -14,6 +14,7 @@ from everstep.core.loop.phases import Phase
 from everstep.core.restarts.script_note import Rerun
 from everstep.engine.absence import Absence
 from everstep.engine.engine import Engine
+from everstep.engine.gather_warning import GatherWarning
 from everstep.engine.loop.listeners import Listener
 from everstep.engine.range_loop import Unit
 from everstep.engine.rank_state import RankState
@@ -67,6 +68,7 @@ class World:
             engine.participant.numbers.job_ranks(),
         )
         self._absence = Absence(engine)
+        self.gather_warning = GatherWarning(engine)
         self._rank_state = RankState(engine)
         self._streams = RandomStreams(engine.participant.numbers.job_ranks().rank)
         # The digest of the setup of the group whose state this one has fetched, if it has.
@@ -85,6 +87,7 @@ class World:
         engine.registry.has_ranks = True
         engine.listeners.add(self._rank_state)
         engine.listeners.add(_SharedGenerators(self._streams))
+        engine.listeners.add(self.gather_warning)
         engine.last_lines.world_begins()
         # A sum is scaled to the world's size, so a count of tokens stays right through a failure.
         engine.advice.expect_scaled_counts()
@@ -208,6 +211,8 @@ class World:
         lineage = self._session.runtime.view().lineage
         if lineage is not None:
             self._setup.note_entered(lineage.history, self._donors_digest or self._setup.digest)
+        if engine.last_lines.rerun is not Rerun.NO:
+            engine.last_lines.final_state.restore_own_parts()
 
     def loop_begins(self) -> None:
         self._session.runtime.note_patience(self._timeout_s)

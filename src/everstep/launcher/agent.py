@@ -202,6 +202,7 @@ class Agent:
         self.signals = AgentSignals(settings, self._drain)
         self._failure_news = FailureNews(settings)
         self._final_report = FinalReport(settings, scratch)
+        self._worker_warnings = agent_notes.WarningReader(scratch)
         self._has_warned_of_manager = False
         self._has_logged_job_ranks = False
         self._latest_report: Report | None = None
@@ -338,12 +339,14 @@ class Agent:
     def _poll_groups(self) -> None:
         """Poll for the things that send no event.
 
-        - Workers that have a Checkpointer, or are writing a checkpoint.
+        - Workers that have left a warning, have a Checkpointer, or are writing a checkpoint.
         - Workers that wait for job ranks, have made their first step, or have left their loop.
         - In a plain world: a script's request for replica groups.
         - Under `--replica-groups auto`: the end of the job, and a change of this node's group
           assignment.
         """
+        for warning in self._worker_warnings.read_new():
+            log.warning("%s", warning)
         self.signals.may_workers_save = any(it.offers_to_save() for it in self._workers.values())
         if not self._earlier_runs.has_noted_step and any(
             workers.have_stepped() for workers in self._workers.values()

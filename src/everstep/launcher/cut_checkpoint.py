@@ -13,7 +13,7 @@ _ADVICE = (
     "writing. Do not stop the job, since groups that still train hold the weights. Move the file "
     "away, or put an older one in its place: this group then returns at its next attempt, or after "
     "`everstep restart GROUP`, and copies their weights. To prevent this, save under another name "
-    'and rename: torch.save(state, f"{{path}}.new"); os.replace(f"{{path}}.new", path)'
+    'and rename: new = f"{{path}}.{{rank}}.new"; torch.save(state, new); os.replace(new, path)'
 )
 
 

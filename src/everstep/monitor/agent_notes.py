@@ -15,6 +15,7 @@ _WANTS_GROUPS = "wants-groups"
 _WANTS_JOB_RANKS = "wants-job-ranks"
 _WAITS_PREFIX = "waits-"
 _LAST_LINE = "last-line"
+_WARNINGS = "warnings"
 _UNSAVED = "unsaved"
 _SAVED = "saved"
 _UNFINISHED = "unfinished"
@@ -48,6 +49,22 @@ def ask_for_job_ranks() -> bool:
 def leave_last_line(text: str) -> bool:
     """Have the agent print this when all workers have ended. Return False if that fails."""
     return _write(_LAST_LINE, text)
+
+
+def leave_warning(text: str) -> bool:
+    """Have the agent log this line, however the script has set up its own logging.
+
+    Return False if there is no agent, or if it is of a release that would not read the line.
+    """
+    path = os.path.join(agent_folder(), _WARNINGS)
+    if not agent_folder() or not os.path.exists(path):
+        return False
+    try:
+        with open(path, "a", encoding="utf-8") as file:
+            file.write(text + "\n")
+    except OSError:
+        return False
+    return True
 
 
 def note_unsaved(text: str) -> bool:
@@ -153,6 +170,22 @@ def _write(name: str, text: str) -> bool:
 
 
 # ---- in the agent
+
+
+class WarningReader:
+    """Reads the lines of `leave_warning`. Its first read tells the workers that they may write."""
+
+    def __init__(self, folder: os.PathLike[str]) -> None:
+        self._path = os.path.join(folder, _WARNINGS)
+        self._read_bytes = 0
+
+    def read_new(self) -> list[str]:
+        with contextlib.suppress(OSError), open(self._path, "a+b") as file:
+            file.seek(self._read_bytes)
+            lines = [line for line in file if line.endswith(b"\n")]
+            self._read_bytes += sum(map(len, lines))
+            return [line.decode(errors="replace").rstrip() for line in lines]
+        return []
 
 
 def announce_job_failure(folder: os.PathLike[str]) -> None:

@@ -507,6 +507,9 @@ class Manager(FormerMethods):
         Once the script has made an `es.Optimizer`, this call joins the job, so a restarted group
         gets the step of the others. In the condition of the training loop, as in
         `while manager.current_step() < n:`, it also marks where joining groups enter.
+
+        If the script has resumed by itself with `manager.epochs(start, stop)`, each earlier epoch
+        counts as one step. The result is then not the number of updates, and the call warns once.
         """
         return engine_of(self).current_step(is_asked_by_script=True)
 

@@ -62,6 +62,8 @@ class Optimizer(torch.optim.Optimizer):
     - `skip_nonfinite`: abort the step on every member if an averaged gradient is infinite or NaN.
       Another group then tries the batch, which is skipped if it fails there too.
     - `before_step` is called in `step()`, before the vote. It is kept for compatibility.
+    - `name` is the key of its state in checkpoints. The default is "optimizer", and "optimizer_2"
+      and so on for further ones that the script wraps before it trains.
 
     If a GradScaler skips `step()`, the next `zero_grad()` aborts the skipped step.
     """
@@ -97,6 +99,8 @@ class Optimizer(torch.optim.Optimizer):
         self._skip_nonfinite = skip_nonfinite
         if skip_nonfinite:
             engine.declare(Trait.SKIPS_NONFINITE)
+        if name == "optimizer":
+            name = engine.default_name(name, optimizer)
         self._name = name
         # How many modules es.DistributedDataParallel had wrapped when `_check_averaged` last ran.
         self._modules_at_last_check = 0

@@ -25,6 +25,7 @@ import torch
 
 from everstep.core.loop.kinds import DRAWS, SAMPLER_EPOCHS, Start
 from everstep.engine.api import Trait
+from everstep.engine.loop.breaks import is_left_on_purpose
 from everstep.engine.reductions.header import Contribution, Contributions
 from everstep.engine.reductions.sample_sources import LeftOut
 from everstep.engine.reductions.step_result import StepResult
@@ -250,6 +251,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                     self._has_stepped_in_epoch = False
                     yield epoch
                     epoch = self._loop_epoch + 1
+                    self._note_if_left_early(epoch)
                 epoch = max(epoch, self._progress.epoch)
             engine.loop_runs_out(SAMPLER_EPOCHS)
         finally:
@@ -287,7 +289,12 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         with contextlib.closing(steps):
             for batches in steps:
                 with contextlib.closing(self._seeds.each_seeded(batches)) as seeded_batches:
-                    yield seeded_batches
+                    try:
+                        yield seeded_batches
+                    except GeneratorExit:
+                        if is_left_on_purpose():
+                            exactness.loop_is_left()
+                        raise
                 if self._blocks.reduced:
                     exactness.lose("the script has skipped an update, as a GradScaler does")
 
@@ -504,7 +511,12 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     def _skip_to(self, epoch: int) -> None:
         """Skip the remaining samples of the epochs before `epoch`. An endless loop skips none."""
         if not self._is_endless:
+            self._note_if_left_early(epoch)
             self._progress.skip_to(epoch)
+
+    def _note_if_left_early(self, next_epoch: int) -> None:
+        if self._exactness is not None and self._progress.epoch < next_epoch:
+            self._exactness.epoch_is_left_early()
 
     # ---- for the DataLoader, and for trainers
 

@@ -306,3 +306,23 @@ def test_a_death_costs_one_step_a_drain_none_and_the_loaders_worker_lives_on(how
             return None
 
     assert run_groups(2, script)[0] == (1, repeats)
+
+
+@pytest.mark.parametrize("epochs", [1, 2])
+@pytest.mark.parametrize("aborts_at", [None, 1, 3])
+def test_a_break_out_of_an_epoch_with_an_aborted_step_ends_the_exactness(aborts_at, epochs):
+    with es.Manager() as manager:
+        model, optimizer = wrap(manager, linear())
+        sampler, _ = steps_of(manager)
+        loader = DataLoader(TensorDataset(INPUTS), batch_sampler=sampler)
+        for epoch in sampler.epochs(epochs):
+            for index, batches in enumerate(sampler.steps(loader)):
+                optimizer.zero_grad()
+                for (x,) in batches:
+                    model(x).square().mean().backward()
+                if (epoch, index) == (0, aborts_at):
+                    manager.report_error(RuntimeError("this step aborts"))
+                optimizer.step()
+                if index == 3:
+                    break
+        assert sampler.is_exact == (manager.current_step() == 4 * epochs) == (aborts_at is None)

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from everstep.core.status.advice import command_for_group
-from everstep.core.status.loop_position import as_script_counts, epoch_and_batch
+from everstep.core.status.loop_position import epoch_and_batch, step_of_script
 from everstep.core.status.overall_state import STEPPING_STATES, OverallState
 
 UNITS = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
@@ -65,10 +65,7 @@ def _progress(summary: Summary) -> list[str]:
     if epoch := epoch_and_batch(summary):
         words.append(epoch)
     if summary["step_s_ago"] is not None:
-        steps = f"step {as_script_counts(summary, summary['step']):,}"
-        if summary.get("last_step"):
-            steps += f" of {as_script_counts(summary, summary['last_step']):,}"
-        words.append(steps)
+        words.append(step_of_script(summary))
     if summary["state"] in STEPPING_STATES and summary["steps_per_s"] is not None:
         pace = f"{speed(summary['steps_per_s'])} steps/s"
         if summary["usual_steps_per_s"]:

@@ -40,7 +40,7 @@ class LoopPosition:
         """Return entries of the job's summary, as plain JSON values."""
         loop = self._loop
         if loop is None:
-            return {"loop": None, "uncounted_steps": 0}
+            return {"loop": None, "uncounted_steps": 0, "resumed_epoch": 0}
         return {
             "loop": {
                 "epoch": loop.epoch,
@@ -50,12 +50,25 @@ class LoopPosition:
                 "steps_to_replay": loop.steps_to_replay,
             },
             "uncounted_steps": max(0, loop.uncounted_steps),
+            "resumed_epoch": loop.resumed_epoch,
         }
 
 
 def as_script_counts(summary: Summary, step: int) -> int:
     """Return the script's step for this step of the job."""
     return step + int(summary.get("uncounted_steps", 0))
+
+
+def step_of_script(summary: Summary) -> str:
+    """Return words such as "step 40 of 500". They say so if the script's step is not known."""
+    step = summary["step"]
+    is_estimated = bool(summary.get("uncounted_steps"))
+    if summary.get("resumed_epoch") and not is_estimated:
+        return f"step {max(0, step - summary['resumed_epoch']):,} since the resume"
+    words = f"{'about step' if is_estimated else 'step'} {as_script_counts(summary, step):,}"
+    if summary.get("last_step"):
+        words += f" of {as_script_counts(summary, summary['last_step']):,}"
+    return words
 
 
 def epoch_and_batch(summary: Summary) -> str:
@@ -76,6 +89,11 @@ def epoch_and_batch(summary: Summary) -> str:
 
 def about_counts(summary: Summary) -> list[str]:
     """Return a sentence on the two counts of steps, if they differ."""
+    if (epoch := summary.get("resumed_epoch")) and not summary["uncounted_steps"]:
+        return [
+            f"the script has resumed by itself at epoch {epoch:,}, and each earlier epoch counts as "
+            f"one step. So step {summary['step']:,} is not its number of updates"
+        ]
     if not summary.get("uncounted_steps"):
         return []
     return [

@@ -46,6 +46,7 @@ class Progress:
             batch=position.batch,
             batches=self.batches,
             uncounted_steps=self.resumed_epochs * max(0, steps_per_epoch - 1),
+            resumed_epoch=self.resumed_epochs,
             steps_to_replay=steps_to_replay,
             # A joiner knows the loop only by its end.
             slow_call=self.slow_call

@@ -40,6 +40,11 @@ class ScriptStatus:
     def note_loop(self, loop: LoopProgress | None) -> None:
         self._loop = loop
 
+    @property
+    def resumed_epoch(self) -> int:
+        """This is as in LoopProgress."""
+        return 0 if self._loop is None else self._loop.resumed_epoch
+
     def note_loss(self, step: int, loss: float) -> None:
         self._loss = (step, loss)
 

@@ -1,7 +1,8 @@
-"""Sums up a registered value in one number, cheaply enough for every step."""
+"""Sums up a registered value in one number: a sample for every step, or a checksum of all of it."""
 
 import itertools
-from collections.abc import Iterable, Mapping
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -9,6 +10,11 @@ import xxhash
 
 # A digest covers at most this many parts of a value, and as many elements of each array.
 READ_MAX = 64
+# A checksum covers tensors of any size, but at most this many values, which Python reads one by one.
+VALUES_MAX = 100_000
+
+# This returns a checksum of flat uint8 tensors, which is the same on every kind of device.
+SumOfBytes = Callable[[list[torch.Tensor]], torch.Tensor]
 
 _SCALARS = (type(None), bool, int, float, complex, str, bytes)
 
@@ -18,6 +24,12 @@ class EntryDigest(NamedTuple):
 
     value: int
     is_whole: bool
+    # If the digest is not whole, this covers the entire value. It is 0 if it was not computed.
+    checksum: int = 0
+
+    def differs_from(self, other: "EntryDigest") -> bool:
+        have_checksums = bool(self.checksum and other.checksum)
+        return self.value != other.value or (have_checksums and self.checksum != other.checksum)
 
 
 def number_of(text: str) -> int:
@@ -53,10 +65,40 @@ def digest_of(value: object, *, reads_devices: bool) -> EntryDigest | None:
     return EntryDigest(number_of(" ".join(texts)), is_whole and not pending)
 
 
+def checksum_of(value: object, sum_of: SumOfBytes) -> int:
+    """Return a checksum of the entire value, or 0 if some of it cannot be read."""
+    texts: list[str] = []
+    pending: list[Any] = [value]
+    while pending:
+        item = pending.pop()
+        if isinstance(item, _SCALARS):
+            texts.append(repr(item))
+        elif _is_plain_tensor(item):
+            data = item.detach().reshape(-1).contiguous()
+            total = int(sum_of([data.view(torch.uint8)])) if len(data) else 0
+            texts.append(repr((tuple(item.shape), total)))
+        elif type(item).__module__ == "numpy":
+            texts.append(xxhash.xxh3_64_hexdigest(item.tobytes()))
+        elif isinstance(item, Mapping | list | tuple | deque):
+            if len(texts) + len(pending) + len(item) > VALUES_MAX:
+                return 0
+            texts.append(str(len(item)))
+            pending += item.items() if isinstance(item, Mapping) else item
+        elif isinstance(item, set | frozenset) and len(item) <= VALUES_MAX:
+            texts += sorted(map(repr, item))
+        else:
+            return 0
+    return number_of(" ".join(texts))
+
+
+def _is_plain_tensor(value: Any) -> bool:
+    is_tensor = type(value) in (torch.Tensor, torch.nn.Parameter)
+    return is_tensor and value.layout is torch.strided and not value.is_meta
+
+
 def _first_elements(array: Any) -> list[object] | None:
     if not isinstance(array, torch.Tensor):
         return list(array.flat[:READ_MAX].tolist())
-    is_plain = type(array) in (torch.Tensor, torch.nn.Parameter) and array.layout is torch.strided
-    if not is_plain or array.is_meta or not array.is_contiguous():
+    if not _is_plain_tensor(array) or not array.is_contiguous():
         return None
     return list(array.detach().view(-1)[:READ_MAX].tolist())

@@ -37,6 +37,12 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     rank: int
     writers: int
     boxes: dict[str, Box]
+    # The names of the parts that a rerun gives back to this rank alone.
+    own_parts: tuple[str, ...] = ()
+    # The file has nothing but those parts.
+    is_partial: bool = False
+    # The script has resumed by itself at this epoch, so `step` is not its number of updates.
+    resumed_epoch: int = 0
 
 
 class KeptFile:

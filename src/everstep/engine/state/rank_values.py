@@ -7,6 +7,7 @@ changed since the job began. The rest stay as its script has made them, or has l
 A rank may have got such an entry from rank 0 when it returned, and must not pass it back later. So
 each vote also compares a digest of the entries. One that differs is named once. If some rank's
 script has left it alone, it is each rank's *own* from then on, and no rank gets it from another.
+That also holds for a checkpoint, whose own entries go only to the group that has saved it.
 """
 
 import contextlib
@@ -17,14 +18,24 @@ from typing import Any, NamedTuple
 import torch
 
 from everstep.collectives.votes import ProcessGroupWithVotes
-from everstep.engine.state.entry_digests import EntryDigest, digest_of, number_of
+from everstep.engine.state.entry_digests import (
+    EntryDigest,
+    SumOfBytes,
+    checksum_of,
+    digest_of,
+    number_of,
+)
 from everstep.engine.state.registry import Registry
 
 # An object with more entries than this is a table, and belongs to the job as a whole.
-ENTRIES_MAX = 256
-# A dict is read in each step. A `state_dict()` may be slow, and a tensor on a GPU makes the host
-# wait. So those are read in each epoch, in the steps 1, 2, 4 and so on, and then this often.
+ENTRIES_MAX = 4096
+# A dict with up to this many entries is sampled in each step.
+SAMPLED_ENTRIES_MAX = 256
+# A `state_dict()` or a checksum may be slow, and a tensor on a GPU makes the host wait. So those are
+# read at each transfer, in each epoch, in the steps 1, 2, 4 and so on, and then this often.
 READ_ALL_EVERY = 100
+# One comparison names this many entries at most. A copy of the weights has hundreds.
+NAMED_MAX = 5
 
 # These are the bits that a member sends with each entry.
 _IS_JOBS, _HAS_CHANGED_HERE, _DIFFERS, _IS_OWN = 1, 2, 4, 8
@@ -40,6 +51,9 @@ _ALL_CHANGE = (
 _UNREADABLE = "the state of %r cannot be read, so no group can get it from here for now: %s"
 # Under this key, a joiner's state lists the parts of which it has only some entries.
 _LENT = "lends_changes"
+# Under these keys, a state has the number of the group that it comes from, and `_passed_on`.
+_SOURCE = "rank_values_of"
+_PASSED_ON = "rank_values_for"
 _ABSENT = EntryDigest(0, is_whole=True)
 
 log = logging.getLogger("everstep")
@@ -60,6 +74,12 @@ class RankValues:
         self._registry = registry
         self._names: list[str] = []
         self._may_warn = False
+        self._group = 0
+        self._sum_of: SumOfBytes | None = None
+        # One group reads a checkpoint for all. If another has saved it, this holds that group's own
+        # entries until the first vote, by the group's number as text and by the part's name.
+        self._passed_on: dict[str, dict[str, Any]] = {}
+        self._is_from_checkpoint = False
         # The job has started again only for its last lines, and has not begun anew.
         self.is_rerun = False
         # The sets and dicts know an entry by its number, which is the same in all processes.
@@ -80,8 +100,10 @@ class RankValues:
         # This goes into the vote.
         self.digest = 0
 
-    def begin(self, *, may_warn: bool) -> None:
+    def begin(self, group: int, sum_of: SumOfBytes, *, may_warn: bool) -> None:
         """Note what the script has made in its setup."""
+        self._group = group
+        self._sum_of = sum_of
         self._may_warn = may_warn
         self._names = [
             name
@@ -92,11 +114,26 @@ class RankValues:
         for name in self._names:
             self._first |= self._read(name, reads_all=True) or {}
 
+    @property
+    def has_own_state(self) -> bool:
+        """Whether some of the registered state is known to belong to single ranks."""
+        return bool(self._own or self._registry.own_parts)
+
+    def parts_of_rank(self, *, is_rank_zero: bool) -> list[str]:
+        """Return the names of the parts that no other rank could give back to this one.
+
+        For rank 0 that is any part, since it may have changed one since the last comparison.
+        """
+        changed = {self._entries[number].part for number in self._own & self._changed_here}
+        shared = [name for name in self._names if is_rank_zero or name in changed]
+        return [*shared, *self._registry.own_parts]
+
     # ---- looking
 
     def before_vote(self, step: int, epoch: int) -> None:
         if not self._names:
             return
+        self._passed_on = {}
         is_early = step < READ_ALL_EVERY and step & (step - 1) == 0
         reads_all = is_early or step % READ_ALL_EVERY == 0 or epoch != self._epoch
         self._epoch = epoch
@@ -108,7 +145,7 @@ class RankValues:
 
     def _sum_up(self) -> None:
         compared = (
-            (number, digest.value, number in self._jobs)
+            (number, digest.value, digest.checksum, number in self._jobs)
             for number, digest in self._latest.items()
             if number not in self._differing and digest != _ABSENT
         )
@@ -125,10 +162,10 @@ class RankValues:
                 digests = dict.fromkeys(self._first_numbers(name), _ABSENT) | digests
             self._latest |= digests or {}
         for number, digest in self._latest.items():
-            if digest != self._first.get(number, _ABSENT):
+            if digest.differs_from(self._first.get(number, _ABSENT)):
                 self._changed_here.add(number)
                 self._jobs.add(number)
-            elif not digest.is_whole:
+            elif reads_all and not digest.is_whole and not digest.checksum:
                 self._jobs.add(number)
 
     def _read(self, name: str, *, reads_all: bool) -> dict[int, EntryDigest] | None:
@@ -142,12 +179,18 @@ class RankValues:
             return None
         # A state may be sent although its values are of a kind that has no digest.
         with contextlib.suppress(Exception):
-            if len(state) <= ENTRIES_MAX:
-                digests = (
-                    (key, digest_of(it, reads_devices=reads_all)) for key, it in state.items()
-                )
-                return {self._number(name, key): it for key, it in digests if it is not None}
+            if len(state) <= (ENTRIES_MAX if reads_all else SAMPLED_ENTRIES_MAX):
+                values = {self._number(name, key): value for key, value in state.items()}
+                digests = {it: self._digest(it, values[it], reads_all=reads_all) for it in values}
+                return {number: it for number, it in digests.items() if it is not None}
         return None
+
+    def _digest(self, number: int, value: object, *, reads_all: bool) -> EntryDigest | None:
+        digest = digest_of(value, reads_devices=reads_all)
+        if digest is None or digest.is_whole or not reads_all or number in self._differing:
+            return digest
+        assert self._sum_of is not None
+        return digest._replace(checksum=checksum_of(value, self._sum_of))
 
     def _first_numbers(self, name: str) -> list[int]:
         return [number for number in self._first if self._entries[number].part == name]
@@ -167,7 +210,10 @@ class RankValues:
             return
         self._look(reads_all=True)
         numbers = sorted({*self._latest, *self._differing})
-        rows = [(it, self._latest.get(it, _ABSENT).value, self._bits(it)) for it in numbers]
+        digests = {number: self._latest.get(number, _ABSENT) for number in numbers}
+        rows = [
+            (number, it.checksum or it.value, self._bits(number)) for number, it in digests.items()
+        ]
         own = [-len(rows), int(not self._errors)]
         negated_most, have_all_read = group.least("the registered values", own)
         # An entry that a member cannot read would look like one that its script has left alone.
@@ -176,8 +222,14 @@ class RankValues:
         rows += [(0, 0, 0)] * (-negated_most - len(rows))
         gathered = group.allgather(torch.tensor(rows, dtype=torch.int64, device="cpu")).tolist()
         members = [{number: rest for number, *rest in each if number} for each in gathered]
-        for number in set[int]().union(*members):
-            self._judge(number, [member.get(number) for member in members], group.rank)
+        news = [
+            number
+            for number in sorted(set[int]().union(*members))
+            if self._judge(number, [member.get(number) for member in members], group.rank)
+        ]
+        for number in news[:NAMED_MAX] if self._may_warn else ():
+            text = _ONLY_SOME_CHANGE if number in self._own else _ALL_CHANGE
+            log.warning(text, self._entries[number])
         self._sum_up()
 
     def _bits(self, number: int) -> int:
@@ -185,8 +237,11 @@ class RankValues:
         bits = (_IS_JOBS, _HAS_CHANGED_HERE, _DIFFERS, _IS_OWN)
         return sum(bit for bit, numbers in zip(bits, sets, strict=True) if number in numbers)
 
-    def _judge(self, number: int, reports: list[list[int] | None], rank: int) -> None:
-        """`reports` has each member's digest and bits, or None if the member lacks the entry."""
+    def _judge(self, number: int, reports: list[list[int] | None], rank: int) -> bool:
+        """Classify an entry. Return whether it newly differs, and this member should name it.
+
+        `reports` has each member's digest and bits, or None if the member lacks the entry.
+        """
         digests, bits = zip(*(it or (_ABSENT.value, 0) for it in reports), strict=True)
         is_news = len(set(digests)) > 1 and not any(it & _DIFFERS for it in bits)
         is_own = is_news and not all(it & _HAS_CHANGED_HERE for it in bits)
@@ -197,8 +252,7 @@ class RankValues:
         if is_own or any(it & _IS_OWN for it in bits):
             self._own.add(number)
         is_first_with_it = reports[rank] is not None and not any(reports[:rank])
-        if is_news and is_first_with_it and self._may_warn:
-            log.warning(_ONLY_SOME_CHANGE if is_own else _ALL_CHANGE, self._entries[number])
+        return is_news and is_first_with_it
 
     # ---- sending and loading
 
@@ -207,7 +261,8 @@ class RankValues:
             return {}
         self._look(reads_all=True)
         sets = (self._jobs, self._differing, self._own)
-        return {"rank_values": [sorted(numbers) for numbers in sets]}
+        state = {"rank_values": [sorted(numbers) for numbers in sets], _SOURCE: self._group}
+        return state | ({_PASSED_ON: self._passed_on} if self._passed_on else {})
 
     def for_joiners(self, state: dict[str, Any]) -> dict[str, object]:
         """Return this result of `LiveState.save` without the entries that a joiner keeps."""
@@ -230,10 +285,13 @@ class RankValues:
         """Take over what the job knows of the entries, before any part is loaded."""
         jobs, differing, own = state.get("everstep", {}).get("rank_values", ((), (), ()))
         self._jobs = set(jobs)
-        # A checkpoint gives all ranks the same values.
+        self._is_from_checkpoint = is_from_checkpoint
+        self._passed_on = dict(state.get("everstep", {}).get(_PASSED_ON, {}))
+        # A checkpoint of release 0.6 does not say who has saved it, so all ranks get its values.
+        self._own = set(own) if _SOURCE in state.get("everstep", {}) else set()
+        # A checkpoint gives all ranks the same value for every other entry.
         is_new_start = is_from_checkpoint and not self.is_rerun
-        self._differing = set() if is_new_start else set(differing)
-        self._own = set() if is_new_start else set(own)
+        self._differing = set(self._own if is_new_start else differing)
         self._changed_here = set()
 
     @contextlib.contextmanager
@@ -247,10 +305,32 @@ class RankValues:
                 key: it for key, it in own.items() if key in loaded or not self._is_lent(name, key)
             }
             loaded = kept | loaded
+        if name in self._names and self._own:
+            loaded = self._with_own_entries(name, loaded, state["everstep"][_SOURCE])
         yield loaded
         if name in self._names:
             digests = self._read(name, reads_all=True) or {}
             made = {it: self._first.pop(it) for it in self._first_numbers(name)}
             # What the job's start has replaced is no value of this rank's own.
-            self._jobs |= {it for it in made | digests if made.get(it) != digests.get(it)}
+            self._jobs |= {
+                it
+                for it in made | digests
+                if made.get(it, _ABSENT).differs_from(digests.get(it, _ABSENT))
+            }
             self._first |= digests
+
+    def _with_own_entries(self, name: str, loaded: dict[str, Any], source: int) -> dict[str, Any]:
+        """Replace the own entries of the group `source` with those of this group."""
+        if source == self._group:
+            return loaded
+        of_source = self._own_among(name, loaded)
+        if of_source and self._is_from_checkpoint:
+            self._passed_on.setdefault(str(source), {})[name] = of_source
+        own = self._own_among(name, self._registry.parts[name].save())
+        own |= self._passed_on.get(str(self._group), {}).get(name, {})
+        if not own and not of_source:
+            return loaded
+        return {key: it for key, it in loaded.items() if key in own or key not in of_source} | own
+
+    def _own_among(self, name: str, state: Mapping[str, Any]) -> dict[str, Any]:
+        return {key: it for key, it in state.items() if number_of(repr((name, key))) in self._own}

@@ -4,6 +4,7 @@ Whoever needs the script's modules or optimizers asks here.
 """
 
 import dataclasses
+import itertools
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
@@ -17,6 +18,10 @@ Load = Callable[[dict[str, object]], object]
 Rollback = Callable[[], Iterable[tuple[torch.Tensor, torch.Tensor]]]
 
 _NAME_IS_TAKEN = "{!r} is registered already; give the second object a name of its own"
+_WHICH_IS_REPLACED = (
+    "the script wraps another {name} during the training, and has several already. Pass name= with "
+    "the one that it replaces ({taken}), or with a new name"
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -61,6 +66,8 @@ class Registry:
         self.wrapped_optimizers: dict[str, WrappedOptimizer] = {}
         # What a step changes before it commits, by the name of the module: buffers, for example.
         self.rollbacks: dict[str, Rollback] = {}
+        # For each default name, the numbered names that it has led to.
+        self._numbered: dict[str, list[str]] = {}
         # How often a part was added or replaced. What is derived from the parts holds until then.
         self.changes = 0
 
@@ -70,6 +77,26 @@ class Registry:
         parts = self.own_parts if part.name in self.own_parts else self.parts
         parts[part.name] = part
         self._note_change()
+
+    def default_name(self, name: str, wrapped: object, *, may_replace: bool) -> str:
+        """Return `name` for the first object, and then "NAME_2", "NAME_3" and so on.
+
+        With `may_replace` the training has begun, and the object takes the place of the first one.
+        A number would not do then, since a restarted script has not made the same objects before.
+        """
+        numbered = self._numbered.setdefault(name, [])
+        if may_replace and numbered:
+            taken = ", ".join(map(repr, [name, *numbered]))
+            raise ConfigError(_WHICH_IS_REPLACED.format(name=name, taken=taken))
+        if may_replace or name not in self.parts:
+            return name
+        for taken in filter(self.parts.__contains__, [name, *numbered]):
+            optimizer = self.wrapped_optimizers.get(taken)
+            if wrapped is (self.parts[taken].owner if optimizer is None else optimizer.inner):
+                raise ConfigError(f"this {name} is registered already, as {taken!r}: wrap it once")
+        candidates = (f"{name}_{number}" for number in itertools.count(2))
+        numbered.append(next(it for it in candidates if it not in self.parts))
+        return numbered[-1]
 
     def leave_to_rank(self, name: str) -> None:
         self.own_parts[name] = self.parts.pop(name)

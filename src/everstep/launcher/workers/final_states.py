@@ -36,8 +36,13 @@ class FinalStates:
         self._writer = ThreadPoolExecutor(1, "everstep-final-state")
         self._writes: list[Future[None]] = []
         self._is_ending = False
-        # This says where the latest state has been written, for the end of the log.
-        self.where = ""
+        # For each group, a sentence that says where its latest state has been written.
+        self._where: dict[str, str] = {}
+
+    @property
+    def where(self) -> str:
+        """Where this node's states are, for the end of the log."""
+        return "; ".join(self._where.values())
 
     def variables(self, start: StartWorkers, local_rank: int) -> dict[str, str]:
         """Return the variables that show a worker its own file, and that of local rank 0."""
@@ -72,9 +77,9 @@ class FinalStates:
             why = done.stderr.strip().rpartition("\n")[2]
             log.error("the final weights could not be written to %s: %s", folder, why)
         elif done.stdout.strip():
-            self.where = done.stdout.strip()
+            self._where[group] = done.stdout.strip()
             if not self._is_ending:
-                log.warning("%s", self.where)
+                log.warning("%s", self._where[group])
 
     def save_all(self) -> None:
         self._wait()

@@ -28,7 +28,7 @@ from everstep.train.checkpoints.tree import StateCopy
 
 _PLAN = "plan.json"
 _WHERE_IT_IS = (
-    "the state of step {step} is in {path}. An es.Checkpointer on that directory resumes from it. "
+    "{what} is in {path}. An es.Checkpointer on that directory resumes from it. "
     "To get one file, run: python -m torch.distributed.checkpoint.format_utils dcp_to_torch {path} "
     "{path}.pt"
 )
@@ -36,6 +36,9 @@ _WHERE_A_PART_IS = (
     "this node's part of the state of step {step} is in {path}. If the other nodes of its group do "
     "not share that directory, copy theirs into it, and run: python -m "
     "everstep.train.checkpoints.final {path}"
+)
+_WHERE_OWN_PARTS_ARE = (
+    "rank 0's own values of {names} are in {path}, a checkpoint of torch.distributed.checkpoint"
 )
 
 
@@ -45,6 +48,8 @@ class _Plan(msgspec.Struct, frozen=True):
     writer: str
     ranks: int
     key_paths: dict[str, dcp_format.KeyPath]
+    # This is as in Facts.
+    resumed_epoch: int = 0
 
 
 def write(folder: Path, paths: list[str]) -> str:
@@ -58,11 +63,16 @@ def write(folder: Path, paths: list[str]) -> str:
     if len(kept) < facts.writers:
         # The nodes' clocks would not agree on a name.
         folder = folder.with_name(f"everstep-final-{writer}")
+    if facts.is_partial:
+        folder = folder.with_name(f"{folder.name}-rank0-only")
     storage = Storage(folder, RETRY_S)
     storage.open()
     for file, its_facts in kept:
         _write_rank(storage, file, its_facts, writer)
-    return complete(folder)
+    where = complete(folder)
+    if facts.is_partial:
+        return _WHERE_OWN_PARTS_ARE.format(names=", ".join(map(repr, facts.own_parts)), path=folder)
+    return where
 
 
 def _write_rank(storage: Storage, file: KeptFile, facts: Facts, writer: str) -> None:
@@ -82,7 +92,7 @@ def _write_rank(storage: Storage, file: KeptFile, facts: Facts, writer: str) -> 
     name = files.data_name(facts.rank)
     receipt = Receipt(files.VERSION, name, storage.write(f"{step}/{name}", fill))
     if facts.rank == 0:
-        plan = _Plan(writer, facts.writers, copy.key_paths)
+        plan = _Plan(writer, facts.writers, copy.key_paths, facts.resumed_epoch)
         storage.put(f"{step}/{_PLAN}", msgspec.json.encode(plan))
     storage.put(f"{step}/{files.receipt_name(writer, facts.rank)}", msgspec.json.encode(receipt))
 
@@ -112,8 +122,11 @@ def complete(folder: Path) -> str:
     with contextlib.suppress(OSError):
         for name in (*proof.files, METADATA):
             (folder / name).symlink_to(Path(step, name))
+    what = f"the state of step {number}"
+    if epoch := plan.resumed_epoch:
+        what = f"the state from {number - epoch} steps after the script's resume at epoch {epoch}"
     return _WHERE_IT_IS.format(
-        step=number, path=folder if (folder / METADATA).exists() else folder / step
+        what=what, path=folder if (folder / METADATA).exists() else folder / step
     )
 
 

@@ -23,6 +23,7 @@ log = logging.getLogger("everstep")
 _HELP = "(`everstep help exact`)"
 _LACKS_BLOCKS = "it lacks batches, as after a group's failure. An exact job repeats such a step"
 _FOLLOWS_ABORT = "the step of an earlier optimizer is repeated, and so is this one"
+_LEFT_EARLY = "the script has left an epoch early in which a step had aborted, so it may have made a step less"
 _OTHER_OPTION = (
     "the sampler has {own} in this group, and {job} in the others: start all with the same script"
 )
@@ -36,6 +37,8 @@ class Record(msgspec.Struct):
     length: int
     # Why the job is no longer exact, or "".
     why_inexact: str = ""
+    # The latest epoch in which a step has aborted, and so has taken two iterations of the loop.
+    aborted_in_epoch: int = -1
 
     @property
     def settings(self) -> str:
@@ -45,7 +48,7 @@ class Record(msgspec.Struct):
         )
 
     def differs_from(self, other: "Record") -> bool:
-        return self != msgspec.structs.replace(other, why_inexact=self.why_inexact)
+        return self.settings != other.settings
 
 
 class _Outcome(enum.Enum):
@@ -84,11 +87,23 @@ class Exactness:
             self._outcome = _Outcome.REPLAYED
         elif has_blocks:
             self._outcome = _Outcome.COMMITTED if is_committed else _Outcome.ABORTED
+            if not is_committed:
+                self.record.aborted_in_epoch = self._progress.epoch
         elif iteration.steps == 1:
             # This step has begun an iteration that does not draw from this sampler.
             self._outcome = _Outcome.UNKNOWN
         elif self._outcome is _Outcome.COMMITTED and not is_committed:
             self.lose("one optimizer has stepped, and the step of the next has aborted")
+
+    def loop_is_left(self) -> None:
+        """Note a `break` out of the loop over steps, which has no chance to repeat the last one."""
+        if self._outcome is _Outcome.ABORTED:
+            self.lose(_LEFT_EARLY)
+
+    def epoch_is_left_early(self) -> None:
+        """Note that the script skips the rest of the epoch. It may have counted its iterations."""
+        if self.record.aborted_in_epoch == self._progress.epoch:
+            self.lose(_LEFT_EARLY)
 
     def lose(self, why: str) -> None:
         """Note that the job is no longer exact. All members call this at the same step."""

@@ -5,7 +5,7 @@ for the other ranks, also with `async_op=True`.
 """
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -87,6 +87,7 @@ class WorldGroup(MembersGroup):
     def scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> Work:  # type: ignore[override]
         source = 0 if opts is None else opts.rootRank
         (output,) = outputs
+        self._note_exchange("scatter", output)
         parts = inputs[0] if self.rank() == source else [output] * self.size()
         stack = torch.stack([part.detach().reshape(output.shape) for part in parts])
         if self.try_broadcast(stack, source):
@@ -94,6 +95,11 @@ class WorldGroup(MembersGroup):
         else:
             self.miss_scatter(source)
         return Work([], outputs)
+
+    def _note_exchange(self, name: str, tensor: Tensor) -> None:
+        is_of_objects = self._whole_call is not None
+        if not is_of_objects:
+            self._world.gather_warning.note_exchange(name, tensor)
 
     def stand_in_for(self, source: int) -> int:
         """Return the lowest rank that is there, which broadcasts in the place of `source`."""
@@ -123,6 +129,12 @@ class WorldGroup(MembersGroup):
     def _begin_step(self) -> tuple[Sequence[object], int]:
         return range(self.size()), self.rank()
 
+    def _gather(
+        self, source: Tensor, copy_results: Callable[[Tensor], None], min_bytes: int = 0
+    ) -> Work:
+        self._note_exchange("all_gather", source)
+        return super()._gather(source, copy_results, min_bytes)
+
     def _abort_for_missing(self, member: object, task: str) -> None:
         """Let the step go on. A rank may be away for an hour, and no step would commit."""
 
@@ -130,6 +142,8 @@ class WorldGroup(MembersGroup):
     def _reduce(self, tensor: Tensor, op: str, name: str) -> AllReduce | Work:
         if objection := self._objection_to(name):
             raise ConfigError(objection)
+        if name == "all_to_all":
+            self._note_exchange(name, tensor)
         ranks = self._ranks
         reduced, groups = self._world.reduce(tensor, op, name)
         if groups < ranks.num_groups and name in _RULES:
