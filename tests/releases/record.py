@@ -10,7 +10,8 @@ The folder gets:
     stored/         what the jobs of stored_jobs.py left half way, and what they came to in the end
     final/          the `everstep-final-*` of a job whose export has failed
 
-The objects of pickled_objects.py go to pickled/VERSION.pt.
+The objects of pickled_objects.py go to pickled/VERSION.pt, and the checkpoints of unwrapping_jobs.py
+to unwrapped/VERSION.zip.
 """
 
 import dataclasses
@@ -167,6 +168,8 @@ def main() -> None:
     write_final(folder / "final")
     pickled = HERE / "pickled" / f"{folder.name}.pt"
     subprocess.run([sys.executable, HERE / "pickled_objects.py", pickled], check=True)
+    unwrapped = HERE / "unwrapped" / f"{folder.name}.zip"
+    subprocess.run([sys.executable, HERE / "unwrapping_jobs.py", unwrapped], check=True)
 
 
 if __name__ == "__main__":

@@ -93,6 +93,7 @@ ALWAYS_IMPORTABLE = (
     f"{PACKAGE}.compat.releases",
     f"{PACKAGE}.compat.former_methods",
     f"{PACKAGE}.compat.guesses",
+    f"{PACKAGE}.compat.wrapper_prefix",
 )
 
 TORCH_UNITS = frozenset(

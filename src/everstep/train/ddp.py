@@ -12,8 +12,10 @@ from typing import Any, cast
 
 import torch
 
+from everstep.collectives.torch_private.dcp_defaults import let_dcp_match_wrapper_prefix
 from everstep.collectives.torch_private.modules import flat_parameters
 from everstep.collectives.torch_private.tensors import moved_to
+from everstep.compat.wrapper_prefix import accept_both_key_forms, add_prefix
 from everstep.engine.api import EngineApi, Trait
 from everstep.engine.ranks.inner_parallelism import (
     FlatState,
@@ -63,7 +65,8 @@ class DistributedDataParallel(TorchsWrapper):
     ConfigError, and so does a module with nothing to train.
 
     This is a subclass of torch's class, so a script's `isinstance` finds it, and torch's
-    `get_state_dict()` leaves `module.` out of the keys.
+    `get_state_dict()` leaves `module.` out of the keys. Both the wrapper and `module` load a state
+    with or without that prefix.
 
     Copying or pickling the wrapper gives an `Unmanaged` module, which takes no part in the job.
     """
@@ -90,6 +93,8 @@ class DistributedDataParallel(TorchsWrapper):
             ranks = ranks or "copies"
         engine.add_module(name, module, ranks, shares_buffers=self._options.shares_initial_buffers)
         self.module = module
+        accept_both_key_forms(self)
+        let_dcp_match_wrapper_prefix()
         self.device_ids = cast(Any, options.get("device_ids"))
         self._reducer = Reducer(
             engine, module, name, init_sync=self._options.shares_initial_parameters
@@ -260,6 +265,7 @@ class Unmanaged(TorchsWrapper):
         super().__init__()
         self.module = module
         self.training = module.training
+        self.register_load_state_dict_pre_hook(add_prefix)  # type: ignore[no-untyped-call]
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         return self.module(*args, **kwargs)

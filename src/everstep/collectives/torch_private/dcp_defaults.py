@@ -3,15 +3,20 @@
 A script passes the current `state_dict()` to `dcp.load` to be filled, and torch refuses a
 checkpoint that lacks any of its keys. So each new key, even the version number, would make all
 older checkpoints unloadable. The script calls `dcp.load` itself, so Everstep cannot pass options.
-The only way left is to patch torch's default planner. The patch affects only Everstep's states.
+The only way left is to patch torch's default planner. The patch affects only Everstep's states,
+and keys that would be missing because of the wrapper's prefix (compat/wrapper_prefix.py).
 
 It is never undone, since a script loads its Manager's state while that does not run.
 """
 
 import functools
+import operator
 import sys
 from collections.abc import Collection, Mapping
 from typing import Any
+
+from everstep.compat.wrapper_prefix import adopt_current_names, saved_names
+from everstep.import_hooks import after_import
 
 PLANNER_MODULE = "torch.distributed.checkpoint.default_planner"
 
@@ -66,3 +71,40 @@ def _drop_unsaved(state: object, prefix: str, saved: Collection[str], marker_key
 
 def _is_saved(path: str, saved: Collection[str]) -> bool:
     return path in saved or any(name.startswith(f"{path}.") for name in saved)
+
+
+@functools.cache
+def let_dcp_match_wrapper_prefix() -> None:
+    """Make `dcp.load` find the values that were saved with or without the wrapper's prefix."""
+    after_import(PLANNER_MODULE, lambda module: _match_wrapper_prefix(module.DefaultLoadPlanner))
+
+
+def _match_wrapper_prefix(planner: Any) -> None:
+    original_create_plan = planner.create_local_plan
+    original_load_bytes = planner.load_bytes
+
+    # This comes after `set_up_planner`, in which a script's subclass may rename keys by itself.
+    @functools.wraps(original_create_plan)
+    def create_local_plan(self: Any) -> Any:
+        # The planner's flat dict maps a name in the checkpoint to the script's tensor, and
+        # `mappings` to the place in the script's dict. So the script's own keys do not change.
+        if self.flatten_state_dict and self.metadata is not None:
+            names = saved_names(self.state_dict, self.metadata.state_dict_metadata)
+            if names:
+                self.state_dict = {names.get(key, key): it for key, it in self.state_dict.items()}
+                self.mappings = {names.get(key, key): it for key, it in self.mappings.items()}
+        return original_create_plan(self)
+
+    # An optimizer's parameter group lists its parameters by name. If those names were left as they
+    # were saved, `set_state_dict` would drop the group's settings, such as its learning rate.
+    @functools.wraps(original_load_bytes)
+    def load_bytes(self: Any, read_item: Any, value: Any) -> None:
+        original_load_bytes(self, read_item, value)
+        name = read_item.dest_index.fqn
+        path = self.mappings.get(name, ())
+        if path[-1:] == ("params",) and "param_groups" in path:
+            loaded = functools.reduce(operator.getitem, path, self.original_state_dict)
+            adopt_current_names(loaded, self.state_dict.get(name))
+
+    planner.create_local_plan = create_local_plan
+    planner.load_bytes = load_bytes

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 
 import msgspec
 
+from everstep.compat.wrapper_prefix import adopt_current_names
 from everstep.core.commands import everstep_command
 from everstep.engine.state.registry import Registry
 from everstep.errors import ConfigError, RecoveryFailed
@@ -19,6 +20,7 @@ from everstep.train.checkpoints import files
 from everstep.train.checkpoints.files import Damaged
 from everstep.train.checkpoints.finite import describe_nonfinite, is_finite, weights_among
 from everstep.train.checkpoints.ownership import subfolders_among
+from everstep.train.checkpoints.plain_dcp import why_not_to_start
 from everstep.train.checkpoints.reading import Checkpoint, Standing, best_of
 from everstep.train.checkpoints.storage import Storage
 from everstep.train.checkpoints.succession import subfolder_by_step
@@ -140,6 +142,8 @@ class _Choice:
                 error=f"{self._url(oldest)} is the oldest checkpoint, but {_DOUBTED}. Restore an "
                 f"older one, or accept this one: {self._command(oldest)}"
             )
+        if not self._seen:
+            return _Proposal(error=why_not_to_start(self._storage))
         self.explain(chosen=-1)
         return _Proposal()
 
@@ -212,6 +216,7 @@ def _load(
         state = checkpoint.load(rank, script_state)
     except Damaged as damage:
         return {}, _Findings(damage=str(damage).encode(errors="replace").decode())
+    adopt_current_names(state, script_state)
     tensors = flatten(state)[1] if weights else {}
     nonfinite = (path for path, it in tensors.items() if path in weights and not is_finite(it))
     return state, _Findings(nonfinite=tuple(nonfinite))
