@@ -40,7 +40,8 @@ def save(state, path):
 class Net(torch.nn.Module):
     def __init__(self):
         super().__init__()
-        self.backbone = torch.nn.ParameterList(torch.ones(300, 1)).requires_grad_(False)
+        layers = [torch.ones(1) for _ in range(300)]
+        self.backbone = torch.nn.ParameterList(layers).requires_grad_(False)
         self.head = torch.nn.Parameter(torch.zeros(100))
 
     def forward(self, x):

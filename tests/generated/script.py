@@ -34,11 +34,11 @@ class Trainee:
             )
         self.model = self.net
         if habits.is_wrapped:
-            self.model = es.DistributedDataParallel(manager, self.net, name=f"{name} model")
+            self.model = es.DistributedDataParallel(manager, self.net)
         else:
             manager.register(f"{name} model", self.net)
         sgd = torch.optim.SGD(self.net.parameters(), lr=0.05, momentum=0.5)
-        self.optimizer = es.Optimizer(manager, sgd, name=f"{name} optimizer")
+        self.optimizer = es.Optimizer(manager, sgd)
 
 
 class Script:

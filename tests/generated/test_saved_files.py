@@ -57,7 +57,9 @@ def run(start, tmp_path):  # noqa: F811
         command = (SCRIPT, json.dumps(dataclasses.asdict(saving)))
         job = start(*command, ranks=saving.ranks)
         if saving.is_resumed:
-            wait_until((tmp_path / "stop").exists, DEADLINE_S)
+            wait_until(
+                lambda: (tmp_path / "stop").exists() or not job.agents[0].is_alive(), DEADLINE_S
+            )
             for agent in job.agents:
                 agent.kill(signal.SIGTERM)
             assert {agent.wait(DEADLINE_S) for agent in job.agents} == {92}, job.log

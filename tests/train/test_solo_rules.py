@@ -247,11 +247,25 @@ def test_allreduce_of_the_scripts_own_tensors(manager: es.Manager) -> None:
         manager.allreduce(tensor, "mean")
 
 
-def test_a_name_registered_twice_is_refused(manager: es.Manager) -> None:
+def test_a_name_or_a_module_registered_twice_is_refused(manager: es.Manager) -> None:
     module = net()
     es.DistributedDataParallel(manager, module)
     with pytest.raises(es.ConfigError, match="registered already"):
-        es.DistributedDataParallel(manager, net())
+        es.DistributedDataParallel(manager, module)
+    es.DistributedDataParallel(manager, net(), name="critic")
+    with pytest.raises(es.ConfigError, match="registered already"):
+        es.DistributedDataParallel(manager, net(), name="critic")
+
+
+def test_default_names_are_numbered_until_the_training_begins(manager: es.Manager) -> None:
+    models = [es.DistributedDataParallel(manager, torch.nn.Linear(1, 1)) for _ in range(3)]
+    optimizers = [es.Optimizer(manager, torch.optim.SGD(it.parameters())) for it in models]
+    for model, optimizer in zip(models, optimizers, strict=True):
+        model(torch.ones(1)).backward()
+        assert optimizer.step()
+    assert list(manager._engine.registry.modules) == ["model", "model_2", "model_3"]
+    with pytest.raises(es.ConfigError, match="'optimizer', 'optimizer_2', 'optimizer_3'"):
+        es.Optimizer(manager, torch.optim.SGD(models[1].parameters()))
 
 
 def test_a_module_with_nothing_to_train_is_refused(manager: es.Manager) -> None:

@@ -49,7 +49,8 @@ class DistributedDataParallel(TorchsWrapper):
     Sparse gradients are reduced as dense ones. A parameter that no group has used keeps
     `.grad = None`. Before a forward pass, all groups get the first group's buffers, such as
     BatchNorm's statistics. The module's state is registered with the manager as `name`, so that
-    joiners fetch it. The script may call the inner module, too, on the same thread.
+    joiners fetch it. The script may call the inner module, too, on the same thread. Further
+    modules with the default name become "model_2" and so on, if they are wrapped before the training.
 
     `ranks` matters in a replica group of several ranks. "copies" says that each rank holds the
     whole module: all begin with the weights of rank 0, and gradients are averaged over all ranks.
@@ -91,6 +92,8 @@ class DistributedDataParallel(TorchsWrapper):
         _warn_of_ignored_parameters(engine, module)
         if engine.has_world:
             ranks = ranks or "copies"
+        if name == "model":
+            name = engine.default_name(name, module)
         engine.add_module(name, module, ranks, shares_buffers=self._options.shares_initial_buffers)
         self.module = module
         accept_both_key_forms(self)
