@@ -1,5 +1,6 @@
 """Fixtures for every test, and the check that the whole session leaves nothing behind."""
 
+import contextlib
 import faulthandler
 import gc
 import os
@@ -10,6 +11,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 
+from tests.support.fork_server import ForkingPopen, ForkServer
 from tests.support.leaks import LeakWatch, use_temp_dir
 from tests.support.processes import Spawner
 
@@ -41,6 +43,9 @@ hypothesis.settings.load_profile("default")
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--rewrite", action="store_true", help="record the transcripts of tests/core anew"
+    )
+    parser.addoption(
+        "--cold", action="store_true", help="treat every test as if it had the marker `cold`"
     )
 
 
@@ -100,8 +105,36 @@ def _freeze_imported_objects() -> None:
         gc.freeze()
 
 
+@pytest.fixture(scope="session")
+def fork_server(leak_watch: LeakWatch) -> Iterator[ForkServer]:
+    with contextlib.closing(ForkServer(os.environ)) as server:
+        yield server
+
+
+def _starts_cold(node: pytest.Item | pytest.Module) -> bool:
+    # CUDA, real or emulated, does not survive a fork.
+    return node.config.getoption("--cold") or any(map(node.get_closest_marker, ("cold", "gpu")))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _fork_in_module(request: pytest.FixtureRequest, fork_server: ForkServer) -> None:
+    ForkingPopen.server = None if _starts_cold(request.node) else fork_server
+
+
+@pytest.fixture(autouse=True)
+def _fork_in_test(request: pytest.FixtureRequest) -> Iterator[None]:
+    of_module = ForkingPopen.server
+    if _starts_cold(request.node):
+        ForkingPopen.server = None
+    yield
+    ForkingPopen.server = of_module
+
+
 @pytest.fixture
 def spawn(tmp_path: Path) -> Iterator[Spawner]:
     """Starts real python processes; see `Spawner`."""
+    # The server's imports must not count against one of the test's deadlines.
+    if ForkingPopen.server is not None:
+        ForkingPopen.server.start()
     with Spawner(tmp_path) as spawner:
         yield spawner

@@ -16,6 +16,8 @@ import everstep as es
 from everstep.collectives.torch_private.patches import replace
 from tests.kit.loop import make_step, sgd, wrap
 
+pytestmark = pytest.mark.cold
+
 # This needs a process of its own, in which nothing of Everstep's has been imported yet.
 COMPARES_TORCH = """
 import sys

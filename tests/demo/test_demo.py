@@ -13,6 +13,8 @@ from tests.support import proc
 from tests.support.processes import Spawned, Spawner
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.cold
+
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 180.0  # on a machine that does other things, too
 END_S = 60.0

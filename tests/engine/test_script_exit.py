@@ -10,6 +10,8 @@ from tests.kit.groups import Crash
 from tests.kit.loop import wrap
 from tests.launcher.workers.test_step_watch import PATIENCE_S, lighthouse
 
+pytestmark = pytest.mark.cold
+
 __all__ = ["lighthouse"]
 
 OLDER_GROUP = f"""

@@ -1,7 +1,7 @@
 """Starts `everstep run` as a real process.
 
 `python -m tests.kit.agents` takes the same arguments. It hardly pauses between restarts, logs bare
-messages, and fails if the agent has imported torch.
+messages, and in a `cold` test it fails if the agent has imported torch.
 """
 
 import logging
@@ -14,6 +14,7 @@ from everstep.errors import ConfigError
 from everstep.launcher.config.settings import settings_of
 from everstep.launcher.run import run
 from everstep.logs import write_line
+from tests.support.fork_server import ForkingPopen
 from tests.support.processes import Spawned, Spawner
 
 ROOT = Path(__file__).parent.parent.parent
@@ -28,7 +29,8 @@ def main() -> int:
     except ConfigError as error:
         write_line(logging.ERROR, str(error))
         return 90
-    assert "torch" not in sys.modules, "the agent has imported torch"
+    is_forked = ForkingPopen.server is not None
+    assert is_forked or "torch" not in sys.modules, "the agent has imported torch"
     return code
 
 

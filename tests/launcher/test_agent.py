@@ -64,6 +64,7 @@ print("done", flush=True)
 """
 
 
+@pytest.mark.cold
 def test_whatever_a_worker_dies_of_it_starts_again_and_is_reported(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -183,6 +184,7 @@ def test_the_children_of_a_dead_worker_end_with_it(spawn: Spawner, tmp_path: Pat
     assert agent.wait() == 92
 
 
+@pytest.mark.cold
 def test_an_agent_that_is_killed_takes_its_workers_and_their_children_with_it(
     spawn: Spawner, tmp_path: Path
 ) -> None:

@@ -17,6 +17,8 @@ from everstep.launcher.workers.starter import Starter
 from tests.launcher.workers.workers import DEADLINE_S, PYTHON, Scripts, Worker, environment
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.cold
+
 FACTS = """
 '''What I am.'''
 import os, signal, sys, threading

@@ -114,6 +114,7 @@ class Footprint:
 
 
 @pytest.mark.soak
+@pytest.mark.cold
 def test_restarts_of_a_gloo_world_leave_nothing_behind_in_the_agent(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -189,6 +190,7 @@ def test_two_agents_train_a_world_of_two_nodes_through_the_loss_of_one(
 
 
 @pytest.mark.soak
+@pytest.mark.cold
 def test_the_command_of_the_native_example_trains_two_groups_through_a_kill(
     spawn: Spawner, tmp_path: Path
 ) -> None:

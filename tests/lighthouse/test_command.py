@@ -110,6 +110,7 @@ def test_the_version_is_printed(spawn: Spawner) -> None:
     assert process.wait() == 0
 
 
+@pytest.mark.cold
 def test_neither_the_command_nor_the_lighthouse_imports_torch(spawn: Spawner) -> None:
     process = spawn(["-c", NO_TORCH])
     assert process.read_line() == "False"

@@ -8,6 +8,8 @@ import pytest
 from tests.manual.test_docs import fences
 from tests.support.processes import Spawned, Spawner
 
+pytestmark = pytest.mark.cold
+
 ROOT = Path(__file__).parents[2]
 STEPS = 20
 # torchrun's agent imports torch, and so does its worker, which may take a while.

@@ -60,7 +60,7 @@ def test_the_other_groups_wait_for_a_rank_in_pdb(spawn, tmp_path, kind):
     agent = start_agent(spawn, tmp_path, *options, OF_AGENT, *OF_LIGHTHOUSE, path, kind)
     debug(agent)
     assert agent.wait(DEADLINE_S) == 0, agent.output()
-    assert "(Pdb) False" in agent.stdout_path.read_text()
+    assert "(Pdb) None" in agent.stdout_path.read_text()
 
 
 @pytest.mark.soak

@@ -9,6 +9,8 @@ from tests.monitor.agent import Agent, limits
 from tests.monitor.test_hangs import BEGIN, hung
 from tests.support.processes import Spawner
 
+pytestmark = pytest.mark.cold
+
 ASYNC = """
 import ctypes, sys
 raise_in = ctypes.pythonapi.PyThreadState_SetAsyncExc

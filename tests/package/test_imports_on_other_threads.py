@@ -4,6 +4,8 @@ import pytest
 
 from tests.support.processes import Spawner
 
+pytestmark = pytest.mark.cold
+
 SCRIPT = """
 import sys, threading
 import torch

@@ -349,6 +349,7 @@ print(json.dumps(sorted(seen)))
 """
 
 
+@pytest.mark.cold
 def test_no_module_outside_the_torch_folders_imports_torch(
     spawn: Spawner, src: list[Source]
 ) -> None:
@@ -363,6 +364,7 @@ def test_no_module_outside_the_torch_folders_imports_torch(
     assert first_offender == [], "importing it, or one of the modules before it, imports torch"
 
 
+@pytest.mark.cold
 def test_help_is_quick(spawn: Spawner) -> None:
     def took_s() -> float:
         started_at = time.monotonic()
@@ -374,6 +376,7 @@ def test_help_is_quick(spawn: Spawner) -> None:
     assert quickest(took_s, HELP_TIME_MAX_S) < HELP_TIME_MAX_S
 
 
+@pytest.mark.cold
 def test_the_package_runs_as_the_command(spawn: Spawner) -> None:
     child = spawn(["-m", "everstep", "--version"])
     assert child.read_line().startswith("everstep ")

@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import IO
 
 from tests.support import proc
+from tests.support.fork_server import ForkingPopen
 from tests.support.waiting import wait_until
 
 DEADLINE_S = 60.0  # for a process that imports torch, on a machine that does other things, too
@@ -177,6 +178,8 @@ class Spawner:
 
         `env` is laid over this process's environment (None removes a name). A test ends its processes itself, and
         fails when one is left; `until_teardown` is for a server that may simply be killed afterwards.
+
+        The process is forked with torch imported (fork_server.py), unless the test has the marker `cold`.
         """
         number = len(self._spawned)
         stdout_path = self._folder / f"child{number}.stdout"
@@ -186,7 +189,7 @@ class Spawner:
         for name in [name for name, value in (env or {}).items() if value is None]:
             environment.pop(name, None)
         with stderr_path.open("wb") as stderr:
-            process = subprocess.Popen(
+            process = ForkingPopen(
                 [sys.executable, "-u", *argv],
                 env=environment,
                 stdin=subprocess.PIPE,

@@ -2,6 +2,7 @@
 
 import difflib
 
+import pytest
 import torch
 
 from tests.kit.agents import ROOT
@@ -75,6 +76,7 @@ runpy.run_path("{PORTED}", run_name="__main__")
 """
 
 
+@pytest.mark.cold
 def test_the_port_survives_a_kill_without_the_code_of_features_that_it_does_not_use(
     start, tmp_path
 ):

@@ -75,6 +75,7 @@ def test_a_rank_that_hangs_shows_its_stacks_and_is_started_again(
 
 
 @pytest.mark.soak
+@pytest.mark.cold
 def test_a_hang_in_an_import_is_found_with_its_stacks(spawn: Spawner, tmp_path: Path) -> None:
     script(tmp_path, "import threading\nthreading.Event().wait()\n", "stuck_module.py")
     path = script(tmp_path, "import stuck_module")
@@ -230,6 +231,7 @@ def test_a_second_failure_during_the_restart_after_a_hang_is_one_more_restart(
     assert agent.wait() == 0
 
 
+@pytest.mark.cold
 def test_what_a_script_leaves_in_atexit_is_how_its_rank_ended(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -269,6 +271,7 @@ if restart == 5: print("done", flush=True)
 
 
 @pytest.mark.soak
+@pytest.mark.cold
 def test_whatever_a_worker_hangs_in_it_is_shown_ended_and_started_again(
     spawn: Spawner, tmp_path: Path
 ) -> None:

@@ -20,6 +20,8 @@ from tests.support.ports import reserved_port
 from tests.support.processes import Spawner
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.cold
+
 AGENT_GONE_S = 5.0  # milliseconds on an idle machine
 UP = "import signal\nprint('up')\nsignal.pause()"
 LOADER = """
