@@ -9,7 +9,7 @@ from tests.simulator.batches.outages import HangingReads, RaisingReads
 from tests.simulator.checkers import Violation
 
 
-@pytest.mark.parametrize("seeds", [200, pytest.param(10_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seeds", [60, pytest.param(10_000, marks=pytest.mark.soak)])
 def test_each_sample_is_committed_once_or_named_as_skipped(seeds):
     for seed in range(seeds):
         world = BatchWorld(seed).run()

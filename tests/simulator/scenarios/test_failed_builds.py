@@ -67,14 +67,14 @@ def check_that_it_costs_few_rounds(world, broken):
 @pytest.mark.parametrize(
     ("broken", "are_killed", "ranks"), [(1, True, 1), (2, True, 1), (1, False, 1), (1, True, 2)]
 )
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.soak)])
 def test_the_others_train_on_and_it_returns_when_it_is_mended(
-    broken, are_killed, ranks, runs_along
+    broken, are_killed, ranks, runs_along, seed
 ):
-    for seed in range(2):
-        world = BrokenNodes(
-            seed, broken=broken, are_killed=are_killed, ranks=ranks, runs_along=runs_along
-        )
-        check_that_it_costs_few_rounds(world, broken)
+    world = BrokenNodes(
+        seed, broken=broken, are_killed=are_killed, ranks=ranks, runs_along=runs_along
+    )
+    check_that_it_costs_few_rounds(world, broken)
 
 
 def test_a_fault_that_is_common_to_all_leaves_the_state_on_half_of_the_groups():

@@ -402,7 +402,13 @@ def test_a_grant_that_the_journal_has_lost_is_learned_from_the_members() -> None
         assert outcome.is_ok, str(outcome)
 
 
-@pytest.mark.parametrize("name", CASES)
+# These jobs stall, and the simulator needs long to be sure of that.
+SLOW = ("a notice severs no follower", "a proposal is sent only once")
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(it, marks=pytest.mark.soak) if it in SLOW else it for it in CASES]
+)
 def test_a_dropped_rule_is_caught(name: str) -> None:
     case = CASES[name]
     types: dict[str, Any] = {"leader_type": case.leader, "follower_type": case.follower}

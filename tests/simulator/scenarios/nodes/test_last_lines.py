@@ -11,7 +11,7 @@ from tests.simulator.checkers import Violation
 from tests.simulator.rendezvous.job_end import LAST_STEP, JobEnd
 from tests.simulator.sabotage.sabotage import SabotagedLighthouse
 
-SEEDS = [range(15), pytest.param(range(15, 1000), marks=pytest.mark.soak)]
+SEEDS = [range(5), pytest.param(range(5, 1000), marks=pytest.mark.soak)]
 # Each story has the exit codes of the three nodes.
 STORIES = {
     "nothing fails": ({}, [0, 0, 0]),
@@ -68,7 +68,7 @@ def miss_each_verdict(story, seeds, *lighthouse_type):
 
 
 @pytest.mark.parametrize("story", STORIES)
-@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 20), marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 20), marks=pytest.mark.soak)])
 def test_a_node_that_misses_a_verdict_still_ends(story, seeds):
     miss_each_verdict(story, seeds)
 
