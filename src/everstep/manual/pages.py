@@ -8,6 +8,7 @@ has a line `old-page -> page` or `old-page#old-heading -> page#heading`.
 """
 
 import difflib
+import functools
 import itertools
 import re
 import textwrap
@@ -50,7 +51,7 @@ class _Heading(NamedTuple):
 
 def contents() -> str:
     """Return the list of all topics."""
-    titles = {name: next(_sections(name, path)).title for name, path in _pages().items()}
+    titles = {name: _sections(name, path)[0].title for name, path in _pages().items()}
     width = max(map(len, titles))
     rows = [f"  {name:<{width}}  {title}" for name, title in titles.items()]
     usage = "Print a page with `everstep help TOPIC`, or a section with a word of its heading."
@@ -69,7 +70,7 @@ def look_up(topic: str, width: int) -> str:
     typed_name = _page_name(file, {*pages, *moves})
     name = moves.get(typed_name, typed_name)
     if name in pages and not anchor:
-        return _render(next(_sections(name, pages[name])), width)
+        return _render(_sections(name, pages[name])[0], width)
     # For `run.md#lose-a-node` only the page "run" is searched, and for plain words all pages are.
     searched = {name: pages[name]} if name in pages else pages
     found = [
@@ -103,6 +104,7 @@ def _pages_that_mention(topic: str, pages: dict[str, Path]) -> list[str]:
     return found[:MENTIONS_SHOWN_MAX]
 
 
+@functools.cache
 def _moves() -> dict[str, str]:
     """Return today's place of each page or heading that has moved."""
     lines = Path(__file__).with_name("moved.txt").read_text(encoding="utf-8").splitlines()
@@ -131,6 +133,7 @@ def _page_name(file: str, pages: Container[str]) -> str:
     return name
 
 
+@functools.cache
 def _pages() -> dict[str, Path]:
     """Return the files by topic: those of the wheel, or else those of the checkout."""
     package = Path(__file__).resolve().parent
@@ -146,18 +149,21 @@ def _pages() -> dict[str, Path]:
     return {"readme": root / "README.md", **dict(sorted(pages.items()))}
 
 
-def _sections(page: str, path: Path) -> Iterator[Section]:
-    """Yield a Section for each heading. The first heading's Section is the whole page."""
+@functools.cache
+def _sections(page: str, path: Path) -> list[Section]:
+    """Return a Section for each heading. The first heading's Section is the whole page."""
     lines = path.read_text(encoding="utf-8").splitlines()
     headings: list[_Heading] = []
     for number, (line, is_code) in enumerate(_with_code_flags(lines)):
         if not is_code and (match := HEADING.fullmatch(line)):
             hashes, title = match.groups()
             headings.append(_Heading(number, level=len(hashes), title=title))
+    sections = []
     for index, heading in enumerate(headings):
         ends = (later.line for later in headings[index + 1 :] if later.level <= heading.level)
         end = next(ends, len(lines))
-        yield Section(page, heading.title, tuple(lines[heading.line : end]))
+        sections.append(Section(page, heading.title, tuple(lines[heading.line : end])))
+    return sections
 
 
 def _with_code_flags(lines: list[str]) -> Iterator[tuple[str, bool]]:
@@ -169,6 +175,7 @@ def _with_code_flags(lines: list[str]) -> Iterator[tuple[str, bool]]:
         yield line, is_code
 
 
+@functools.cache
 def _words(text: str) -> list[str]:
     return re.findall(r"\w+", text.lower().replace("'", ""))
 
