@@ -14,7 +14,7 @@ OLDEST := .compat/oldest
 OLDEST_TESTS ?= tests/link tests/lighthouse tests/recovery tests/train/checkpoints tests/launcher/config/test_values.py tests/demo/test_demo.py
 # Written last, so a venv without it is half-made. Holds the checkout's path: a venv does not survive being moved.
 STAMP := $(VENV)/.installed
-SOAK_MINUTES ?= 60
+PYTEST := -m pytest -n auto --dist worksteal
 SOAK_TESTS ?=
 # `make compat COMPAT_PYTHONS=3.13 COMPAT_TORCH=2.6.0` runs one corner; without COMPAT_TORCH constraints.txt says which.
 COMPAT_PYTHONS ?= 3.10 3.11 3.12 3.13 3.14
@@ -26,10 +26,14 @@ DIST_PYTHON ?= $(PY)
 # `make gpu-emulated EMULATED_TORCHES=2.15.0` tries another release.
 EMULATED_TORCHES ?= 2.14.1 2.16.0
 
-.PHONY: help venv demo quick quick-tests test tests-alone test-extra extra-tests release-check test-oldest test-oldest-trainers test-torchtitan test-clusters extra-programs lint sim soak campaign bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
+.PHONY: help venv demo quick quick-tests test test-only test-extra extra-tests release-check test-oldest test-oldest-trainers test-torchtitan test-clusters extra-programs lint sim soak campaign bench bench-venv bench-rival gpu gpu-emulated gpu-wheels docs site dist compat clean distclean FORCE
 
-help: ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+# A target that is described after ### is listed first, and one with ## below.
+help:
+	@echo "Everyday commands:"
+	@awk -F ':.* ### ' '/^[a-z-]+:.* ### / { printf "  make %-21s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+	@printf "\nLonger tests, benchmarks and releases:\n"
+	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / { printf "  make %-21s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
 venv: $(STAMP) ## create or refresh .venv with Everstep and its development tools
 
@@ -43,26 +47,28 @@ endif
 $(STAMP): pyproject.toml constraints.txt
 	@scripts/venv.sh $(VENV) $(STAMP)
 
-demo: $(STAMP) ## train three replica groups through the kill of one, and say what it cost
+demo: $(STAMP) ### train three replica groups through the kill of one, and say what it cost
 	@$(VENV)/bin/everstep demo
 
-quick: $(STAMP) ## lint, the core's tests, and one job through a kill: below a minute
+quick: $(STAMP) ### lint, the core's tests, and one job through a kill: below a minute
 	+@$(MAKE) --no-print-directory --keep-going --jobs 2 lint quick-tests
 
 quick-tests: $(STAMP)
 	$(PY) -m pytest tests/core 'tests/faults/test_kill.py::test_three_groups_lose_one_at_this_point_and_no_computed_step[reduction]'
 
-test: $(STAMP) ## lint, and every test but the soak
-	+@$(MAKE) --no-print-directory --keep-going --jobs 2 lint tests-alone
+test: $(STAMP) ### lint, and the tests that CI runs, on all cores
+	+@$(MAKE) --no-print-directory --keep-going --jobs 2 lint test-only
 
-tests-alone: $(STAMP)
-	$(PY) -m tests.side_by_side
+test-only: $(STAMP)
+	$(PY) $(PYTEST)
 
 test-extra: extra-tests ## the tests that need more than Python: a browser, a terminal, trainers, etcd, Prometheus, clusters, emulated GPUs
 	$(MAKE) --no-print-directory test-oldest test-oldest-trainers test-torchtitan gpu-emulated
 
+# An emulated cluster needs the machine to itself.
 extra-tests: $(TRAINERS)/.installed $(TRAINERS)/torch-tests extra-programs
-	$(TRAINERS)/bin/python -m pytest -m extra -o faulthandler_timeout=1800
+	$(TRAINERS)/bin/python $(PYTEST) -m extra -o faulthandler_timeout=1800 --ignore tests/clusters
+	$(TRAINERS)/bin/python -m pytest -m extra -o faulthandler_timeout=1800 tests/clusters
 
 # `make release-check RELEASE_CHECK=--status` prints what is left; --help lists the other options.
 RELEASE_CHECK ?=
@@ -70,30 +76,30 @@ release-check: $(STAMP) ## all that a release must pass, in parts; stop it at an
 	$(PY) -m tests.release --torches $(EMULATED_TORCHES) $(RELEASE_CHECK)
 
 # Its venv has the oldest releases itself, and takes all else from .venv. `make compat` tries the oldest torch.
-test-oldest: $(STAMP) ## of those, the tests that use our dependencies, with the oldest release of each that pyproject.toml allows
+test-oldest: $(STAMP) ## the tests that use our dependencies, with the oldest release of each that pyproject.toml allows
 	scripts/venv-oldest.sh $(PY) $(OLDEST)
-	$(OLDEST)/bin/python -m pytest $(OLDEST_TESTS)
+	$(OLDEST)/bin/python $(PYTEST) $(OLDEST_TESTS)
 
 # src/everstep/integrations/versions.py names these minimums. All else comes from $(TRAINERS),
 # except rich: Lightning 2.5.0's progress bar fails with a newer one.
-test-oldest-trainers: $(TRAINERS)/.installed ## of those, the trainers' tests, with the oldest release of each that is supported
+test-oldest-trainers: $(TRAINERS)/.installed ## the trainers' tests, with the oldest release of each that is supported
 	rm -rf $(OLDEST)-trainers
 	$(PY) -m venv $(OLDEST)-trainers
 	$(TRAINERS)/bin/python -c 'import site; print(f"import site; site.addsitedir({site.getsitepackages()[0]!r})")' \
 	  >"$$($(OLDEST)-trainers/bin/python -c 'import site; print(site.getsitepackages()[0])')/rest.pth"
 	$(OLDEST)-trainers/bin/python -m pip install --quiet --disable-pip-version-check \
 	  transformers==4.57.1 accelerate==1.10.1 datasets==3.6.0 peft==0.17.1 lightning==2.5.0 pytorch-lightning==2.5.0 rich==14.0.0
-	$(OLDEST)-trainers/bin/python -m pytest -p no:huggingface_hub -m extra -o faulthandler_timeout=1800 \
+	$(OLDEST)-trainers/bin/python $(PYTEST) -p no:huggingface_hub -m extra -o faulthandler_timeout=1800 \
 	  tests/integrations/{test_huggingface.py,huggingface/test_stock.py,huggingface/test_versions.py,lightning_trainer}
 
 # Its release needs a newer torch than the other tests have, and that exists only as a CUDA build.
-test-torchtitan: ## of those, the tests of torchtitan 0.4; 6 GB
+test-torchtitan: ## the tests of torchtitan 0.4; 6 GB
 	python3 -m venv .compat/torchtitan
 	.compat/torchtitan/bin/python -m pip install --quiet --disable-pip-version-check \
 	  torch==2.16.0 torchtitan==0.4.0 pytest hypothesis -e .
 	.compat/torchtitan/bin/python -m pytest -m extra -o faulthandler_timeout=1800 tests/integrations/test_torchtitan_0_4.py
 
-test-clusters: $(STAMP) extra-programs ## of those, only Slurm, Kubernetes and the Containerfile; needs root
+test-clusters: $(STAMP) extra-programs ## the tests on Slurm, Kubernetes and the Containerfile; needs root
 	$(PY) -m pytest -m extra -o faulthandler_timeout=600 tests/clusters
 
 extra-programs: build/kubernetes/.installed
@@ -117,7 +123,7 @@ $(TRAINERS)/.installed: $(STAMP) bench/rivals/constraints.txt
 $(TRAINERS)/torch-tests: $(TRAINERS)/.installed
 	-scripts/torch-tests.sh $@
 
-lint: $(STAMP) ## ruff (rules and format) on all code, and strict mypy on src
+lint: $(STAMP) ### ruff (rules and format) on all code, and strict mypy on src
 	$(PY) -m ruff check
 	$(PY) -m ruff format --check
 	nice $(PY) -m mypy
@@ -128,8 +134,9 @@ SIM ?=
 sim: $(STAMP) ## the protocol in the simulator, a thousand schedules of failures; SEED=7: that one, event by event
 	$(PY) -m tests.simulator $(if $(SEED),--seed $(SEED) --trace,--seeds 0:1000) $(SIM)
 
-soak: $(STAMP) ## the soak tests, the others in both join modes, and beside them the simulator on fresh seeds for SOAK_MINUTES (default 60); several hours on 2 cores
-	$(PY) -m tests.soak --minutes $(SOAK_MINUTES) $(SOAK_TESTS)
+# `make soak SOAK_TESTS="--one-in 12 --seed 7"` runs a sample. SOAK_TESTS=--every-line injects every fault.
+soak: $(STAMP) ## the long tests and the variants; several hours on 2 cores
+	$(PY) $(PYTEST) -m soak --hypothesis-profile=soak -o faulthandler_timeout=0 $(SOAK_TESTS)
 
 # Each gets a venv in .compat. Where torch has no CPU build for one, that is several GB of CUDA wheels.
 compat: ## the tests on each of COMPAT_PYTHONS that is installed (pythonX.Y, or under pyenv)
@@ -164,26 +171,33 @@ campaign: bench-venv ## fault injection: a language model through injected fault
 gpu: ## what works on this machine's NVIDIA GPUs: a table, and gpu-report.json; at most 15 minutes, without a network
 	$(GPU_PYTHON) bench/gpu.py
 
-gpu-emulated: $(EMULATED_TORCHES:%=.venv-gpu/%/.installed) ## the GPU tests and the checks of `make gpu`, on GPUs that the CPU emulates; 6 GB for each torch
-	for version in $(EMULATED_TORCHES); do \
-	  emulated=".venv-gpu/$$version/bin/python -m tests.fakegpu"; \
-	  $$emulated -m pytest -m gpu -o faulthandler_timeout=900 tests/gpu tests/collectives/test_nccl.py; \
-	  $$emulated -m pytest tests/collectives/test_torch_private.py; \
-	  $$emulated bench/gpu.py --slow --report build/gpu-report-$$version.json; \
-	done
+# The first of EMULATED_TORCHES runs all GPU tests, and the others only those of NCCL.
+gpu-emulated: gpu-all-$(firstword $(EMULATED_TORCHES)) $(EMULATED_TORCHES:%=gpu-nccl-%) ## the GPU tests and the checks of `make gpu`, on GPUs that the CPU emulates; 6 GB for each torch
+
+EMULATED = .venv-gpu/$*/bin/python -m tests.fakegpu
+NCCL_TESTS := tests/gpu/test_communicators.py tests/collectives/test_nccl.py
+.PRECIOUS: .venv-gpu/%/.installed gpu-nccl-%
+
+gpu-all-%: gpu-nccl-%
+	$(EMULATED) $(PYTEST) -m gpu -o faulthandler_timeout=900 tests/gpu $(NCCL_TESTS:%=--ignore=%)
+
+gpu-nccl-%: .venv-gpu/%/.installed
+	$(EMULATED) $(PYTEST) -m gpu -o faulthandler_timeout=900 $(NCCL_TESTS)
+	$(EMULATED) -m pytest tests/collectives/test_torch_private.py
+	$(EMULATED) bench/gpu.py --slow --report build/gpu-report-$*.json
 
 # A CUDA build of torch, and those of CUDA's headers that it does not bring.
 .venv-gpu/%/.installed: pyproject.toml constraints.txt
 	python3 -m venv $(@D)
 	sed 's/^torch==.*/torch==$*/' constraints.txt >$(@D)/constraints.txt
 	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check -c $(@D)/constraints.txt -e . \
-	  'nvidia-cuda-crt==13.*' 'nvidia-cuda-cccl==13.*' pytest hypothesis numpy transformers accelerate datasets lightning
+	  'nvidia-cuda-crt==13.*' 'nvidia-cuda-cccl==13.*' pytest pytest-xdist hypothesis numpy transformers accelerate datasets lightning
 	touch $@
 
 gpu-wheels: $(STAMP) ## fill wheels/ with what `make gpu` may miss on a machine without a network
 	$(PY) bench/gpu.py --fetch-wheels
 
-docs: $(STAMP) ## regenerate the API page and the tables of docs/ from the code
+docs: $(STAMP) ### regenerate the API page and the tables of docs/ from the code
 	$(PY) docs/generate.py
 
 # An environment of its own: what builds the pages is no dependency of Everstep.

@@ -15,9 +15,9 @@ from tests.support.fork_server import ForkingPopen, ForkServer
 from tests.support.leaks import LeakWatch, use_temp_dir
 from tests.support.processes import Spawner
 
+pytest_plugins = ["tests.support.parallel", "tests.support.sampling"]
+
 TO_FAIL_S = 20.0  # for a test that hangs to end what it started, before the whole run is ended
-# Some Python versions freeze a few hundred objects by themselves.
-FROZEN_OBJECTS_MIN = 10_000
 
 # Started in the background of a script, the tests would hand an ignored SIGINT on to every process they start.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -43,6 +43,11 @@ hypothesis.settings.load_profile("default")
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--rewrite", action="store_true", help="record the transcripts of tests/core anew"
+    )
+    parser.addoption(
+        "--every-line",
+        action="store_true",
+        help="inject all faults of tests/every_line in the soak",
     )
     parser.addoption(
         "--cold", action="store_true", help="treat every test as if it had the marker `cold`"
@@ -98,11 +103,11 @@ def _note_leaks(request: pytest.FixtureRequest, leak_watch: LeakWatch) -> Iterat
 def _freeze_imported_objects() -> None:
     """Keeps the million objects of torch and of the collected tests out of the collector's work.
 
-    Each es.Optimizer looks through all other objects for its schedulers. Some tests unfreeze them.
+    Each es.Optimizer looks through all other objects for its schedulers. This is repeated for each
+    module, since torch imports much of itself only when it is used.
     """
-    if gc.get_freeze_count() < FROZEN_OBJECTS_MIN:
-        gc.collect()
-        gc.freeze()
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session")

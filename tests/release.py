@@ -4,19 +4,25 @@ Each commit has a record in build/release-check, with every test that has passed
 can be stopped at any time, and goes on where it was. `--status` only prints what is left.
 `-k` runs some tests of a part first. Two commands can run at once, with different parts.
 
-After a late mend, `--since COMMIT --again PART...` takes over what has passed on that commit,
-except in the parts that the mend touches. A mend of tests alone touches none. The table says so.
+The soak and the injected faults are samples. The table shows their seed, and `--seed` repeats them.
+`--full` runs everything instead, which takes many hours.
+
+After a late fix, `--since COMMIT --again PART...` takes over what has passed on that commit,
+except in the parts that the fix touches. A fix of tests alone touches none. The table says so.
 
 To go on in another clone, run `--save` and commit .ci/release-check, where `--since` also looks.
 """
 
 import argparse
+import contextlib
 import dataclasses
 import fcntl
 import json
 import os
+import secrets
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -25,15 +31,22 @@ from pathlib import Path
 from typing import Any
 
 from tests.release_plugin import PASSED_FILE_VARIABLE
-from tests.side_by_side import NO_TIME_LIMIT, PYTEST
-from tests.soak import SOAK, WITHOUT_GROUPS
+from tests.support import proc
+from tests.support.fork_server import adopting_orphans
 
 ROOT = Path(__file__).resolve().parents[1]
 RECORDS = ROOT / "build" / "release-check"
 SAVED_RECORDS = ROOT / ".ci" / "release-check"
-SIMULATOR_MINUTES = 20
+PARALLEL = ("-n", "auto", "--dist", "worksteal")
+PYTEST = ("pytest", *PARALLEL)
+SOAK = (*PYTEST, "-m", "soak", "--hypothesis-profile=soak", "-o", "faulthandler_timeout=0")
+SOAK_ONE_IN = 12
+# After Ctrl-C the tests have this long to stop their jobs and print their failures.
+STOP_TIMEOUT_S = 30.0
 # These parts of the tests are the same with any torch, since they never import it.
 WITHOUT_TORCH = ("checkers", "core", "fuzz", "link", "net", "simulator")
+# No test in these trains in replica groups, so the join mode cannot matter.
+WITHOUT_GROUPS = (*WITHOUT_TORCH, "collectives", "monitor", "rendezvous")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -41,6 +54,8 @@ class Part:
     name: str
     command: Sequence[str]
     environment: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    # A part that runs a sample gets this as --seed, unless it has already begun with another.
+    seed: int | None = None
 
 
 def _make(*arguments: str) -> tuple[str, ...]:
@@ -55,34 +70,52 @@ def _ignoring(folders: Sequence[str]) -> list[str]:
     return [f"--ignore=tests/{folder}" for folder in folders]
 
 
-def parts(emulated_torches: Sequence[str]) -> list[Part]:
+def _long_parts(seed: int, is_full: bool) -> list[Part]:
+    """Return the parts that --full extends. Their names differ, so that no sample counts for all."""
+    simulator = _python("tests.soak_seeds", "--minutes")
+    faults = _python(*SOAK, "tests/every_line")
+    soak = _python(*SOAK, "--durations=15", *_ignoring(["every_line"]))
+    memory = (sys.executable, "bench/soak.py", "--minutes")
+    if is_full:
+        return [
+            Part("simulator-full", (*simulator, "20")),
+            Part("memory-full", (*memory, "20")),
+            Part("every-line-full", (*faults, "--every-line")),
+            Part("soak-full", soak),
+        ]
+    return [
+        Part("simulator", (*simulator, "3")),
+        Part("memory", (*memory, "6")),
+        Part("every-line", faults, seed=seed),
+        Part("soak", (*soak, f"--one-in={SOAK_ONE_IN}"), seed=seed),
+    ]
+
+
+def parts(emulated_torches: Sequence[str], seed: int, *, is_full: bool) -> list[Part]:
     """Return the parts, the quick ones first."""
     on_newest = (
         "COMPAT_PYTHONS=3.12",
         f"COMPAT_TORCH={emulated_torches[-1]}",
-        "COMPAT_TESTS=" + " ".join([*PYTEST[1:], *_ignoring(WITHOUT_TORCH)]),
+        "COMPAT_TESTS=" + " ".join([*PARALLEL, "--cold", *_ignoring(WITHOUT_TORCH)]),
     )
     return [
         Part("lint", _make("lint")),
         # Three passes of `make test` meet both join modes, users' defaults, and two releases of torch.
-        Part("join-wait", _python(*PYTEST, *NO_TIME_LIMIT), {"EVERSTEP_JOIN": "wait"}),
+        # The third starts new interpreters, for the bugs that forked ones would hide.
+        Part("join-wait", _python(*PYTEST), {"EVERSTEP_JOIN": "wait"}),
         Part(
             "join-along",
             _python(*PYTEST, *_ignoring(WITHOUT_GROUPS)),
             {"EVERSTEP_JOIN": "run_along"},
         ),
         Part("newest-torch", _make("compat", *on_newest)),
-        Part("simulator", _python("tests.soak_seeds", "--minutes", str(SIMULATOR_MINUTES))),
         Part("oldest", _make("test-oldest")),
-        *(
-            Part(f"gpu-{version}", _make("gpu-emulated", f"EMULATED_TORCHES={version}"))
-            for version in emulated_torches
-        ),
+        Part(f"gpu-{emulated_torches[0]}", _make(f"gpu-all-{emulated_torches[0]}")),
+        *(Part(f"gpu-{it}", _make(f"gpu-nccl-{it}")) for it in emulated_torches[1:]),
         Part("extra", _make("extra-tests")),
         Part("oldest-trainers", _make("test-oldest-trainers")),
         Part("torchtitan", _make("test-torchtitan")),
-        Part("soak", _python(*PYTEST, *NO_TIME_LIMIT, *SOAK)),
-        Part("memory", (sys.executable, "bench/soak.py")),
+        *_long_parts(seed, is_full),
         Part("goodput", (sys.executable, "bench/goodput.py")),
         Part("site", _make("site")),
         Part("dist", _make("dist")),
@@ -90,13 +123,18 @@ def parts(emulated_torches: Sequence[str]) -> list[Part]:
 
 
 def _run_to_its_end(command: Sequence[str], environment: Mapping[str, str]) -> int:
-    """After Ctrl-C, wait until the tests have ended their jobs and printed their failures."""
-    with subprocess.Popen(command, cwd=ROOT, env=environment) as process:
-        try:
-            return process.wait()
-        except KeyboardInterrupt:
-            process.wait()
-            raise
+    """Return the command's exit code. An interrupt is passed on to all its foreground processes."""
+    process = subprocess.Popen(command, cwd=ROOT, env=environment, start_new_session=True)
+    try:
+        # Adopted orphans are reaped too. As zombies they would still look alive in /proc.
+        while (ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT).si_pid) != process.pid:
+            os.waitpid(ended, 0)
+        return process.wait()
+    except KeyboardInterrupt:
+        with contextlib.suppress(ProcessLookupError, subprocess.TimeoutExpired):
+            os.killpg(process.pid, signal.SIGINT)
+            process.wait(STOP_TIMEOUT_S)
+        raise
 
 
 class Record:
@@ -123,13 +161,24 @@ class Record:
         }
         if keywords:
             environment["PYTEST_ADDOPTS"] = shlex.join(["-k", keywords])
+        command = list(part.command)
+        if part.seed is not None:
+            # A new sample could leave out a test that has failed.
+            entry = {"result": "begun", "seed": part.seed, **self.parts.get(part.name, {})}
+            self.note(part, entry)
+            command.append(f"--seed={entry['seed']}")
+            print(f"seed {entry['seed']}", flush=True)
+        # Tests that were skipped are tried again.
+        skipped_file = self._passed_file(part).with_suffix(".skipped")
+        skipped_file.write_text("")
         began_at = time.monotonic()
         result = "stopped"
         try:
-            code = _run_to_its_end(part.command, environment)
+            code = _run_to_its_end(command, environment)
             result = "failed" if code else "begun" if keywords else "passed"
         finally:
             entry = self.parts.get(part.name, {})
+            entry["skipped"] = sorted(set(skipped_file.read_text().splitlines()))
             minutes = entry.get("minutes", 0) + (time.monotonic() - began_at) / 60
             self.note(part, {**entry, "result": result, "minutes": round(minutes, 1)})
 
@@ -166,6 +215,10 @@ class Record:
         details = [f"{entry['minutes']:g} min"] if "minutes" in entry else []
         if self._passed_file(part).exists():
             details.append(f"{len(self._passed_file(part).read_text().splitlines())} tests passed")
+        if entry.get("skipped"):
+            details.append(f"{len(entry['skipped'])} skipped")
+        if "seed" in entry:
+            details.append(f"seed {entry['seed']}")
         if "since" in entry:
             details.append(f"wholly or partly on earlier commits, since {entry['since']}")
         return f"{part.name:<17}{entry['result']:<9}{', '.join(details)}".rstrip()
@@ -191,8 +244,35 @@ def check(
                 record.run(part, keywords)
     except KeyboardInterrupt:
         print("\nstopped: the same command goes on from here")
+    for part in all_parts:
+        for line in record.parts.get(part.name, {}).get("skipped", ()):
+            print(f"skipped in {part.name}: {line}")
     print(*map(record.row_of, all_parts), sep="\n")
     return int(not all(map(record.has_passed, all_parts)))
+
+
+def run_as_command(
+    record: Record, all_parts: Sequence[Part], wanted: Sequence[str], keywords: str = ""
+) -> int:
+    """Call `check`, and then kill every descendant of this process.
+
+    Tests start processes in sessions of their own, which Ctrl-C does not reach.
+    """
+    stops = [signal.SIGINT, signal.SIGTERM]
+    # nohup ignores this one on purpose.
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        stops.append(signal.SIGHUP)
+    for number in stops:
+        signal.signal(number, signal.default_int_handler)
+    with adopting_orphans():
+        try:
+            return check(record, all_parts, wanted, keywords)
+        finally:
+            signal.pthread_sigmask(signal.SIG_BLOCK, stops)
+            while left := proc.descendants(os.getpid()):
+                for process in left:
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(process.pid, signal.SIGKILL)
 
 
 def _git(*arguments: str) -> str:
@@ -212,13 +292,20 @@ def main() -> int:
     parser.add_argument("-k", dest="keywords", default="", help="as for pytest")
     parser.add_argument("--since", metavar="COMMIT")
     parser.add_argument("--again", nargs="*", metavar="PART")
+    parser.add_argument(
+        "--seed",
+        type=int,
+        default=secrets.randbelow(10**6),
+        help="for the samples that have not begun",
+    )
+    parser.add_argument("--full", action="store_true", help="run everything, in place of samples")
     args = parser.parse_args()
-    all_parts = parts(args.torches)
+    all_parts = parts(args.torches, args.seed, is_full=args.full)
     names = [part.name for part in all_parts]
     if unknown := {*(args.only or ()), *(args.again or ())}.difference(names):
         parser.error(f"no part is named {min(unknown)}: choose among {', '.join(names)}")
     if bool(args.since) != (args.again is not None):
-        parser.error("--since and --again belong together: name the parts that the mend touches")
+        parser.error("--since and --again belong together: name the parts that the fix touches")
     if not args.status and _git("status", "--porcelain"):
         parser.error("the checkout has changes, and a record is for a commit: commit them first")
     commit = _git("rev-parse", "--short=12", "HEAD")
@@ -237,7 +324,9 @@ def main() -> int:
         print(f"saved: commit {SAVED_RECORDS}, and go on with --since {commit} --again")
         return 0
     print(f"commit {commit}")
-    return check(record, all_parts, [] if args.status else args.only or names, args.keywords)
+    return run_as_command(
+        record, all_parts, [] if args.status else args.only or names, args.keywords
+    )
 
 
 if __name__ == "__main__":

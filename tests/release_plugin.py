@@ -1,4 +1,4 @@
-"""Notes each test that passes under `make release-check`, and leaves out those that have passed."""
+"""Records passed and skipped tests for `make release-check`, and leaves out those that have passed."""
 
 import os
 from pathlib import Path
@@ -20,19 +20,32 @@ class Memory:
         items[:] = [item for item in items if _name_of(item.nodeid) not in self._passed]
         config.hook.pytest_deselected(items=left_out)
 
+    def pytest_collectreport(self, report):
+        self._note_skip(report)
+
     def pytest_runtest_logreport(self, report):
-        # Under xdist the reports also reach the controller, which alone writes.
-        if "PYTEST_XDIST_WORKER" in os.environ:
-            return
+        self._note_skip(report)
         if not report.passed:
             self._failed.add(report.nodeid)
         elif report.when == "teardown" and report.nodeid not in self._failed:
-            with self._file.open("a") as file:
-                file.write(f"{_name_of(report.nodeid)}\n")
+            _append(self._file, _name_of(report.nodeid))
 
     def pytest_sessionfinish(self, session):
         if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and self._passed:
             session.exitstatus = pytest.ExitCode.OK
+
+    def _note_skip(self, report):
+        if report.skipped and not hasattr(report, "wasxfail"):
+            _, _, reason = report.longrepr
+            reason = " ".join(reason.removeprefix("Skipped: ").split())
+            _append(self._file.with_suffix(".skipped"), f"{_name_of(report.nodeid)}: {reason}")
+
+
+def _append(path, line):
+    # Under xdist the reports also reach the controller, which alone writes.
+    if "PYTEST_XDIST_WORKER" not in os.environ:
+        with path.open("a") as file:
+            file.write(f"{line}\n")
 
 
 def _name_of(nodeid):

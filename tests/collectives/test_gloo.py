@@ -71,6 +71,7 @@ def test_members_sum_and_take_extremes(store: str) -> None:
 
 
 @pytest.mark.parametrize("count", [3, 5])
+@pytest.mark.timed
 def test_a_peer_killed_in_an_allreduce_raises_on_every_survivor_and_they_go_on_at_once(
     store: str, count: int
 ) -> None:
@@ -94,6 +95,7 @@ def test_a_peer_killed_in_an_allreduce_raises_on_every_survivor_and_they_go_on_a
         assert [o.value for o in results] == [[count - 1.0]] * (count - 1)
 
 
+@pytest.mark.timed
 def test_an_allreduce_stuck_on_a_stopped_peer_raises_when_aborted(store: str) -> None:
     with members(3) as group:
         configure(group, 1, store)
@@ -121,6 +123,7 @@ def test_a_member_connects_to_its_neighbours_and_to_all_only_for_an_all_to_all(s
 
 
 @pytest.mark.parametrize("is_first", [True, False])
+@pytest.mark.timed
 def test_an_all_to_all_that_a_member_never_joins_is_aborted_and_leaves_nothing(
     store: str, is_first: bool
 ) -> None:
@@ -147,6 +150,7 @@ def test_an_all_to_all_that_a_member_never_joins_is_aborted_and_leaves_nothing(
 
 
 @pytest.mark.parametrize("count", [4, 12])  # of twelve, some have no connection to the victim
+@pytest.mark.timed
 def test_every_survivor_names_a_killed_peer_by_its_rank_without_any_abort(
     store: str, count: int
 ) -> None:
@@ -186,6 +190,7 @@ def test_what_a_member_has_sent_before_it_closed_arrives_over_a_slow_link(store:
         assert group[1].do("broadcast_slowly", length) == length
 
 
+@pytest.mark.timed
 def test_a_build_waiting_for_a_member_that_never_comes_is_aborted(store: str) -> None:
     with members(2) as group:
         waiting = [m.begin("configure", 1, rank, 3, store) for rank, m in enumerate(group)]
@@ -197,6 +202,7 @@ def test_a_build_waiting_for_a_member_that_never_comes_is_aborted(store: str) ->
 
 
 @pytest.mark.parametrize("count", [3, 5])  # a full mesh, and a ring
+@pytest.mark.timed
 def test_a_build_waiting_for_the_connection_of_a_stopped_member_is_aborted_and_leaves_nothing(
     store: str, count: int
 ) -> None:
@@ -275,6 +281,7 @@ def test_more_members_than_a_store_serves_are_an_error_of_the_operator(store: st
         group.configure(Membership(quorum_id=QuorumId(1, 1), rank=0, size=5000, store=store))
 
 
+@pytest.mark.timed
 def test_an_abort_forbids_the_ids_up_to_it_before_they_are_configured(store: str) -> None:
     with GlooProcessGroup() as group:
         group.abort(QuorumId(1, 5))
@@ -350,6 +357,7 @@ def test_a_slower_peer_gets_its_result_after_the_faster_one_moved_on(store: str)
         assert not any(o.error for o in outcomes(group, "allreduce", [1.0]))
 
 
+@pytest.mark.timed
 def test_fifty_reconfigurations_leave_no_descriptor_and_no_thread(store: str) -> None:
     with members(2) as group:
         configure(group, 1, store)
@@ -385,6 +393,7 @@ def is_within(before: list[tuple[int, int]], now: list[tuple[int, int]]) -> bool
     )
 
 
+@pytest.mark.timed
 def test_an_aborted_operation_never_writes_to_its_tensor_again(store: str) -> None:
     with members(3) as group:
         configure(group, 1, store)
@@ -402,6 +411,7 @@ def test_an_aborted_operation_never_writes_to_its_tensor_again(store: str) -> No
             assert member.do("unchanged", 5.0)
 
 
+@pytest.mark.timed
 def test_other_sockets_of_the_process_survive_an_abort(store: str) -> None:
     stop = threading.Event()
     kept: list[tuple[socket.socket, socket.socket]] = []
@@ -482,6 +492,7 @@ def test_a_signal_handler_runs_while_an_allreduce_waits(store: str) -> None:
         signal.signal(signal.SIGALRM, previous)
 
 
+@pytest.mark.timed
 def test_a_child_that_outlives_its_killed_parent_does_not_delay_the_peers(store: str) -> None:
     with members(2) as group:
         configure(group, 1, store)
@@ -499,6 +510,7 @@ def test_a_child_that_outlives_its_killed_parent_does_not_delay_the_peers(store:
             member_children_end(child)
 
 
+@pytest.mark.timed
 def test_a_child_that_outlives_the_stores_host_does_not_keep_the_store_open() -> None:
     with members(2) as group:
         host, other = group

@@ -7,6 +7,7 @@ from tests.collectives.storm import GOES_ON_WITHIN_S, storm, storm_of_builds
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", [0, 21])
+@pytest.mark.timed
 def test_survivors_of_random_kills_and_aborts_are_in_a_group_again_soon(seed: int) -> None:
     took = storm(120.0, seed)
     assert len(took) > 100

@@ -4,6 +4,7 @@ import dataclasses
 import functools
 import random
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -11,13 +12,21 @@ from tests.every_line import mends
 from tests.every_line.trial import GROUPING, Trial, faults_of
 
 SAMPLE = 3
-# The soak is cut into this many parts for each script, which run side by side. Each part
-# is a random sample, and a release check that is stopped loses little.
+# With --every-line the soak has this many parts for each script, so that a release check that is
+# stopped loses little.
 PARTS = 32
+# A job with a permanent error mostly waits, in the pauses between its restarts.
+WAITING_JOBS_MAX = 4
+
+
+def pytest_generate_tests(metafunc):
+    if "part" in metafunc.fixturenames:
+        is_full = metafunc.config.getoption("--every-line")
+        metafunc.parametrize("part", range(PARTS) if is_full else ["sample"])
 
 
 @pytest.fixture(scope="module")
-def undisturbed(tmp_path_factory):
+def undisturbed(tmp_path_factory, pytestconfig):
     """Return a function that gives a first run's folder, and all faults of both kinds of run."""
 
     @functools.cache
@@ -28,7 +37,7 @@ def undisturbed(tmp_path_factory):
             trial = Trial(script, is_resumed, ranks)
             assert not trial.findings(folder, trial.run(folder, first)), log_of(folder)
             trials += faults_of(trial, folder)
-        random.Random(0).shuffle(trials)
+        random.Random(pytestconfig.getoption("--seed")).shuffle(trials)
         return first, trials
 
     return run
@@ -40,14 +49,28 @@ def log_of(folder):
 
 def findings_of(trials, first_run, tmp_path):
     """Return what is wrong, by the folder that has the trial's log. The other folders are deleted."""
+
+    def folder_of(trial):
+        return tmp_path / str(trial).replace(":", "-")
+
+    def run(trial):
+        return trial.run(folder_of(trial), first_run)
+
+    waiting = [trial for trial in trials if trial.kind == "lasting"]
+    codes = {trial: run(trial) for trial in trials if trial not in waiting}
+    with ThreadPoolExecutor(WAITING_JOBS_MAX) as pool:
+        codes.update(zip(waiting, pool.map(run, waiting), strict=True))
     found = {}
     for trial in trials:
-        folder = tmp_path / str(trial).replace(":", "-")
-        if findings := trial.findings(folder, trial.run(folder, first_run)):
-            found[str(folder)] = findings
+        if findings := trial.findings(folder_of(trial), codes[trial]):
+            found[str(folder_of(trial))] = findings
         else:
-            shutil.rmtree(folder)
+            shutil.rmtree(folder_of(trial))
     return found
+
+
+def one_of_each_kind_and_location(shuffled_trials):
+    return list({(it.kind, it.location): it for it in shuffled_trials}.values())
 
 
 @pytest.mark.parametrize("script", GROUPING)
@@ -59,10 +82,10 @@ def test_a_sample_of_the_faults_finds_nothing(script, undisturbed, tmp_path):
 @pytest.mark.soak
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("script", GROUPING)
-@pytest.mark.parametrize("part", range(PARTS))
 def test_a_fault_at_every_line_finds_nothing(script, ranks, part, undisturbed, tmp_path):
     first_run, trials = undisturbed(script, ranks)
-    assert not findings_of(trials[part::PARTS], first_run, tmp_path)
+    chosen = one_of_each_kind_and_location(trials) if part == "sample" else trials[part::PARTS]
+    assert not findings_of(chosen, first_run, tmp_path)
 
 
 def fault_at(text, kind, **more):

@@ -68,6 +68,17 @@ class Trial:
         return first <= self.line <= last and (self.line, self.visit) != (first, 1)
 
     @property
+    def location(self):
+        """The part of the script. Faults at two lines of one part mostly take the same course."""
+        if self.is_within_callback:
+            return "state function"
+        if self.line == self._loop.lineno:
+            return "head of the loop"
+        if self.is_within_loop:
+            return "loop"
+        return "before the loop" if self.line < self._loop.lineno else "after the loop"
+
+    @property
     def _loop(self):
         return _loop_in(self.path)
 

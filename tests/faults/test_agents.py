@@ -37,6 +37,7 @@ def failures(job: Job) -> list[tuple[str, Cause | None, str]]:
     return [(event.replica_id, event.cause, event.evidence) for event in failed]
 
 
+@pytest.mark.timed
 def test_a_death_that_an_agent_reports_is_noticed_at_once_while_the_process_still_exists() -> None:
     """The kernel takes its time to free what it held."""
     with Job(3, heartbeat_timeout_s=20.0) as job, StandInAgent(job.address) as agent:
@@ -83,6 +84,7 @@ def test_a_call_that_holds_the_gil_for_longer_than_the_timeout_evicts_nobody_if_
         assert len(answers) <= 2 * stall_s / timeout_s + 3  # on demand: twice a timeout
 
 
+@pytest.mark.timed
 def test_a_stopped_process_is_left_out_in_time_and_ended_by_its_agent() -> None:
     with Job(3, heartbeat_timeout_s=1.0) as job, StandInAgent(job.address) as agent:
         everyone = start_with_tokens(job)
@@ -138,6 +140,7 @@ def test_a_report_of_another_process_that_has_the_same_token_changes_nothing() -
         assert not failures(job)
 
 
+@pytest.mark.timed
 def test_the_death_of_any_rank_fails_its_group_at_once() -> None:
     with Job(2, ranks=2, heartbeat_timeout_s=20.0) as job, StandInAgent(job.address) as agent:
         for group in range(2):

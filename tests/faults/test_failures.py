@@ -38,6 +38,7 @@ def is_accounted_for(job: Job) -> bool:
     return all([*spent, lost["failures and waits"], lost["missing groups"]])
 
 
+@pytest.mark.timed
 def test_a_stopped_group_is_left_out_in_time_and_comes_back_when_it_is_continued() -> None:
     with Job(3, heartbeat_timeout_s=1.0) as job:
         job.start_all()
@@ -113,6 +114,7 @@ def test_a_call_that_holds_the_gil_for_longer_than_the_timeout_costs_its_group_a
         assert_same_bits(everyone)
 
 
+@pytest.mark.timed
 def test_a_hung_training_thread_is_found_shown_and_ended() -> None:
     with Job(3, stuck_timeout_s=1.0, stuck_kill_timeout_s=2.0) as job:
         job.start_all({1: {"stall_at_step": 16, "stall_s": 60.0}})

@@ -2,6 +2,7 @@
 
 import multiprocessing
 import os
+import threading
 
 DEADLINE_S = 120.0
 
@@ -11,6 +12,9 @@ forks.set_forkserver_preload(
     ["tests.kit.preloaded", "tests.loops.habits", "tests.every_line.forked_run"]
 )
 
+# Starting a process reads the exit codes of all others, which is not safe in two threads at once.
+_lock = threading.Lock()
+
 
 class Forked:
     """A process that runs `target(*arguments, pipe)`. `with` kills it, unless it has ended."""
@@ -18,7 +22,8 @@ class Forked:
     def __init__(self, target, *arguments):
         self.pipe, theirs = forks.Pipe()
         self.process = forks.Process(target=target, args=(*arguments, theirs))
-        self.process.start()
+        with _lock:
+            self.process.start()
         theirs.close()
 
     def __enter__(self):
@@ -36,7 +41,8 @@ class Forked:
         os.kill(self.process.pid, number)
 
     def end(self):
-        if self.process.is_alive():
-            self.process.kill()
-        self.process.join(DEADLINE_S)
+        with _lock:
+            if self.process.is_alive():
+                self.process.kill()
+            self.process.join(DEADLINE_S)
         self.pipe.close()

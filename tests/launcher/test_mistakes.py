@@ -72,6 +72,7 @@ def _took_s(
 
 
 @pytest.mark.soak
+@pytest.mark.timed
 def test_a_dataset_that_is_smaller_than_a_batch_is_said(spawn: Spawner, tmp_path: Path) -> None:
     command, said = (
         ("--replica-groups", "1", script(tmp_path, HAS_NO_BATCH)),
@@ -81,6 +82,7 @@ def test_a_dataset_that_is_smaller_than_a_batch_is_said(spawn: Spawner, tmp_path
 
 
 @pytest.mark.soak
+@pytest.mark.timed
 def test_the_last_line_says_what_is_wrong_and_what_to_do(spawn: Spawner, tmp_path: Path) -> None:
     up, token = script(tmp_path, UP), _token(tmp_path, "right")
     fails = script(tmp_path, "import no_such_module", "fails.py")

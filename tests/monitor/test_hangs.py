@@ -40,6 +40,7 @@ def hung(agent: Agent, rank: int = 0, deadline_s: float = DEADLINE_S) -> RankHun
     return event
 
 
+@pytest.mark.timed
 def test_an_outer_section_that_expired_ends_the_rank_though_a_fresh_inner_one_is_open(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -105,6 +106,7 @@ forever(0.9)
 
 @pytest.mark.soak
 @pytest.mark.parametrize("place", ["import", "silence"])
+@pytest.mark.timed
 def test_a_hang_before_the_first_beat_is_counted_from_the_spawn(spawn: Spawner, place: str) -> None:
     """In an import of a worker whose starter has made it show stacks before anything else, and in one that has not."""
     first = "from everstep.monitor.page import show_stacks_on_request\nshow_stacks_on_request()\n"

@@ -4,6 +4,8 @@ import os
 import time
 from pathlib import Path
 
+import pytest
+
 from everstep.monitor.page import STACKS_OFFSET
 from everstep.monitor.processes import StackSource, dump, dump_all
 from tests.support.processes import Spawner
@@ -20,6 +22,7 @@ stuck_layer()
 """
 
 
+@pytest.mark.timed
 def test_a_rank_that_has_not_run_when_its_time_is_up_is_waited_for_and_others_are_not(
     spawn: Spawner, tmp_path: Path
 ) -> None:
@@ -45,6 +48,7 @@ def test_a_rank_that_has_not_run_when_its_time_is_up_is_waited_for_and_others_ar
     process.wait()
 
 
+@pytest.mark.timed
 def test_a_process_that_is_gone_is_not_waited_for(tmp_path: Path, spawn: Spawner) -> None:
     path = tmp_path / "stacks"
     path.touch()

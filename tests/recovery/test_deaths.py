@@ -101,6 +101,7 @@ def test_with_all_donors_killed_nothing_is_handed_over() -> None:
 
 
 @pytest.mark.soak
+@pytest.mark.timed
 def test_a_donor_that_is_stopped_in_the_middle_is_robbed_of_its_work() -> None:
     with far_donors(2, MIB, TOKEN) as donors:
         strike = Striking(donors, {1: 0.3}, signal.SIGSTOP)

@@ -159,6 +159,7 @@ def test_when_all_donors_are_lost_it_fails() -> None:
             fetch_from([url for _, url in offered], on_progress=kill).run()
 
 
+@pytest.mark.timed
 def test_a_donor_that_stands_still_is_robbed_of_its_work() -> None:
     state = state_of(MIB)
     with donors(state, state) as offered:

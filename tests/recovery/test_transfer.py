@@ -102,6 +102,7 @@ def test_it_arrives_over_ipv6_and_by_name() -> None:
         pytest.skip("no IPv6 here")
 
 
+@pytest.mark.timed
 def test_who_asks_before_the_offer_gets_it_as_soon_as_it_is_made() -> None:
     with serving() as (server, url), Running(fetching(url)) as running:
         wait_until(partial(_connections, server), DEADLINE_S)
@@ -113,6 +114,7 @@ def test_who_asks_before_the_offer_gets_it_as_soon_as_it_is_made() -> None:
 
 
 @pytest.mark.soak
+@pytest.mark.timed
 def test_a_key_that_is_never_offered_fails_at_the_deadline() -> None:
     with serving() as (server, url):
         server.lend(Snapshot.lend(state_of()), "another")
@@ -161,6 +163,7 @@ def test_a_state_that_does_not_fit_is_refused_before_its_payload_moves() -> None
 
 
 @pytest.mark.parametrize("when", ["connecting", "waiting", "receiving"])
+@pytest.mark.timed
 def test_an_aborted_fetch_ends_within_milliseconds(when: str) -> None:
     def took_s() -> float:
         with _stuck(when) as (running, is_there):
@@ -267,6 +270,7 @@ def test_two_joiners_at_once_get_the_same_state() -> None:
     assert_same(second.state, state_of(16))
 
 
+@pytest.mark.timed
 def test_a_slow_reader_delays_neither_another_joiner_nor_the_donor() -> None:
     snapshot = Snapshot.lend(state_of(32))
     with serving(snapshot) as (server, url), _slow_reader(url, snapshot) as slow:

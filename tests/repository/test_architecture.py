@@ -365,6 +365,7 @@ def test_no_module_outside_the_torch_folders_imports_torch(
 
 
 @pytest.mark.cold
+@pytest.mark.timed
 def test_help_is_quick(spawn: Spawner) -> None:
     def took_s() -> float:
         started_at = time.monotonic()

@@ -128,6 +128,7 @@ def test_who_speaks_otherwise_is_cut_at_once(said: bytes) -> None:
         call(guarded.address)
 
 
+@pytest.mark.timed
 def test_a_crowd_of_silent_connections_costs_members_a_moment_and_the_process_64_descriptors() -> (
     None
 ):

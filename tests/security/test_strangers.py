@@ -63,11 +63,13 @@ def held_by(member: Running) -> tuple[int, int]:
     return resident_bytes(pid), open_descriptors(pid)
 
 
+@pytest.mark.timed
 def test_strangers_at_every_port_neither_get_in_nor_hold_up_a_regrouping(token_file: Path) -> None:
     besiege(token_file, idle_max=200, rounds=1)
 
 
 @pytest.mark.soak
+@pytest.mark.timed
 def test_two_thousand_silent_connections_and_a_port_scan_do_not_disturb_a_job(
     token_file: Path,
 ) -> None:

@@ -98,6 +98,7 @@ def test_a_number_that_nobody_writes_is_refused(number: float) -> None:
         list(header.contributions.values())
 
 
+@pytest.mark.timed
 def test_reading_a_thousand_members_header_takes_a_fraction_of_a_millisecond() -> None:
     contributions = contributions_of(1000)
     header = reduced(contributions)

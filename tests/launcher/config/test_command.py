@@ -23,6 +23,7 @@ CLEAN = {
 
 
 @pytest.mark.cold
+@pytest.mark.timed
 def test_the_help_explains_just_the_options_of_its_examples_and_is_quick(spawn: Spawner) -> None:
     shown: list[Spawned] = []
 

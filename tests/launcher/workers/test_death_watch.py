@@ -127,11 +127,13 @@ print(was_dying, status.signal)
 
 
 @pytest.mark.soak
+@pytest.mark.timed
 def test_a_death_is_told_before_the_memory_is_freed(starter: Starter, scripts: Scripts) -> None:
     _check_death_with_memory(starter, scripts, 1 << 30)
 
 
 @pytest.mark.soak
+@pytest.mark.timed
 def test_a_death_is_told_before_4_gb_are_freed(starter: Starter, scripts: Scripts) -> None:
     _check_death_with_memory(starter, scripts, 4 << 30)
 

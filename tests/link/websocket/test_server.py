@@ -135,6 +135,7 @@ def test_a_reader_that_stops_reading_loses_its_link_while_the_others_are_served(
             stuck.events.expect("open")
 
 
+@pytest.mark.timed
 def test_the_death_of_a_client_process_is_noticed_at_once(spawn: Spawner) -> None:
     with serving() as server:
         child = spawn(["-c", CLIENT, server.url])
