@@ -64,7 +64,10 @@ def test_a_kill_a_hang_and_the_first_nodes_loss_of_power_change_no_weight(
 
         for name in ("node0", "node1"):
             nodes.until_logged(name, "no step for")
-        assert "rank 1 hangs at troubled.py:" in nodes.ask("node2", "why")[1]
+        assert (
+            "Rank 1 on node1 has not reached it, and is at troubled.py:"
+            in nodes.ask("node2", "why")[1]
+        )
         nodes.until_logged("node0", "a worker died (rank 1: hangs at troubled.py:")
 
         nodes.until_halted("node0", 70)

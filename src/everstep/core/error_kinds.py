@@ -88,6 +88,14 @@ _SIGNS = (
 # Only this class itself counts. Its subclass StorageFailed speaks of an outage.
 _CONFIG_ERROR = "everstep.errors.ConfigError"
 
+# Gloo, NCCL and the store report these failures with general classes, so only the text tells.
+_CAUSED_BY_PEER = re.compile(
+    r"gloo/transport/.*(Timed out waiting|Connection (closed|reset) by peer|Broken pipe)"
+    r"|Application timeout caused pair closure|failed to pass monitoredBarrier|collective mismatch"
+    r"|Watchdog caught collective operation timeout|ncclRemoteError"
+    r"|Dist(Store|Backend)Error: .*(wait timeout after|waiting for clients|Socket Timeout)"
+)
+
 # torch puts these words before the traceback of a worker's exception.
 _FROM_LOADERS_WORKER = re.compile(r"Caught \w+ in .*\nOriginal ")
 _BETWEEN_CAUSES = re.compile(
@@ -101,6 +109,11 @@ def judge_error(error: BaseException | str) -> ErrorKind:
     """Return the kind of an exception, which may be given as the text of its traceback."""
     causes = _causes_in_text(error) if isinstance(error, str) else _causes_of(error)
     return min(map(_kind_of, causes))
+
+
+def is_caused_by_peer(text: str) -> bool:
+    """Return whether this traceback or output shows that another rank was late, or has gone."""
+    return _CAUSED_BY_PEER.search(text) is not None
 
 
 def chain_of(error: BaseException | None) -> Iterator[BaseException]:

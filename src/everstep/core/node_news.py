@@ -26,6 +26,8 @@ class Launched(msgspec.Struct, frozen=True, kw_only=True):
     limits: tuple[tuple[str, float], ...] = ()
     # The shell command that starts the agent again, with all its groups. Release 0.3 sends none.
     node_command: str = ""
+    # The agent understands a HangNotice, which it does since release 0.7.
+    reports_ranks: bool = False
 
 
 class Stall(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,7 +42,7 @@ class Stall(msgspec.Struct, frozen=True, kw_only=True):
     ranks: int = 0
     # Those ranks have made this many optimizer steps.
     steps: int = 0
-    # A rank still moves through its code, or reads or writes, as in a validation or an upload.
+    # A rank still moves through its code, computes, or does I/O, as in a validation or an upload.
     is_busy: bool = False
     # The stall has lasted long enough for `--restart-on-hang`, judging by this node alone. The
     # lighthouse checks whether the group's other nodes agree (node_book.py).

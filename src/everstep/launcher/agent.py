@@ -536,6 +536,7 @@ class Agent:
         for action in actions:
             match action:
                 case JoinNext(group, restarts):
+                    self._count_timeout(group)
                     self.stores.close(group)
                     self._rendezvous[group].join_next(restarts)
                 case ReviveGroup(group):
@@ -641,6 +642,11 @@ class Agent:
 
     def _count_against_machine(self, failure: ReportFailure, rendezvous: GroupRendezvous) -> str:
         """Count the failure, unless it has followed its rank here. Then return whence, at first."""
+        if self._count_timeout(failure.group):
+            return ""
+        if self._workers[failure.group].have_failed_for_other_node():
+            self.health.worker_failed(failure.why, counts=False)
+            return ""
         now = time.monotonic()
         name = name_of_failure(failure.group, failure.error)
         exonerated = self._followed_failures.note_failure(name, rendezvous.excluded, now)
@@ -649,6 +655,13 @@ class Agent:
         has_followed = self._followed_failures.has_followed(name, now)
         self.health.worker_failed(failure.why, name, counts=not has_followed)
         return exonerated
+
+    def _count_timeout(self, group: str) -> bool:
+        """Count a timeout against this node if its rank was missing. Return whether it was."""
+        why = self._workers[group].take_timeout_caused_here() if group in self._workers else ""
+        if why:
+            self.health.worker_failed(why)
+        return bool(why)
 
     def _on_group_ended(self, ended: GroupEnded) -> None:
         if ended.code == CODE_OK and (unfinished := agent_notes.unfinished(self._node.scratch)):
@@ -731,6 +744,11 @@ class Agent:
         )
         rendezvous.show_logs = lambda: (
             self._workers[group].output_tails() if group in self._workers else ""
+        )
+        rendezvous.on_hang_notice = lambda notice: (
+            self._workers[group].steps.collectives.on_notice(notice)
+            if group in self._workers
+            else None
         )
         rendezvous.on_incident = self._queue.put
         rendezvous.on_order = self._queue.put

@@ -17,6 +17,7 @@ from typing import Any
 
 from everstep.core.events import EventKind, JobEvent
 from everstep.core.failover.messages import Course, Twin
+from everstep.core.hangs.inquiry import HangNotice
 from everstep.core.lighthouse.lighthouse import (
     DrainGroup,
     KeepState,
@@ -172,7 +173,7 @@ class Jobs:
             self._orders[job_id] = Orders(self._send_order)
         return self._orders[job_id]
 
-    def _send_order(self, order: Order, links: list[int]) -> None:
+    def _send_order(self, order: Order | HangNotice, links: list[int]) -> None:
         assert self._server is not None
         self._server.send(order, links)
 

@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
+from everstep.core.hangs.inquiry import HangNotice, NodeRanks
 from everstep.core.lighthouse.membership.leaving import PATIENT_SHARE
 from everstep.core.node_news import NodeNews, Order, OrderKind
 from everstep.core.status.node_book import NodeBook
@@ -23,7 +24,7 @@ from everstep.core.status.summary import stall_of_members
 # One job's status, as in the `jobs` of /api/v1/status. Despite its name, the list "members" in
 # it has rows for outsiders too. The list "quorum_members" names only the groups in the quorum.
 Status = Mapping[str, Any]
-Send = Callable[[Order, list[int]], None]
+Send = Callable[[Order | HangNotice, list[int]], None]
 
 STOPPED = "an operator has stopped the job"
 DRAINED = "an operator has drained it"
@@ -71,6 +72,11 @@ class Orders:
         # that is to blame, and so send one order instead of one for each node.
         if blamed_link == link:
             self._send(Order(OrderKind.END_HUNG, group), [link])
+
+    def on_ranks(self, link: int, ranks: NodeRanks) -> None:
+        """Record the states of a node's ranks, and tell its group's nodes what follows."""
+        if (due := self.book.heard_ranks(link, ranks, time.monotonic())) is not None:
+            self._send(*due)
 
     # ---- one group
 

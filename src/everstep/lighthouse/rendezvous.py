@@ -250,6 +250,8 @@ class RendezvousServer:
             return
         if isinstance(message, NodeHeartbeat) and message.news is not None:
             self._jobs.orders(self._job_of[link]).on_news(link, message.news)
+        if isinstance(message, NodeHeartbeat) and message.ranks is not None:
+            self._jobs.orders(self._job_of[link]).on_ranks(link, message.ranks)
         if isinstance(message, WorkersFailed) and message.exonerated:
             # Another node of the group may have reported the same already.
             with contextlib.suppress(LookupError):

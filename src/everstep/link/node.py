@@ -19,6 +19,7 @@ from typing import Any
 
 from everstep.compat.releases import CloseScope as CloseScope
 from everstep.compat.releases import round_store, takes_close_scope
+from everstep.core.hangs.inquiry import HangNotice, NodeRanks
 from everstep.core.node_news import NodeNews, Order, StepTimes
 from everstep.core.rendezvous.node import NodeMachine, NodeStage, Report
 from everstep.core.rendezvous.node_messages import (
@@ -75,6 +76,7 @@ class NodeClient:
     - `on_incident(incident)` is called for each failure in the job.
     - `on_order(order)` gets an operator's orders, if `spec.launched` is set, as by `everstep run`.
     - `on_end_order(order)` gets the lighthouse's answers to `report_end`.
+    - `on_hang_notice(notice)` asks for `tell_ranks`, if `spec.launched.reports_ranks` is set.
     - `show_logs()` returns the end of what the workers have written. It may block.
 
     All callbacks but `show_logs` run on the link's thread, and must not block or raise. A callback
@@ -90,6 +92,7 @@ class NodeClient:
         self.on_incident: Callable[[Incident], object] = lambda _: None
         self.on_order: Callable[[Order], object] = lambda _: None
         self.on_end_order: Callable[[EndOrder], object] = lambda _: None
+        self.on_hang_notice: Callable[[HangNotice], object] = lambda _: None
         self.show_logs: Callable[[], str] = lambda: ""
         # If this is set, this node waits without a limit for a lighthouse that has gone away.
         self.outwaits_lighthouse = False
@@ -391,6 +394,12 @@ class NodeClient:
             why_dropped = self._client.send(NodeHeartbeat(news))
             return not why_dropped
 
+    def tell_ranks(self, ranks: NodeRanks) -> None:
+        """Send the states of this node's ranks. While the link is down, they are dropped."""
+        with self._changed:
+            if self._machine.is_registered:
+                self._client.send(NodeHeartbeat(ranks=ranks))
+
     def _send_logs(self, request_number: int) -> None:
         self._client.send(LogsShown(request_number, self.show_logs()))
 
@@ -422,6 +431,8 @@ class NodeClient:
                 self.on_incident(message)
             case Order():
                 self.on_order(message)
+            case HangNotice():
+                self.on_hang_notice(message)
             case EndOrder():
                 self.on_end_order(message)
             case _:

@@ -67,6 +67,10 @@ W_PATIENCE_MS = 19
 # These words hold a pthread_mutex_t, which has 40 or 48 bytes (life_mutex.py).
 W_LIFE_MUTEX = 24
 LIFE_MUTEX_WORDS = 8
+# The descriptor, in the agent's process, of the file for the answers of flight_recorder.py, and the
+# number of those answers. An agent of release 0.6 has no such file.
+W_RECORDER_FILE = 56
+W_RECORDER_ANSWERS = 57
 # The next six words belong to step_hook.py, which counts a script's optimizer steps. When the steps
 # stall, the agent wants the stacks of a worker that may still be healthy. The handler of
 # STACKS_SIGNAL runs without the GIL, and could crash that worker. So the agent asks a thread of the
@@ -85,6 +89,11 @@ W_STEP_DUMPS = 61
 W_STEPS = 62
 W_STEP_AT = 63
 HEADER_WORDS = 64
+
+# The requests in the pipe W_STEP_PIPE.
+ASK_STACKS = b"?"
+ASK_COUNTERS = b"c"
+ASK_STATE = b"s"
 
 FACTOR_UNIT = 1_000_000
 # The only bit of W_FLAGS.

@@ -30,9 +30,11 @@ _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 # These are positions in what `stat` returns.
 _STATE = 0
+_PARENT = 1
 _GROUP = 2
 _USER_TICKS = 11
 _KERNEL_TICKS = 12
+_CHILDREN_TICKS = slice(13, 15)
 
 
 class Process(msgspec.Struct, frozen=True):
@@ -43,6 +45,9 @@ class Process(msgspec.Struct, frozen=True):
     state: str
     group: int
     cpu_s: float
+    parent: int = 0
+    # The CPU time of the children that it has reaped.
+    children_cpu_s: float = 0.0
 
 
 def stat(path: str) -> list[str]:
@@ -72,7 +77,14 @@ def process(pid: int) -> Process:
     if not fields:
         return Process(pid, state="", group=0, cpu_s=0.0)
     ticks = int(fields[_USER_TICKS]) + int(fields[_KERNEL_TICKS])
-    return Process(pid, fields[_STATE], int(fields[_GROUP]), ticks / _TICKS_PER_S)
+    return Process(
+        pid,
+        state=fields[_STATE],
+        group=int(fields[_GROUP]),
+        cpu_s=ticks / _TICKS_PER_S,
+        parent=int(fields[_PARENT]),
+        children_cpu_s=sum(map(int, fields[_CHILDREN_TICKS])) / _TICKS_PER_S,
+    )
 
 
 def all_processes() -> list[Process]:

@@ -17,11 +17,15 @@ import sys
 import threading
 from time import monotonic_ns as clock
 from types import ModuleType
+from typing import TYPE_CHECKING
 
 from everstep.import_hooks import after_import
 from everstep.monitor import debugger, page
 from everstep.monitor.page import W_STEP_AT, W_STEPS, Words
 from everstep.settings.worker_environment import monitor_paths
+
+if TYPE_CHECKING:
+    from everstep.monitor.flight_recorder import FlightRecorder
 
 _OPTIMIZER_MODULE = "torch.optim.optimizer"
 _DISABLE_DYNAMO = "_disable_dynamo"
@@ -71,9 +75,14 @@ class _Counter:
         # These optimizers, by their ids, have stepped in the current step. When one of them steps
         # again, the next step has begun. So a GAN's two optimizers make one step together.
         self._stepped: set[int] = set()
+        self._recorder: FlightRecorder | None = None
 
     def register(self, optimizer_module: ModuleType) -> None:
         """Register the hook with torch, which has just defined its optimizers."""
+        # This import would slow down a worker without torch, and is not safe on our own thread.
+        from everstep.monitor.flight_recorder import FlightRecorder
+
+        self._recorder = FlightRecorder()
         register = getattr(optimizer_module, _REGISTER_HOOK, None)
         # A program that `--no-python` runs may have a torch from before that hook.
         if register is None:
@@ -127,10 +136,20 @@ class _Counter:
             self._words[page.W_STEP_THREAD] = thread.native_id or 0
 
     def _serve_stack_requests(self, requests_fd: int, stacks_fd: int) -> None:
-        """Sleep until the agent writes into the pipe, then append the stacks to the page's file."""
+        """Sleep until the agent writes into the pipe, and then answer its requests."""
         # A signal that the script blocks, in order to wait for it, must not arrive here instead.
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - {page.STACKS_SIGNAL})
         with contextlib.suppress(OSError):
-            while os.read(requests_fd, 4096):
-                faulthandler.dump_traceback(stacks_fd, all_threads=True)
-                self._words[page.W_STEP_DUMPS] += 1
+            while requests := os.read(requests_fd, 4096):
+                if page.ASK_STACKS in requests:
+                    faulthandler.dump_traceback(stacks_fd, all_threads=True)
+                    self._words[page.W_STEP_DUMPS] += 1
+                if page.ASK_COUNTERS in requests or page.ASK_STATE in requests:
+                    self._show_collectives(with_state=page.ASK_STATE in requests)
+
+    def _show_collectives(self, *, with_state: bool) -> None:
+        if self._recorder is not None:
+            path = f"{os.path.dirname(self._page_path)}/{self._words[page.W_RECORDER_FILE]}"
+            with open(path, "wb") as file:
+                file.write(self._recorder.answer(with_state=with_state))
+        self._words[page.W_RECORDER_ANSWERS] += 1

@@ -53,6 +53,16 @@ class StepProbe:
         for fd in (*self._pipe, self._page_fd):
             os.close(fd)
 
+    @property
+    def requests_fd(self) -> int:
+        _, write_end = self._pipe
+        return write_end
+
+    @property
+    def pid(self) -> int:
+        """The process that counts the steps, or 0. It may be a child of the worker's command."""
+        return self._words[page.W_STEP_PID]
+
     def stepped(self) -> LastStep:
         return LastStep(self._words[page.W_STEPS], self._words[page.W_STEP_AT] / 1e9)
 
@@ -63,17 +73,16 @@ class StepProbe:
     def request_stacks(self) -> None:
         """Request a stack dump. Earlier dumps are discarded, or a long hang would pile them up."""
         self._dumps_at_last_request = self._words[page.W_STEP_DUMPS]
-        _, write_end = self._pipe
         with contextlib.suppress(OSError):
             os.ftruncate(self._page_fd, STACKS_OFFSET)
-            os.write(write_end, b"?")
+            os.write(self.requests_fd, page.ASK_STACKS)
 
     @property
     def has_answered(self) -> bool:
         return self._words[page.W_STEP_DUMPS] != self._dumps_at_last_request
 
     def sample(self) -> RankSample:
-        """Return the worker's stacks and I/O counter. Two samples show whether a worker is busy.
+        """Return the worker's stacks.
 
         Call `request_stacks` first, and give the worker time to answer, as `samples_of` does.
         """
@@ -81,7 +90,7 @@ class StepProbe:
             stacks = os.pread(self._page_fd, TEXT_BYTES_MAX, STACKS_OFFSET).decode(errors="replace")
         else:
             stacks = self._stacks_by_signal()
-        return RankSample(stacks, _io_bytes(self._words[page.W_STEP_PID]))
+        return RankSample(stacks)
 
     def _stacks_by_signal(self) -> str:
         """Take the stacks of a worker in which a C call holds the GIL, so that no Python runs."""
@@ -99,20 +108,10 @@ class StepProbe:
 
 
 def samples_of(probes: Mapping[str, StepProbe]) -> dict[str, RankSample]:
-    """Get the stacks and I/O counters of all these workers at once. This may take a second."""
+    """Get the stacks of all these workers at once. This may take a second."""
     for probe in probes.values():
         probe.request_stacks()
     deadline = time.monotonic() + THREAD_DUMP_TIMEOUT_S
     while time.monotonic() < deadline and not all(it.has_answered for it in probes.values()):
         time.sleep(POLL_INTERVAL_S)
     return {name: probe.sample() for name, probe in probes.items()}
-
-
-def _io_bytes(pid: int) -> int:
-    """Return how many bytes the process has read and written, or 0 if /proc does not show it."""
-    try:
-        with open(f"/proc/{pid}/io", encoding="ascii") as file:
-            counts = dict(line.split(": ") for line in file)
-        return int(counts["rchar"]) + int(counts["wchar"])
-    except (OSError, KeyError, ValueError):
-        return 0

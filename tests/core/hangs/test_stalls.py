@@ -1,19 +1,24 @@
 """A script without a Manager stops stepping: when that is said, what is said, and when it is overdue."""
 
-import itertools
-
 import pytest
 
-from everstep.core.hangs.stalls import OVERDUE_BUSY_S, LastStep, RankSample, StallJudge, StallPolicy
+from everstep.core.hangs.stalls import (
+    OVERDUE_BUSY_S,
+    Activity,
+    LastStep,
+    RankSample,
+    StallJudge,
+    StallPolicy,
+)
 from everstep.core.node_news import StepTimes
 
 BACKWARD = ("/env/site-packages/torch/autograd/graph.py", 9, "_engine_run_backward")
 
 
-def at(line, *inner, io_bytes=0):
+def at(line, *inner):
     frames = [*inner, ("/home/train.py", line, "<module>")]
     text = "".join(f'  File "{file}", line {number} in {call}\n' for file, number, call in frames)
-    return RankSample(f"Thread 0x1 (most recent call first):\n{text}", io_bytes)
+    return RankSample(f"Thread 0x1 (most recent call first):\n{text}")
 
 
 class Ranks:
@@ -23,6 +28,7 @@ class Ranks:
         self._policy = StallPolicy(**policy)
         self.names = [f"rank {number}" for number in range(count)]
         self.now = 0.0
+        self.activity = Activity.IDLE
         self.launch(StepTimes())
 
     def launch(self, earlier):
@@ -55,7 +61,8 @@ class Ranks:
         for second in range(seconds):
             self.now += 1
             if self.judge.note(dict.fromkeys(self.names, self.stepped), self.now):
-                stall = self.judge.judge(dict(zip(self.names, sights(second), strict=True)))
+                samples = dict(zip(self.names, sights(second), strict=True))
+                stall = self.judge.judge(samples, self.activity)
         return stall
 
 
@@ -119,9 +126,18 @@ def test_a_first_validation_is_reported_as_busy_and_overdue_only_after_half_an_h
 
 
 def test_an_upload_that_stands_at_one_line_is_busy_by_what_it_reads():
-    read = itertools.count(step=1 << 20)
-    stall = Ranks(1).step(5).pause(600, lambda _: [at(60, io_bytes=next(read))])
+    ranks = Ranks(1).step(5)
+    ranks.activity = Activity.BUSY
+    stall = ranks.pause(600, lambda _: [at(60)])
     assert (stall.is_busy, stall.is_overdue) == (True, False)
+
+
+def test_a_rank_whose_activity_is_unknown_is_reported_with_its_stack_and_is_not_overdue():
+    ranks = Ranks(1).step(5)
+    ranks.activity = Activity.UNKNOWN
+    stall = ranks.pause(600, lambda _: [at(60)])
+    assert (stall.is_busy, stall.is_overdue) == (False, False)
+    assert "line 60" in stall.stacks
 
 
 def test_the_second_validation_is_not_reported_since_the_first_was_learned():
@@ -184,7 +200,8 @@ def test_the_limit_doubles_with_each_start_that_is_ended_until_one_succeeds():
 @pytest.mark.parametrize("timeout_s", [None, 15.0])
 def test_a_resume_that_reads_gets_half_an_hour_also_after_the_step_of_torchs_loader(timeout_s):
     ranks = trained(start_s=2, timeout_s=timeout_s).restart().step(1, steps_per_s=1)
-    assert ranks.seconds_until_overdue(lambda s: [at(9, io_bytes=s << 20)] * 2) == OVERDUE_BUSY_S
+    ranks.activity = Activity.BUSY
+    assert ranks.seconds_until_overdue(lambda _: [at(9)] * 2) == OVERDUE_BUSY_S
 
 
 def test_a_start_is_never_ended_before_a_given_timeout():

@@ -123,9 +123,10 @@ def test_a_hang_is_named_with_file_and_line(spawn, tmp_path, lighthouse, kind, r
     where = f"rank {ranks - 1} hangs at train.py:{line_of(source)}"
     wait_for(agent, f"after step 30: {where}")
     assert all(f"stack of rank {rank}" in stderr_of(agent) for rank in range(ranks))
+    if ranks > 1:
+        where = rf"rank 0 is waiting in .*Rank 1 on .* is at train.py:{line_of(source)}"
     shown = summary_when(lighthouse, lambda summary: summary["state"] == "stalled")
-    assert where in shown["why"]
-    assert ("rank 0 waits at train.py" in shown["why"]) == (ranks > 1)
+    assert re.search(where, shown["why"])
     agent.kill(signal.SIGTERM)
     wait_for(agent, "SIGTERM")
     agent.kill(signal.SIGTERM)

@@ -48,6 +48,9 @@ They are attributes or keys of objects that torch or the script hands over:
 They are text in code that must not import torch, and so cannot import this folder:
 
     _disable_dynamo                         monitor/step_hook.py
+    _C, _distributed_c10d, _world           monitor/flight_recorder.py
+    _dump_fr_trace_json                     monitor/flight_recorder.py
+    _dump_nccl_trace_json                   monitor/flight_recorder.py
     _dynamo                                 launcher/script.py
     _engine_run_backward, _run_ddp_forward  core/hangs/stacks.py
 """

@@ -22,6 +22,7 @@ start that is ended.
 
 import collections
 import dataclasses
+import enum
 import itertools
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
@@ -41,8 +42,6 @@ OVERDUE_BUSY_S = 1800.0
 DOUBLINGS_MAX = 16
 # A longer gap between two polls means that the machine was suspended. The excess is not counted.
 POLL_GAP_MAX_S = 5.0
-# A rank that reads or writes this much between two polls is busy. Idle libraries do less.
-BUSY_BYTES = 1 << 16
 LISTED_MAX = 3
 STACKS_CHARS_MAX = 8000
 # This file starts the script. Its frames, and those of its callers, are cut from a reported stack.
@@ -68,10 +67,18 @@ class LastStep(NamedTuple):
 
 
 class RankSample(NamedTuple):
-    """A rank's stacks, or "" if it shows none, and how many bytes it has read and written."""
+    """A rank's stacks, or "" if it shows none."""
 
     stacks: str
-    io_bytes: int = 0
+
+
+class Activity(enum.Enum):
+    """Whether a node's workers or their descendants use CPU time or I/O (monitor/activity.py)."""
+
+    BUSY = enum.auto()
+    IDLE = enum.auto()
+    # No activity was seen, but some of the counters could not be read.
+    UNKNOWN = enum.auto()
 
 
 class _StepTimer:
@@ -133,6 +140,7 @@ class StallJudge:
         # What `judge` got at the previous poll, and for how long no rank has stepped or been busy.
         self._samples: Mapping[str, RankSample] = {}
         self._all_idle_s = 0.0
+        self._activity: Activity | None = None
         # The rank of this node that most likely caused the latest stall.
         self.suspect = ""
 
@@ -234,10 +242,14 @@ class StallJudge:
         """Forget the time without a step so far, and learn nothing from it."""
         self._stepped = {}
 
-    def judge(self, samples: Mapping[str, RankSample]) -> Stall | None:
-        """Record the ranks' current stacks and I/O. Return a Stall if a rank is past the limit."""
-        if any(_was_busy(self._samples.get(name), sample) for name, sample in samples.items()):
+    def judge(
+        self, samples: Mapping[str, RankSample], activity: Activity | None = None
+    ) -> Stall | None:
+        """Record the ranks' stacks and activity. Return a Stall if a rank is past the limit."""
+        has_moved = any(_has_moved(self._samples.get(name), it) for name, it in samples.items())
+        if has_moved or activity is Activity.BUSY:
             self._all_idle_s = 0.0
+        self._activity = activity
         self._samples = samples
         samples = {name: samples[name] for name in samples if name in self._stepped}
         late = [name for name in samples if self._without_step_s[name] >= self.limit_s]
@@ -266,7 +278,7 @@ class StallJudge:
             steps=steps[self.suspect],
             is_busy=is_busy,
             is_overdue=self._is_overdue(for_s),
-            stacks=_main_stacks(samples, first=self.suspect),
+            stacks=main_stacks(samples, first=self.suspect),
             has_no_limit=not self.has_limit,
         )
 
@@ -292,7 +304,7 @@ class StallJudge:
             if for_s < self._growth * timeout_s:
                 return False
             idle_max_s = min(idle_max_s, timeout_s)
-        return self._all_idle_s >= idle_max_s or for_s >= self._growth * OVERDUE_BUSY_S
+        return self._is_idle_for(idle_max_s) or for_s >= self._growth * OVERDUE_BUSY_S
 
     def _is_overdue_by_length(self, for_s: float) -> bool:
         if self._policy.timeout_s is not None:
@@ -302,14 +314,15 @@ class StallJudge:
     def _is_overdue_by_idleness(self) -> bool:
         if self._policy.timeout_s is not None or not self._is_learned:
             return False
-        return self._all_idle_s >= OVERDUE_IDLE_FACTOR * self._policy.floor_s
+        return self._is_idle_for(OVERDUE_IDLE_FACTOR * self._policy.floor_s)
+
+    def _is_idle_for(self, seconds: float) -> bool:
+        return self._all_idle_s >= seconds and self._activity is not Activity.UNKNOWN
 
 
-def _was_busy(before: RankSample | None, after: RankSample) -> bool:
+def _has_moved(before: RankSample | None, after: RankSample) -> bool:
     if before is None:
         return False
-    if after.io_bytes - before.io_bytes >= BUSY_BYTES:
-        return True
     frames_before = main_thread(before.stacks)
     frames_after = main_thread(after.stacks)
     return bool(frames_before and frames_after) and frames_before != frames_after
@@ -392,7 +405,7 @@ def _listed(names: Sequence[str]) -> str:
     return ", ".join(names[:LISTED_MAX]) + more
 
 
-def _main_stacks(samples: Mapping[str, RankSample], first: str) -> str:
+def main_stacks(samples: Mapping[str, RankSample], first: str = "") -> str:
     """Return the stack of each rank's main thread. Equal ones are shown once."""
     ranks_with: dict[str, list[str]] = collections.defaultdict(list)
     # False sorts before True, so the rank `first` leads.

@@ -21,6 +21,7 @@ import enum
 
 import msgspec
 
+from everstep.core.hangs.inquiry import HangNotice, NodeRanks
 from everstep.core.node_news import Launched, NodeNews, Order, StepTimes
 from everstep.core.types import Interval, RendezvousRound, Seconds
 
@@ -254,6 +255,8 @@ class NodeHeartbeat(msgspec.Struct, frozen=True, tag="node_heartbeat"):
     """The node is alive. `news` is for the job's status."""
 
     news: NodeNews | None = None
+    # This is sent only while a collective is stuck.
+    ranks: NodeRanks | None = None
 
 
 class Ending(enum.IntEnum):
@@ -648,5 +651,5 @@ _RendezvousRequest = (
 )
 FromNode = _RendezvousRequest | ExcludeNode | RankReport | LogsShown | FromAgent
 _RoundNews = HostStore | RoundComplete | RoundDissolved | NodesWaiting | RendezvousClosed | Seated
-_ToAgent = VouchFor | Fence | ShowLogs | Incident | Order | EndOrder
+_ToAgent = VouchFor | Fence | ShowLogs | Incident | Order | EndOrder | HangNotice
 ToNode = NodeWelcome | _RoundNews | NodeMissed | NodeRefused | NodesExcluded | _ToAgent

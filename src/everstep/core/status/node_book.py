@@ -15,6 +15,7 @@ from collections.abc import Iterable
 
 import msgspec
 
+from everstep.core.hangs.inquiry import HangNotice, Inquiry, NodeRanks
 from everstep.core.hangs.learning import WARM_UP
 from everstep.core.messages import Heartbeat
 from everstep.core.node_news import Launched, NodeNews, Stall
@@ -51,6 +52,7 @@ class _Group:
     launched: Launched
     # These are the open links of the group's agents.
     links: OrderedSet[int] = dataclasses.field(default_factory=OrderedSet)
+    inquiry: Inquiry = dataclasses.field(default_factory=Inquiry)
     # How the group has ended, and the ids of the nodes that have reported its end.
     ended: NodeNews | None = None
     ended_on: BoundedSet[str] = dataclasses.field(
@@ -148,7 +150,7 @@ class NodeBook:
                 self._note_steps(node.group, news, now)
             return
         if group.ended is None:
-            self.last_stall = self._stall_at_end(group) or self.last_stall
+            self.last_stall = self._stall_at_end(group, now) or self.last_stall
         # Keep the first report of a failure, which has the cause. The group's other nodes end only
         # because of that failure.
         if group.ended is None or group.ended.exit_code == CODE_OK:
@@ -158,6 +160,20 @@ class NodeBook:
         self.gone(link)
         self._ended_last = node.group
 
+    def heard_ranks(
+        self, link: int, ranks: NodeRanks, now: float
+    ) -> tuple[HangNotice, list[int]] | None:
+        """Note the states of a node's ranks. If a notice is due, return it with its receivers."""
+        node = self._nodes.get(link)
+        group = self._groups.get(node.group) if node is not None else None
+        if node is None or group is None:
+            return None
+        notice = group.inquiry.receive(link, node.spec.machine_name, ranks, now)
+        if notice is None:
+            return None
+        launches = {it: self._nodes[it].spec.launched for it in group.links}
+        return notice, [it for it, launch in launches.items() if launch and launch.reports_ranks]
+
     def _note_stall(self, node: _Node, news: NodeNews) -> None:
         before = node.last_stall_news
         if news.stall is not None and not news.stall.has_no_limit:
@@ -165,13 +181,13 @@ class NodeBook:
         elif before is not None and (news.round != before.round or news.steps > before.steps):
             node.last_stall_news = None
 
-    def _stall_at_end(self, group: _Group) -> str:
+    def _stall_at_end(self, group: _Group, now: float) -> str:
         """Describe the stall that the group is in as it ends, or return "" if there is none."""
         news_by_link = {link: self._nodes[link].last_stall_news for link in group.links}
         stalls = {link: news.stall for link, news in news_by_link.items() if news and news.stall}
         if not stalls:
             return ""
-        stall = self._group_stall(stalls, has_several_nodes=len(group.links) > 1)
+        stall = self._group_stall(group, stalls, now)
         return f"no step for {stall['for_s']:.0f} s: {stall['where']}"
 
     def _note_steps(self, group: str, news: NodeNews, now: float) -> None:
@@ -236,7 +252,9 @@ class NodeBook:
             if news.stall is None or not news.stall.is_overdue:
                 return None
             stalls[other] = news.stall
-        return (node.group, _most_to_blame(stalls)) if stalls else None
+        if not stalls:
+            return None
+        return node.group, _most_to_blame(self._groups[node.group], stalls, now)
 
     def _fresh_news(self, links: Iterable[int], now: float) -> dict[int, NodeNews]:
         """Return the recent reports of a group's nodes, by link.
@@ -275,8 +293,7 @@ class NodeBook:
     def _row(self, group: _Group, alive: set[str], now: float) -> dict[str, object]:
         news_by_link = self._fresh_news(group.links, now)
         stalls = {link: news.stall for link, news in news_by_link.items() if news.stall is not None}
-        has_several_nodes = len(group.links) > 1
-        stall = self._group_stall(stalls, has_several_nodes=has_several_nodes) if stalls else None
+        stall = self._group_stall(group, stalls, now) if stalls else None
         ended = group.ended if not group.links else None
         return {
             "command": group.launched.command,
@@ -289,24 +306,28 @@ class NodeBook:
         }
 
     def _group_stall(
-        self, stalls: dict[int, Stall], *, has_several_nodes: bool
+        self, group: _Group, stalls: dict[int, Stall], now: float
     ) -> dict[str, object]:
         """Return the stall of a group, as reported by the node that is most to blame."""
-        link = _most_to_blame(stalls)
+        link = _most_to_blame(group, stalls, now)
         stall = stalls[link]
-        on_node = f"on {self._nodes[link].spec.machine_name}, " if has_several_nodes else ""
+        on_node = f"on {self._nodes[link].spec.machine_name}, " if len(group.links) > 1 else ""
+        diagnosis = group.inquiry.diagnosis(now)
+        where = on_node + stall.where if diagnosis is None else diagnosis.text
         others = [other.stacks for other in stalls.values() if other is not stall]
         return {
             "for_s": round(max(other.for_s for other in stalls.values()), 1),
-            "where": (on_node + stall.where)[:TEXT_CHARS_MAX],
+            "where": where[:TEXT_CHARS_MAX],
             "is_busy": stall.is_busy,
             "has_no_limit": stall.has_no_limit,
             "stacks": "".join([stall.stacks, *others])[:STACKS_CHARS_MAX],
         }
 
 
-def _most_to_blame(stalls: dict[int, Stall]) -> int:
+def _most_to_blame(group: _Group, stalls: dict[int, Stall], now: float) -> int:
     """Return the link of the node that most likely causes the stall.
+
+    The flight recorder decides if it shows a culprit. Otherwise the stacks do, as follows.
 
     A node that knows no limit for its ranks comes last, and before it a node whose ranks only wait
     for others. Among the rest, a busy node (see
@@ -314,6 +335,9 @@ def _most_to_blame(stalls: dict[int, Stall]) -> int:
     if 15 ranks are at one line and 1 is at another, the 15 probably wait for that one. Last, a
     rank that lacks a step which the others have made is the likelier.
     """
+    culprit = group.inquiry.link_of_culprit(now)
+    if culprit is not None and culprit in stalls:
+        return culprit
     ranks_at: collections.Counter[str] = collections.Counter()
     for stall in stalls.values():
         ranks_at[stall.line] += stall.ranks

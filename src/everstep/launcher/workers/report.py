@@ -74,6 +74,10 @@ class Failure:
     detail: str = ""
     # The agent had sent the worker a signal before the worker failed.
     was_asked_to_end: bool = False
+    # The worker has only waited for another rank, or has lost its connection to one.
+    is_caused_by_peer: bool = False
+    # If a collective has timed out, this says which rank was missing.
+    diagnosis: str = ""
 
     @property
     def began_at(self) -> float:
@@ -83,6 +87,8 @@ class Failure:
     @property
     def cause(self) -> str:
         """The cause of the failure, in one line."""
+        if self.diagnosis:
+            return f"{self.detail or 'a collective timed out'}: {self.diagnosis}"
         if self.raised is not None:
             return self.raised.cause
         return self.detail or self.status.describe()

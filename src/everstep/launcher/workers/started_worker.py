@@ -6,10 +6,13 @@ the worker is exiting already, even if its process still runs.
 
 import dataclasses
 import os
+import signal
 import socket
 import time
 from pathlib import Path
 
+from everstep.core.error_kinds import is_caused_by_peer
+from everstep.launcher.workers.collective_watch import CollectiveWatch
 from everstep.launcher.workers.death_watch import ExitStatus, WatchedProcess
 from everstep.launcher.workers.report import Failure, log_tail, read_error
 from everstep.launcher.workers.worker_logs import WorkerFiles
@@ -38,6 +41,7 @@ class StartedWorker:
     steps_file: Path
     # The id by which the rank monitor (monitor/reader.py), which detects hangs, knows the worker.
     monitor_id: int
+    collectives: CollectiveWatch
     died_at: float | None = None  # seconds since the epoch
     # None while the worker runs. While it dies, this is the exit status that /proc shows. Once it
     # is reaped, this is its final exit status.
@@ -55,7 +59,7 @@ class StartedWorker:
 
     def failure(self) -> Failure:
         """Describe the worker's end, as far as it is known by now."""
-        return Failure(
+        failure = Failure(
             group=self.group,
             rank=self.rank,
             local_rank=self.local_rank,
@@ -67,6 +71,22 @@ class StartedWorker:
             detail=self.process.why_ended,
             was_asked_to_end=self.was_asked_to_end,
         )
+        if not self._has_failed_for_peer(failure):
+            return failure
+        found = self.collectives.diagnosis if self.process.has_hung else self.collectives.timeout
+        diagnosis = "" if found is None else found.text
+        return dataclasses.replace(failure, is_caused_by_peer=True, diagnosis=diagnosis)
+
+    def _has_failed_for_peer(self, failure: Failure) -> bool:
+        if self.process.has_hung:
+            return self.collectives.is_waiting(self.rank)
+        if failure.raised is not None:
+            return is_caused_by_peer(failure.raised.stack)
+        # NCCL's watchdog aborts the process, and a command of `--no-python` writes no error file.
+        if failure.status.signal != signal.SIGABRT and not failure.status.code:
+            return False
+        tails = (stream.tail() for stream in self.files.streams)
+        return self.collectives.timeout is not None or any(map(is_caused_by_peer, tails))
 
     def output_tail(self) -> str:
         """Return the end of the worker's output, under a heading with its rank and host."""

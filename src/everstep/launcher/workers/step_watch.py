@@ -23,12 +23,15 @@ import msgspec
 
 from everstep.core.hangs.clocks import Clock, Mechanism
 from everstep.core.hangs.findings import Hung
-from everstep.core.hangs.stalls import LastStep, StallJudge, StallPolicy
+from everstep.core.hangs.stalls import LastStep, StallJudge, StallPolicy, main_stacks
 from everstep.core.node_news import NodeNews, Stall
 from everstep.core.rendezvous.node_messages import RankNews, RankReport, RoundInfo
 from everstep.core.status.standstill import BUSY_S, before_first_step
 from everstep.launcher.config.settings import JobSettings
+from everstep.launcher.workers.collective_watch import CollectiveWatch
 from everstep.link.node import NodeClient
+from everstep.monitor.activity import ActivityMeter
+from everstep.monitor.collective_probe import CollectiveProbe
 from everstep.monitor.reader import Monitor
 from everstep.monitor.step_probe import StepProbe, samples_of
 
@@ -39,6 +42,8 @@ FASTEST_POLL_S = 0.1
 POLLS_PER_LIMIT_MIN = 10
 # After this many steps without a Manager, the script is assumed to train without one.
 STEPS_OF_TRAINING = 10
+# If the ranks wait for another node, that node has this long to end the rank that hangs.
+CULPRIT_FIRST_S = 10.0
 
 # This generated module makes torch install the step hook in a program that `--no-python` runs (see
 # `with_plugin`). It ignores import errors: that program's Python may lack Everstep, and an
@@ -58,6 +63,7 @@ log = logging.getLogger("everstep.monitor")
 
 @dataclasses.dataclass(frozen=True)
 class _Rank:
+    number: int
     monitor_id: int
     probe: StepProbe
     # This file is empty until the worker's script makes an es.Manager.
@@ -109,12 +115,18 @@ class StepWatch:
         self._has_logged_stacks = False
         # A stall without a limit is logged again when it has lasted this long.
         self._log_again_at_s = 0.0
+        self._is_in_debugger = False
+        self._pids: list[int] = []
+        self._meter = ActivityMeter(POLL_S)
+        self.collectives = CollectiveWatch(client, round_)
+        # The next poll logs this warning together with the stacks.
+        self._warning = ""
         # True once the script has made a step without a Manager.
         self.has_stepped_without_manager = False
         # This is called once, when the script has made STEPS_OF_TRAINING steps without a Manager.
         self.on_training: Callable[[], None] | None = None
 
-    def add(self, name: str, monitor_id: int, steps_file: Path) -> None:
+    def add(self, name: str, number: int, monitor_id: int, steps_file: Path) -> None:
         """Watch a worker that is about to start. `monitor_id` is its id in monitor/reader.py."""
         # The worker writes its step count into this shared memory.
         page = self._monitor.page_of(monitor_id)
@@ -127,9 +139,17 @@ class StepWatch:
         except OSError as error:
             log.warning("the steps of %s are not watched: %s", name, error)
             return
-        self._ranks[name] = _Rank(monitor_id, probe, steps_file)
+        self._ranks[name] = _Rank(number, monitor_id, probe, steps_file)
+        collective_probe = CollectiveProbe(number, mapping)
+        try:
+            collective_probe.open(probe.requests_fd)
+        except OSError as error:
+            log.warning("the collectives of %s are not watched: %s", name, error)
+        else:
+            self.collectives.add(number, collective_probe)
 
-    def start(self) -> None:
+    def start(self, pids: list[int]) -> None:
+        self._pids = pids
         self._has_started = True
         self._launched_at = time.monotonic()
         with self._judge_lock:
@@ -139,6 +159,27 @@ class StepWatch:
             self._is_over.set()
         if self._ranks:
             threading.Thread(target=self._run, name="everstep-steps", daemon=True).start()
+            threading.Thread(
+                target=self.collectives.run,
+                args=(self._is_over, self._stall_limit_s),
+                name="everstep-collectives",
+                daemon=True,
+            ).start()
+
+    def _stall_limit_s(self) -> float | None:
+        """Return the time without a step that is a stall, or None while none is to be reported."""
+        has_manager = any(map(self._has_connected_manager, self._ranks.values()))
+        if self._is_stopping or self._is_in_debugger or has_manager:
+            return None
+        with self._judge_lock:
+            return self._judge.limit_s
+
+    def log_with_stacks(self, warning: str) -> None:
+        """Have the warning logged with the workers' stacks. This does not block."""
+        if self._ranks:
+            self._warning = warning
+        else:
+            log.warning("%s", warning)
 
     def remove(self, name: str) -> None:
         """Stop watching a worker. This must not block, or the worker's exit is reported late."""
@@ -146,6 +187,7 @@ class StepWatch:
         if rank is None:
             return
         self._ended.add(name)
+        self.collectives.note_exit(rank.number)
         # Report the final step count, since a short script may run entirely between two polls.
         last = rank.probe.stepped()
         if last.steps and not self._has_connected_manager(rank):
@@ -171,7 +213,11 @@ class StepWatch:
     def end_hung(self) -> None:
         """End the rank that is most to blame for the stall, if there is one that is overdue."""
         stall = self._stall
-        rank = self._ranks.get(self._judge.suspect)
+        # The flight recorder knows better than the stacks.
+        culprit = self.collectives.culprit_here(self.collectives.diagnosis)
+        names = (name for name, it in self._ranks.items() if it.number == culprit)
+        running = (name for name in names if name not in self._ended)
+        rank = self._ranks.get(next(running, self._judge.suspect))
         if stall is None or not stall.is_overdue or rank is None or self._is_stopping:
             return
         self.mark_stopping()
@@ -196,6 +242,10 @@ class StepWatch:
         running = {name: rank for name, rank in self._ranks.items() if name not in self._ended}
         if self._is_stopping:
             return
+        if self._warning and running:
+            stacks = main_stacks(samples_of({name: it.probe for name, it in running.items()}))
+            log.warning("%s\n%s", self._warning, stacks.rstrip())
+            self._warning = ""
         # A script with a Manager is left to the lighthouse, which knows what the script waits for.
         if any(map(self._has_connected_manager, running.values())):
             if self._stall is not None:
@@ -207,17 +257,23 @@ class StepWatch:
         stepped = {name: last for name, last in stepped.items() if last.at}
         if not stepped:
             return
+        self._is_in_debugger = any(rank.probe.is_in_debugger for rank in running.values())
         with self._judge_lock:
-            if any(rank.probe.is_in_debugger for rank in running.values()):
+            if self._is_in_debugger:
                 self._judge.excuse()
             needs_samples = self._judge.note(stepped, time.monotonic())
         # Without a limit the ranks are looked at only now and then, and the last look stands.
         stall = None if self._judge.has_limit else self._stall
         if needs_samples:
-            # This fetches the ranks' stacks and I/O counters, which may take a second.
+            # This fetches the ranks' stacks, which may take a second.
             samples = samples_of({name: running[name].probe for name in stepped})
+            is_waiting = self.collectives.is_waiting
+            waiting = [rank.probe.pid for rank in running.values() if is_waiting(rank.number)]
+            activity = self._meter.measure(self._pids, time.monotonic(), waiting)
             with self._judge_lock:
-                stall = self._judge.judge(samples)
+                stall = self._judge.judge(samples, activity)
+        else:
+            self._meter.reset()
         # An overdue stall gets a rank killed, so no stall is overdue without `--restart-on-hang`.
         if stall is not None and not self._restarts_on_hang:
             stall = msgspec.structs.replace(stall, is_overdue=False)
@@ -229,6 +285,9 @@ class StepWatch:
         # Stalled ranks on this node may just be waiting for busy ranks on another. So with several
         # nodes the lighthouse decides, from the reports of all nodes, and has the agent call
         # `end_hung`. The exception is a stall so long that it is overdue even if ranks are busy.
+        diagnosis = self.collectives.diagnosis
+        if diagnosis and diagnosis.culprits and self.collectives.culprit_here(diagnosis) is None:
+            stall = msgspec.structs.replace(stall, for_s=stall.for_s - CULPRIT_FIRST_S)
         if self._round.size == 1 or self._judge.is_overdue_even_if_busy(stall):
             self.end_hung()
 

@@ -115,7 +115,8 @@ class GroupWorkers:
         )
         # This reports a stall in the optimizer steps of a script that has no es.Manager.
         self.steps = StepWatch(node.settings, node.monitor, client, round_)
-        self._scripts = ScriptWatch(start)
+        self._scripts = ScriptWatch(start, self.steps.log_with_stacks)
+        self._has_counted_timeout = False
         # This is released once for each worker whose exit has been handled.
         self._exits = threading.Semaphore(0)
         self._has_job_ranks = False
@@ -133,7 +134,7 @@ class GroupWorkers:
                 started.append(worker)
         # Close the agent's copies of the descriptors that the workers write their output to.
         self.logs.started()
-        self.steps.start()
+        self.steps.start([worker.process.pid for worker in started])
         # Watch the workers only once all have started. Otherwise a worker that exits at once would
         # cause the others to be stopped while they are still starting.
         for worker in started:
@@ -193,6 +194,23 @@ class GroupWorkers:
             victim = running[0].process
             victim.why_ended = why
             victim.signal_group(signal.SIGKILL)
+
+    def take_timeout_caused_here(self) -> str:
+        """Describe the timeout that a rank of this node has caused, once. Otherwise return ""."""
+        timeout = self.steps.collectives.timeout
+        if timeout is None or self._has_counted_timeout:
+            return ""
+        culprit = self.steps.collectives.culprit_here(timeout)
+        if culprit is None:
+            return ""
+        self._has_counted_timeout = True
+        return f"a collective timed out without rank {culprit}: {timeout.text}"
+
+    def have_failed_for_other_node(self) -> bool:
+        """Return whether these workers may have failed only because of a rank on another node."""
+        failures = [it.failure() for it in self._workers.values() if it.has_failed()]
+        own = [failure for failure in failures if not failure.was_asked_to_end]
+        return self._round.size > 1 and bool(own) and all(it.is_caused_by_peer for it in own)
 
     def have_joined(self) -> bool:
         """Return whether any of the workers has been a member of the job."""
@@ -316,7 +334,7 @@ class GroupWorkers:
         with contextlib.suppress(OSError):
             steps_file.touch()
         display_name = self._display_name(local_rank)
-        self.steps.add(display_name, monitor_id, steps_file)
+        self.steps.add(display_name, rank, monitor_id, steps_file)
         if settings.run_as is RunAs.COMMAND and not settings.options.no_step_watch:
             # With this plugin, any Python that the command starts counts its optimizer steps.
             environment = with_plugin(environment, self._node.scratch)
@@ -364,6 +382,7 @@ class GroupWorkers:
             files=files,
             steps_file=steps_file,
             monitor_id=monitor_id,
+            collectives=self.steps.collectives,
         )
         self._workers[name_at_lighthouse] = worker
         self._client.worker_started(name_at_lighthouse)
@@ -454,7 +473,10 @@ class GroupWorkers:
         if root_cause is not None:
             rank = f"rank {root_cause.rank}: " if self._ranks.world_size > 1 else ""
             host = self._node.settings.options.node_name or socket.gethostname()
-            detail = f"{rank}{root_cause.cause}, {host}"
+            # A diagnosis names the ranks and nodes itself, and this one is not the cause.
+            detail = (
+                root_cause.cause if root_cause.diagnosis else f"{rank}{root_cause.cause}, {host}"
+            )
             error = root_cause.as_script_error(self._note_of(root_cause.local_rank))
         gone = WorkerGone(
             group=self._start.group,

@@ -1,0 +1,32 @@
+"""NCCL's flight recorder names the missing rank, although the others' hosts have run ahead."""
+
+import signal
+
+from tests.gpu import EMULATED
+from tests.kit.agents import stderr_of
+from tests.launcher.workers import test_collective_watch as watch
+from tests.launcher.workers.test_collective_watch import lighthouse, start
+
+__all__ = ["lighthouse", "start"]
+
+pytestmark = EMULATED
+
+RUNS_AHEAD = """
+if rank == 1:
+    hang()
+dist.all_reduce(torch.ones(4), group=group)
+optimizer.step()
+reduce()
+"""
+
+
+def test_the_watchdogs_abort_counts_against_the_node_of_the_missing_rank(start):
+    options = ("--max-restarts=3", "--max-node-failures=1")
+    # By default the watchdog sleeps for a minute before it aborts.
+    quick = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "500"}
+    healthy, faulty = start(RUNS_AHEAD, *options, timeout_s=15, backend="nccl", **quick)
+    watch.wait_for([healthy, faulty], f"died (a collective timed out: {watch.NAMES_LATE})")
+    assert faulty.wait(watch.DEADLINE_S) == 92
+    healthy.kill(signal.SIGTERM)
+    healthy.wait(watch.DEADLINE_S)
+    assert "this node is left out" not in stderr_of(healthy)

@@ -1,0 +1,161 @@
+"""An unchanged script hangs on two nodes, and every node names the rank and the collective."""
+
+import re
+import signal
+
+import pytest
+
+from everstep.lighthouse.app import Lighthouse
+from everstep.link.operate import job_status
+from everstep.link.subscribe import target
+from everstep.settings.config import LighthouseSettings
+from tests.kit.agents import script, start_agent, stderr_of
+from tests.launcher.workers.plain_scripts import line_of
+from tests.support.waiting import wait_until
+from tests.support.webhook import webhook
+
+DEADLINE_S = 120.0
+QUICK = "--ft-learned-timeout-floor=2"
+SCRIPT = """
+import ctypes, datetime, os, signal, threading, torch
+import torch.distributed as dist
+
+if os.environ["TORCHELASTIC_RESTART_COUNT"] != "0":
+    raise SystemExit
+dist.init_process_group("{backend}")
+rank = dist.get_rank()
+if "{backend}" == "nccl":
+    torch.cuda.set_device(rank)
+    torch.set_default_device("cuda")
+optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))])
+dist.barrier()
+group = dist.new_group(timeout=datetime.timedelta(seconds={timeout_s}))
+
+def hang():
+    threading.Event().wait()
+
+def reduce(size=4, group=group):
+    values = torch.ones(size)
+    dist.all_reduce(values, group=group); values.sum().item()
+
+for _ in range(30):
+    reduce()
+    optimizer.step()
+{trouble}
+"""
+WAITS_AT = f"train.py:{line_of(SCRIPT, 'dist.all_reduce')}"
+HANGS_AT = f"train.py:{line_of(SCRIPT, 'threading.Event')}"
+LATE = "hang() if rank == 1 else reduce()"
+WAITING = f"rank 0 is waiting in all_reduce #31 ({WAITS_AT})"
+NAMES_LATE = f"{WAITING}. Rank 1 on node1 has not reached it, and is at {HANGS_AT}"
+
+
+@pytest.fixture
+def lighthouse():
+    with Lighthouse.in_thread(LighthouseSettings(port=0)) as running:
+        yield target(lighthouse=running.address, job_id="plain")
+
+
+@pytest.fixture
+def start(spawn, tmp_path, lighthouse):
+    agents = []
+
+    def start_nodes(trouble, *options, timeout_s=600, backend="gloo", **environment):
+        source = SCRIPT.format(trouble=trouble, timeout_s=timeout_s, backend=backend)
+        common = [f"--lighthouse={lighthouse.url}", "--rdzv-id=plain", "--nnodes=2", "--no-standby"]
+        common += [*options, script(tmp_path, source, "train.py")]
+        for node in range(2):
+            words = [f"--node-rank={node}", f"--node-name=node{node}", *common]
+            agents.append(start_agent(spawn, tmp_path, *words, as_typed=True, **environment))
+        return agents
+
+    yield start_nodes
+    for agent in agents:
+        if agent.is_alive():
+            agent.kill(signal.SIGTERM)
+    for agent in agents:
+        agent.wait(DEADLINE_S)
+
+
+def wait_for(agents, text):
+    def have_all_logged():
+        for agent in agents:
+            assert agent.is_alive() or text in stderr_of(agent), agent.output()
+        return all(text in stderr_of(agent) for agent in agents)
+
+    wait_until(have_all_logged, DEADLINE_S, every_s=0.1)
+
+
+def test_a_timeout_excludes_the_node_of_the_missing_rank_and_not_the_one_that_waited(start):
+    healthy, faulty = start(LATE, "--max-restarts=3", "--max-node-failures=1", timeout_s=7)
+    wait_for([healthy, faulty], f"died (a collective timed out: {NAMES_LATE})")
+    assert faulty.wait(DEADLINE_S) == 92
+    healthy.kill(signal.SIGTERM)
+    healthy.wait(DEADLINE_S)
+    assert "this node is left out" not in stderr_of(healthy)
+
+
+@pytest.mark.soak
+def test_the_final_error_and_the_notification_name_the_missing_rank(start):
+    with webhook() as hook:
+        for agent in start(LATE, f"--notify={hook.url}", timeout_s=7):
+            assert agent.wait(DEADLINE_S) == 1
+            assert NAMES_LATE in re.findall("ERROR.*", stderr_of(agent))[-1]
+        assert any(NAMES_LATE in post["text"] for post in hook.posts), hook.posts
+
+
+THROUGH_PAIR = """
+pair = dist.new_group([1, 3])
+three = dist.new_group([0, 1, 2])
+hang() if rank == 3 else reduce(group=pair if rank == 1 else three)
+"""
+# Gloo fails at once if data of the wrong size arrives, so each rank has to wait before it sends any.
+OTHER_SIZE = "dist.broadcast(torch.ones(4 + rank), src=1 - rank, group=group)"
+HANGS = {
+    "late": (LATE, NAMES_LATE),
+    "stopped": (
+        "os.kill(os.getpid(), signal.SIGSTOP) if rank == 1 else reduce()",
+        f"{WAITING}. Rank 1 on node1 does not answer",
+    ),
+    "holds the GIL": (
+        "ctypes.PyDLL(None).pause() if rank == 1 else reduce()",
+        f"{WAITING}. Rank 1 on node1 does not answer",
+    ),
+    "another collective": (
+        "dist.barrier(group) if rank == 1 else reduce()",
+        f"#31: rank 0 on node0 called all_reduce with Float[4] ({WAITS_AT}); rank 1 on node1 called barrier",
+    ),
+    "another size": (OTHER_SIZE, "rank 1 on node1 called broadcast with Float[5]"),
+    "all have entered": (OTHER_SIZE.replace("4 + rank", "4"), "Every rank has entered it"),
+    "a second group": (
+        THROUGH_PAIR,
+        f"Rank 1 is waiting in all_reduce #1 ({WAITS_AT}). Rank 3 on node1 has not reached it",
+    ),
+}
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("kind", HANGS)
+def test_each_nodes_log_and_the_status_explain_the_hang(start, lighthouse, kind):
+    trouble, text = HANGS[kind]
+    wait_for(start(trouble, QUICK, f"--nproc-per-node={2 if trouble is THROUGH_PAIR else 1}"), text)
+    wait_until(lambda: text in job_status(lighthouse)["summary"]["why"], DEADLINE_S, every_s=0.2)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("kind", "entries"), [("all have entered", "2000"), ("late", "0")])
+def test_a_timeout_without_a_known_culprit_counts_against_no_node(start, kind, entries):
+    options = (QUICK, "--max-restarts=1", "--max-node-failures=1")
+    agents = start(HANGS[kind][0], *options, timeout_s=10, TORCH_FR_BUFFER_SIZE=entries)
+    assert [agent.wait(DEADLINE_S) for agent in agents] == [0, 0]
+    assert "restart 1 of 1" in stderr_of(agents[0])
+    assert "stack of rank 1" in stderr_of(agents[1])
+
+
+@pytest.mark.soak
+def test_at_the_hang_timeout_only_the_missing_rank_is_ended(start):
+    options = ("--restart-on-hang", "--hang-timeout=8", "--max-node-failures=1")
+    healthy, faulty = start(LATE, *options)
+    assert faulty.wait(DEADLINE_S) == 92
+    wait_for([healthy], f"rank 1: hangs at {HANGS_AT}")
+    assert "this node is left out" not in stderr_of(healthy)
