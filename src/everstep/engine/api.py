@@ -188,6 +188,7 @@ class EngineApi:
         self.num_participants = engine.participant.num_participants
         self.participating_rank = engine.participant.participating_rank
         self.is_main = engine.participant.is_main
+        self.script_tests_is_main = engine.last_lines.script_tests_is_main
         self.is_first_rank_present = engine.participant.is_first_rank_present
         self.is_first_in = engine.participant.is_first_in
         self.finds_job_running = engine.participant.finds_job_running

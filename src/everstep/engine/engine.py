@@ -66,6 +66,7 @@ from everstep.engine.step.stepper import Stepper
 from everstep.engine.step_warnings import StepWarnings
 from everstep.engine.suspects.diagnosis import Diagnosis
 from everstep.engine.suspects.suspicion import Suspicion
+from everstep.engine.whole_epochs import WholeEpochs
 from everstep.errors import CannotTrain, ConfigError, GroupDrained
 from everstep.monitor.beats import here
 from everstep.monitor.error_file import is_failure
@@ -161,6 +162,7 @@ class Engine:
             ),
             self.last_lines,
             self.warnings,
+            WholeEpochs(self._machine, participant),
             self._own_handler,
         ):
             self.listeners.add(listener)

@@ -31,11 +31,13 @@ from everstep.engine.final_state import FinalState
 from everstep.engine.joining.held_state import KeptStart
 from everstep.engine.loop.breaks import is_left_on_purpose
 from everstep.engine.loop.listeners import DecidedStep, Listener
+from everstep.engine.member.drain_on_sigterm import is_handled_by_script
 from everstep.engine.participant import Participant
 from everstep.engine.state.live_state import LiveState
 from everstep.errors import ConfigError, GroupDrained
 from everstep.monitor import agent_notes, saves
 from everstep.monitor.error_file import is_failure
+from everstep.monitor.steps_file import StepsFile
 from everstep.settings.worker_environment import proven_end, rerun_word
 
 _STATE_IS_MISSING = (
@@ -74,6 +76,10 @@ class LastLines(Listener):
         self._final_step: int | None = None
         # The script has called `es.init_process_group()`, so its main rank is rank 0.
         self._has_world = False
+        # This rank does the work of an absent rank 0 after the loop.
+        self._replaces_rank_zero = False
+        # This outlasts the session, as the script's last lines do.
+        self._steps_file = StepsFile("")
         # It has ended its setup together with the other ranks, and has not come to a running job.
         self.begins_job = False
         # A trainer resumes by itself, and its Manager ends when its loop does.
@@ -102,6 +108,7 @@ class LastLines(Listener):
     # ---- the start
 
     def session_begins(self) -> None:
+        self._steps_file = self._participant.session.runtime.steps_file
         self._manager_number = next(_managers_started)
         managers, step = proven_end()
         self._may_step = self._manager_number > managers
@@ -121,6 +128,21 @@ class LastLines(Listener):
 
     def note_signal(self) -> None:
         self.was_signalled = True
+
+    def script_tests_is_main(self) -> bool:
+        """Return `manager.is_main`, and note if that makes this rank do the work of rank 0.
+
+        A test within the loop proves nothing, since the script may still export under `rank == 0`.
+        Without a Checkpointer, the saves that rank 0 has missed are lost in any case.
+        """
+        is_main = self._participant.is_main(may_wait=True)
+        may_replace = self._has_world and self.has_loop_ended and self._live_state.has_checkpointer
+        if is_main and may_replace and not self._replaces_rank_zero:
+            groups = [it.replica_id for it in self._participant.main_rank.last_members]
+            if groups and all(name.isdecimal() and name != "0" for name in groups):
+                self._replaces_rank_zero = True
+                self._note(is_main=True)
+        return is_main
 
     def world_begins(self) -> None:
         self._has_world = True
@@ -168,6 +190,7 @@ class LastLines(Listener):
     def _training_goes_on(self) -> None:
         """Forget the end of the last loop, and free the copy that was made there."""
         self.has_loop_ended = False
+        self._replaces_rank_zero = False
         self._participant.session.runtime.is_in_last_lines = False
         self._role = None
         self._left_earlier = []
@@ -263,6 +286,7 @@ class LastLines(Listener):
             is_main=self._is_main(),
             is_too_late=view.is_too_late,
             was_signalled=self.was_signalled,
+            is_rank_zero_by_itself=self._is_rank_zero_by_itself(),
         )
         if error is not None and is_failure(error):
             self._note(
@@ -281,6 +305,15 @@ class LastLines(Listener):
             self.final_state.keep({})
         # The fingerprint would keep the model's memory from being freed.
         self._weights_after_loop = None
+
+    def _is_rank_zero_by_itself(self) -> bool:
+        if not self._has_world or self._participant.numbers.rank() != 0:
+            return False
+        # The script's own handler may have got a signal that Everstep has not seen.
+        may_have_signal = (
+            self.was_signalled or saves.has_agent_signalled() or is_handled_by_script()
+        )
+        return not may_have_signal and not self._participant.session.runtime.view().is_departing
 
     def _would_lose_weights(self) -> bool:
         """Return whether the job fails, and this group would write its last checkpoint if it could."""
@@ -323,7 +356,7 @@ class LastLines(Listener):
 
     def _is_main(self) -> bool:
         if self._has_world:
-            return self._participant.numbers.rank() == 0
+            return self._participant.numbers.rank() == 0 or self._replaces_rank_zero
         return self._participant.is_main()
 
     def _is_keeper(self) -> bool:
@@ -333,4 +366,4 @@ class LastLines(Listener):
         return self._participant.member() in (others or members)[:1]
 
     def _note(self, **fields: object) -> None:
-        self._participant.session.runtime.steps_file.note(**fields)
+        self._steps_file.note(**fields)

@@ -275,7 +275,7 @@ class RendezvousServer:
         rendezvous.open_links.add(link)
         # The job sends news of failures (Incident) only to agents that have reported their workers.
         # We make up an empty report, so that an agent without workers gets that news too.
-        self._pass_to_job(link, WorkersRunning(()))
+        self._pass_to_job(link, WorkersRunning((), nonce=hello.node.nonce))
         # `book` records the job's agents: which group each runs, and what it has launched.
         book = self._jobs.orders(self._job_of[link]).book
         if book.came(link, hello.group, hello.node):

@@ -85,6 +85,7 @@ def _write_file(path: str, error: BaseException, stack: str, raised_at_ns: int) 
         # These keys are ours, and torch ignores them.
         "everstep_kind": judge_error(error).name,
         "everstep_is_config_error": isinstance(error, ConfigError),
+        "everstep_is_exit": type(error) is SystemExit,
     }
     content = {"message": {"message": f"{type(error).__name__}: {error}", "extraInfo": extra}}
     new_path = f"{path}.new"

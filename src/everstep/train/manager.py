@@ -499,7 +499,7 @@ class Manager(FormerMethods):
         and keeps its last value after the job's end. Reading it never joins the job. Before the
         first step it may wait, as `rank` does.
         """
-        return IsMain(lambda: engine_of(self).is_main(may_wait=True))
+        return IsMain(lambda: engine_of(self).script_tests_is_main())
 
     def current_step(self) -> int:
         """Return how many steps the job has committed, as far as this group knows.

@@ -184,6 +184,8 @@ def test_each_job_of_the_set_is_a_replica_group(manifests: dict[str, dict[str, A
     assert (pod["restartPolicy"], job["completionMode"]) == ("Never", "Indexed")
     by_condition = job["podFailurePolicy"]["rules"][0]["onPodConditions"]
     assert by_condition == [{"type": "DisruptionTarget", "status": "True"}]  # JobSet requires both
+    drained = {"containerName": container["name"], "operator": "In", "values": [ExitCode.DRAINED]}
+    assert {"action": "Ignore", "onExitCodes": drained} in job["podFailurePolicy"]["rules"]
     failing = next(rule for rule in job["podFailurePolicy"]["rules"] if rule["action"] == "FailJob")
     assert failing["onExitCodes"]["containerName"] == container["name"]
     assert failing["onExitCodes"]["values"] == [

@@ -12,8 +12,11 @@ when its workers have, but sends an EndReport and waits. This is rule G15 of doc
        it has finished                                 the job is complete
        it has not                                      all groups start again with the final state
 
-   A rerun needs such a state, and the job's clock may refuse it (job_clock.py).
+   A rerun needs such a state, and the job's clock may refuse it (job_clock.py). There is none if any
+   rank has exited with an error on purpose: a new process would not know why.
 3. If all agents are idle for `--no-progress-timeout`, nobody is waited for any longer.
+
+If rank 0 of a converted script ends by itself while the others train on, the job fails at once.
 
 Only the main rank's progress is journalled. The agents repeat their reports on each new link.
 """
@@ -35,7 +38,7 @@ from everstep.core.rendezvous.node_messages import (
     EndVerdict,
     StateSource,
 )
-from everstep.core.restarts.restart_events import CODE_FAILED
+from everstep.core.restarts.restart_events import CODE_DO_NOT_RESTART, CODE_FAILED
 
 # If a restarted script exits before it has joined, the others get this long to do the same. They
 # may all have found that nothing is left to do.
@@ -51,6 +54,15 @@ _LOST_IN_LOOP = (
 _CANNOT_RERUN = (
     f"{_UNFINISHED}, and the script's last lines cannot run again with the final state (`everstep "
     "help after the loop`)"
+)
+_DELIBERATE = "the script has exited after its loop ({}); no restart: that exit is final"
+_RANK_ZERO_QUIT = (
+    "rank 0 has left its loop at step {} and ended, while other ranks trained on with nobody doing "
+    "its work, such as saving. All ranks must stop together: broadcast rank 0's decision"
+)
+_VERDICT_LOST = (
+    "the lighthouse has restarted after the training, and no longer knows how the job has ended. The "
+    "log of the main rank's node says that"
 )
 _IDLE = f"{_UNFINISHED}, and all workers have been idle for {{:.0f}} s (--no-progress-timeout)"
 
@@ -212,6 +224,8 @@ class Completion:
                 if report.step < beat.step or (is_awaited and report.ending in _FAILURES)
             ]
             for link in passed:
+                if failure := _failure_by_choice(self._after_training[link], beat.step):
+                    return out + self._fail(failure)
                 del self._after_training[link]
             out += _order(EndOrder(EndVerdict.GO_AHEAD), filter(self._reports.__contains__, passed))
         return out
@@ -234,6 +248,8 @@ class Completion:
             if self._state.has_main_finished:
                 return self._complete()
             why = _IDLE.format(now - self._idle_since)
+            if not self._is_open and all(it.is_training_over for it in self._reports.values()):
+                why = _VERDICT_LOST
             return self._fail(self._clock.after_first_failure(JobFailure(why, CODE_FAILED)))
         out: list[Effect] = []
         if self._after_training and not self._is_open and self._can_nobody_train_on():
@@ -259,10 +275,14 @@ class Completion:
         if self._has_unwatched_finisher:
             return self._complete()
         left_loop_at = self._state.main_left_loop_at
-        if left_loop_at is None or left_loop_at < last_step:
-            return self._fail(JobFailure(_LOST_IN_LOOP, CODE_FAILED))
-        if self._state.has_main_finished:
+        has_left_loop = left_loop_at is not None and left_loop_at >= last_step
+        if has_left_loop and self._state.has_main_finished:
             return self._complete()
+        for report in reports:
+            if failure := _failure_by_choice(report, last_step):
+                return self._fail(failure)
+        if not has_left_loop:
+            return self._fail(JobFailure(_LOST_IN_LOOP, CODE_FAILED))
         mains = [report.group for report in reports if report.is_main]
         closed = max(report.closed_managers for report in reports if report.step == last_step)
         return self._rerun(mains, closed, last_step, now)
@@ -334,6 +354,16 @@ class Completion:
         self._never_joined.clear()
         self._idle_since = None
         self._has_unwatched_finisher = False
+
+
+def _failure_by_choice(report: EndReport, job_step: int) -> JobFailure | None:
+    """Return the job's failure if this group's script has chosen an end that no restart may undo."""
+    is_early = report.step < job_step
+    if report.deliberate_exit and (report.has_rank_zero_quit or not is_early):
+        return JobFailure(_DELIBERATE.format(report.deliberate_exit), CODE_DO_NOT_RESTART)
+    if report.has_rank_zero_quit and is_early:
+        return JobFailure(_RANK_ZERO_QUIT.format(report.step), CODE_DO_NOT_RESTART)
+    return None
 
 
 def _shows_end_of_training(report: EndReport) -> bool:

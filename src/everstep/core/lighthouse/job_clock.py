@@ -15,8 +15,8 @@ The job *stands still* if the groups that do not fail cannot train by themselves
 ends nothing, not even while the others load their data or validate for an hour.
 
 There are two exceptions to the first row. If the main rank makes the same mistake three times in a
-row, nobody would ever save. And a converted script that is refused on some ranks as the job begins
-must not train on the others.
+row, without a whole epoch in between, nobody would ever save. And a converted script that is
+refused on some ranks as the job begins must not train on the others.
 
 The counts are not journalled. A lighthouse that takes over begins to count anew.
 """
@@ -80,6 +80,10 @@ class _Series:
     @property
     def latest(self) -> FailedAttempt:
         return self._attempts[-1]
+
+    def has_reached(self, position: Position) -> bool:
+        """Return whether one of these attempts is known to have come this far."""
+        return bool(position) and any(it.position >= position for it in self._attempts)
 
     @property
     def is_full(self) -> bool:
@@ -156,6 +160,8 @@ class JobClock:
         if self._advances(self._places, attempt.position) or attempt.is_progress:
             self._note_progress()
         if attempt.is_of_main:
+            if attempt.has_passed_error and not self._of_main.has_reached(attempt.position):
+                self._of_main = _Series()
             self._of_main.add(failed, attempt, now)
         if not attempt.is_progress:
             if failed.group not in self._failures:

@@ -324,6 +324,11 @@ class EndReport(msgspec.Struct, frozen=True, kw_only=True):
     is_idle: bool = False
     # This is `--no-progress-timeout`.
     no_progress_s: float | None = None
+    # Release 0.6 sends neither of these. A script has chosen to exit with an error after its loop,
+    # and this describes that exit.
+    deliberate_exit: str = ""
+    # Rank 0 of a converted script has ended after its loop, and no drain or signal has made it.
+    has_rank_zero_quit: bool = False
 
 
 class EndVerdict(enum.IntEnum):
@@ -363,6 +368,8 @@ class WorkersRunning(msgspec.Struct, frozen=True, tag="workers_running"):
     workers: tuple[str, ...]
     # Only a replica group's agent sends this, and only since release 0.5.
     end: EndReport | None = None
+    # The agent's `NodeSpec.nonce`. The server adds it to the first report of each link.
+    nonce: str = ""
 
 
 class WorkerEnded(msgspec.Struct, frozen=True, tag="worker_ended"):
@@ -387,7 +394,7 @@ class FailedAttempt(msgspec.Struct, frozen=True, kw_only=True):
     round: str = ""
     # The loop, the epoch and the step of its last commit. This is empty if it has made none.
     position: tuple[int, ...] = ()
-    # The script has no es.Manager, and has run for so long that this counts as progress.
+    # The script has no es.Manager, and its steps or its running time count as progress.
     is_progress: bool = False
     # The agent knows that the job has made a step, perhaps in an earlier run.
     has_job_stepped: bool = False
@@ -400,6 +407,9 @@ class FailedAttempt(msgspec.Struct, frozen=True, kw_only=True):
     # That is a programming error, and no bad sample can have caused it.
     is_mistake: bool = False
     is_of_main: bool = False
+    # The error does not strike every time: the script has run a whole epoch before it or, without
+    # an es.Manager, another number of steps than in its recent attempts.
+    has_passed_error: bool = False
     # Everstep has refused a converted script between the job's common setup and its first step.
     is_refused_at_start: bool = False
     # The node's `--no-progress-timeout`, and whether its `--max-restarts` is a number.

@@ -57,6 +57,9 @@ class FailedStart(msgspec.Struct, frozen=True, kw_only=True):
     position: Position = NOWHERE
     # It has raised an exception that nothing outside of the script seems to have caused.
     has_own_error: bool = False
+    # A script without an es.Manager has made steps, and no recent start has failed at that count.
+    # Such a script resumes by itself, so only a count that recurs shows that it gets no further.
+    has_new_count: bool = False
 
 
 class Exhausted(msgspec.Struct, frozen=True):
@@ -169,7 +172,8 @@ class RestartBudget:
         frontier.begin_pass()
         if start.steps is None:
             # Nothing is known of this script's loop. A number of restarts means what torchrun's does.
-            is_progress = not policy.is_automatic or start.ran_s >= policy.progress_s
+            has_run_long = start.ran_s >= policy.progress_s
+            is_progress = not policy.is_automatic or has_run_long or start.has_new_count
         else:
             is_progress = frontier.advances_to(start.position)
         if is_progress:

@@ -28,6 +28,7 @@ def describe_start(group: GroupState, gone: WorkerGone, now: float) -> FailedSta
         # The step alone would not do: a converted script that resumes forgets its earlier steps.
         position=(*gone.note.place, group.reached) if group.steps else NOWHERE,
         has_own_error=gone.error is not None and gone.error.kind is not ErrorKind.MAY_PASS,
+        has_new_count=gone.counted_steps not in (0, *group.earlier_counts),
     )
 
 
@@ -42,7 +43,7 @@ def attempt_for_clock(
     error = gone.error
     attempt = FailedAttempt(
         position=start.position,
-        has_job_stepped=gone.has_stepped_alone,
+        has_job_stepped=gone.counted_steps > 0,
         error=error.type_and_line if error is not None and start.has_own_error else "",
         no_progress_s=policy.no_progress_s,
         has_own_budget=not policy.is_automatic,
@@ -56,6 +57,7 @@ def attempt_for_clock(
         is_certain=gone.has_programming_error or is_out_of_memory,
         is_of_main=_is_of_main(gone),
         is_mistake=gone.has_mistake,
+        has_passed_error=error is not None and error.note.has_run_whole_epoch,
         cannot_rejoin=cannot_rejoin,
     )
 
@@ -77,7 +79,8 @@ def _without_manager(
         attempt = msgspec.structs.replace(attempt, code_without_step=CODE_FAILED)
     return msgspec.structs.replace(
         attempt,
-        is_progress=start.ran_s >= policy.progress_s,
+        is_progress=start.has_new_count or start.ran_s >= policy.progress_s,
+        has_passed_error=start.has_new_count,
         is_of_main=True,
         is_mistake=gone.has_programming_error,
     )

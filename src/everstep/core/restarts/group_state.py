@@ -44,6 +44,8 @@ SAVING_S = 10.0
 # When the lighthouse ends a job, its members have this long to finish their step, and to hand the
 # weights to their agent. It allows for steps of minutes.
 LAST_STEP_S = 600.0
+# The step counts of this many starts are compared. One failure may recur at a few different counts.
+COUNTS_KEPT = 8
 _SAVING_TEXT = "the workers get more time, because they are writing a checkpoint"
 
 
@@ -105,6 +107,8 @@ class GroupState(msgspec.Struct):
     # A start has trained: it has committed a step or, if its script counts no steps, has run for at
     # least the budget's `quick_s`.
     has_trained: bool = False
+    # For a script without an es.Manager, the steps that the agent has counted in earlier starts.
+    earlier_counts: tuple[int, ...] = ()
     # `--restart-policy min-healthy` may let a failure pass without a restart. This is the cause of
     # the last such failure.
     tolerated_failure: str = ""
@@ -158,6 +162,8 @@ class GroupState(msgspec.Struct):
         self.alive = set(range(workers))
         self.failures = 0
         self.tolerated_failure = ""
+        counted_steps = max((gone.counted_steps for gone in self.gone), default=0)
+        self.earlier_counts = (*self.earlier_counts, counted_steps)[-COUNTS_KEPT:]
         self.gone = []
         self.last_lines.note_start()
         self.steps = 0
@@ -184,7 +190,7 @@ class GroupState(msgspec.Struct):
         has_run_long = now - self.started_at >= config.budget.quick_s
         # A script without an es.Manager counts no steps.
         self.has_trained |= has_run_long if gone.steps is None else gone.steps > 0
-        self.has_trained |= gone.has_stepped_alone
+        self.has_trained |= gone.counted_steps > 0
 
     def end_report(self, budget: BudgetPolicy, now: float) -> EndReport:
         """Return what the lighthouse should know of the end of the group's script."""
@@ -208,7 +214,7 @@ class GroupState(msgspec.Struct):
             is_busy=is_busy,
             is_last=self.stage is GroupStage.ENDED,
             is_restart=self.start_number > 1,
-            may_rerun=budget.allows_restarts,
+            may_rerun=budget.allows_restarts and not last_lines.report.deliberate_exit,
             is_rerun=last_lines.rerun is not Rerun.NO,
             is_training_over=last_lines.is_training_over,
             is_idle=not is_at_work,

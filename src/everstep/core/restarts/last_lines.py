@@ -68,6 +68,11 @@ class LastLines:
         has_finished = gone.is_clean and self.is_after_loop(gone) and not gone.has_departed
         if has_finished and gone.note.is_main and not gone.note.is_too_late:
             self._change(has_main_finished=True, **_place_of([gone.note]))
+        is_final = gone.is_deliberate and is_after_training(gone) and not gone.has_departed
+        if is_final and not self.report.deliberate_exit:
+            self._change(deliberate_exit=gone.cause)
+        if (has_finished or is_final) and gone.note.is_rank_zero_by_itself:
+            self._change(has_rank_zero_quit=True)
 
     def note_start_ended(self, workers: Sequence[WorkerGone], *, was_stopped: bool) -> None:
         """Note how the latest start has ended, now that all its workers on this node are gone."""
@@ -101,6 +106,8 @@ class LastLines:
             needs_group_zero=any(note.needs_group_zero for note in notes),
             final_state=self.report.final_state if is_rerun else source,
             has_main_finished=self.report.has_main_finished,
+            deliberate_exit=self.report.deliberate_exit,
+            has_rank_zero_quit=self.report.has_rank_zero_quit,
             closed_managers=max(self.proven_end[0], *(note.closed_managers for note in notes)),
         )
         self._change(**_place_of(notes))

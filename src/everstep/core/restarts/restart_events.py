@@ -77,8 +77,10 @@ class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
     # The worker has ended by an exception or an exit code of its own, or another of its group has.
     has_raised: bool = False
     note: ScriptNote = ScriptNote()
-    # The script has no es.Manager, and has stepped an optimizer.
-    has_stepped_alone: bool = False
+    # The script has no es.Manager, and the agent has counted this many steps of its optimizer.
+    counted_steps: int = 0
+    # The script has chosen to exit with a code other than 0.
+    is_deliberate: bool = False
 
     @property
     def is_clean(self) -> bool:
@@ -240,7 +242,7 @@ class ScriptsRun(msgspec.Struct, frozen=True):
     group: str
     start_number: int
     notes: tuple[ScriptNote, ...]
-    # They have left the processors idle of late. That is measured only after a loop, and in a
+    # They have used no CPU time or I/O of late. That is measured only after a loop, and in a
     # rerun.
     are_idle: bool = False
 

@@ -83,6 +83,9 @@ class FinalReport:
 
     def note_job_end(self, why: str) -> None:
         """Keep the failures for which the job ends, though their groups may have started again."""
+        if self._why_job_ends:
+            # A node that reconnects after the failure may get a second, less informed reason.
+            return
         self._why_job_ends = why
         for group, earlier in self._earlier_failures.items():
             if earlier and all(it.was_asked_to_end for it in self._failures.get(group, ())):

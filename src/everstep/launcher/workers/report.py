@@ -22,6 +22,7 @@ from everstep.core.error_kinds import ErrorKind, judge_error
 from everstep.core.hangs.stacks import own_line
 from everstep.core.restarts.restart_events import ScriptError
 from everstep.core.restarts.script_note import ScriptNote
+from everstep.exit_codes import ExitCode
 from everstep.launcher.workers.death_watch import ExitStatus
 from everstep.launcher.workers.output_stream import LAST_WORDS_CHARS_MAX
 from everstep.launcher.workers.worker_logs import WorkerFiles
@@ -39,6 +40,8 @@ MODULE_PREFIX = re.compile(r"^(\w+\.)+(?=[A-Z]\w*(:|$))")
 # A script exits with this code if it does not understand its command line. So does an interpreter
 # that cannot find its script.
 CODE_USAGE = 2
+# A shell, or a script's signal handler, exits with one of these codes after a signal.
+CODES_OF_SIGNALS = range(129, 193)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -52,6 +55,8 @@ class Raised:
     kind: ErrorKind
     # A ConfigError's message is a paragraph with a remedy, which the table need not repeat.
     is_config_error: bool = False
+    # The script has called `sys.exit` while it was handling no exception.
+    is_exit: bool = False
     stack: str
     at: float  # seconds since the epoch
 
@@ -92,6 +97,17 @@ class Failure:
         if self.raised is not None:
             return self.raised.cause
         return self.detail or self.status.describe()
+
+    @property
+    def is_deliberate(self) -> bool:
+        """Whether the script has chosen to exit with this code."""
+        code = self.status.code
+        if not code or self.was_asked_to_end or self.detail or code in CODES_OF_SIGNALS:
+            return False
+        if code == CODE_USAGE or code not in list(ExitCode):
+            return True
+        # Python exits with 1 after any exception, and so do wrappers such as Hydra that catch it.
+        return self.raised is not None and self.raised.is_exit
 
     def as_script_error(self, note: ScriptNote) -> ScriptError | None:
         """Return what the restart policy is told of the exception, or None if there was none."""
@@ -150,19 +166,19 @@ def read_error(path: str) -> Raised | None:
                 extra = {}
             stack = extra.get("py_callstack") or type_and_text or NOT_AVAILABLE
             kind = ErrorKind.__members__.get(str(extra.get("everstep_kind")))
-            is_config_error = extra.get("everstep_is_config_error") is True
         else:
             exception_text = ""
             stack = entry
             kind = None
-            is_config_error = False
+            extra = {}
         printed, where = _last_exception(_without_quoted_frames(str(stack), exception_text))
         return Raised(
             cause=_cause_line(printed, where),
             type_and_line=f"{printed.partition(':')[0]}, {where}",
             # Only the worker has seen the exception itself. Another writer leaves just its text.
             kind=judge_error(str(stack)) if kind is None else kind,
-            is_config_error=is_config_error,
+            is_config_error=extra.get("everstep_is_config_error") is True,
+            is_exit=extra.get("everstep_is_exit") is True,
             stack=str(stack),
             at=at,
         )

@@ -121,8 +121,8 @@ class StepWatch:
         self.collectives = CollectiveWatch(client, round_)
         # The next poll logs this warning together with the stacks.
         self._warning = ""
-        # True once the script has made a step without a Manager.
-        self.has_stepped_without_manager = False
+        # The most steps that a rank has made without a Manager.
+        self.counted_steps = 0
         # This is called once, when the script has made STEPS_OF_TRAINING steps without a Manager.
         self.on_training: Callable[[], None] | None = None
 
@@ -205,6 +205,10 @@ class StepWatch:
     @property
     def _have_all_ended(self) -> bool:
         return len(self._ended) == len(self._ranks)
+
+    @property
+    def has_stepped_without_manager(self) -> bool:
+        return self.counted_steps > 0
 
     def mark_stopping(self) -> None:
         """Report no more stalls, because the workers are being stopped."""
@@ -297,8 +301,7 @@ class StepWatch:
 
     def _report_steps(self, steps: int) -> None:
         """Send the step count, any stall, and what has been learned to the lighthouse."""
-        if steps:
-            self.has_stepped_without_manager = True
+        self.counted_steps = max(self.counted_steps, steps)
         self._client.note_step_times(self._judge.times)
         news = NodeNews(
             round=str(self._round.round),

@@ -488,7 +488,8 @@ class GroupWorkers:
             error=error,
             was_never_started=root_cause is not None and root_cause.pid == 0,
             has_raised=root_cause is not None and bool(root_cause.raised or root_cause.status.code),
-            has_stepped_alone=self.steps.has_stepped_without_manager,
+            is_deliberate=failure is not None and failure.is_deliberate,
+            counted_steps=self.steps.counted_steps,
             **progress,
         )
         if not self._is_replaced:

@@ -21,6 +21,8 @@ from everstep.core.types import NO_ROUND, BoundedDict, FailureRound
 HOLD_S = 2.0
 # The pauses of this many rounds are kept, and at most this many lines wait for an afterword.
 KEPT_MAX = 200
+# Each group of each node has a link of its own.
+AGENTS_MAX = 20_000
 
 
 class Line(NamedTuple):
@@ -46,6 +48,8 @@ class IncidentLines:
         self.pauses: dict[FailureRound, float] = BoundedDict(KEPT_MAX)
         self._measured_round = NO_ROUND
         self._sent = 0
+        # For each agent that has ever connected, by its nonce: the incident that has ended its job.
+        self._job_failures: dict[str, Incident | None] = BoundedDict(AGENTS_MAX)
 
     def add(self, line: Line) -> None:
         self._held.append(line)
@@ -105,7 +109,17 @@ class IncidentLines:
         """Have every node log this and exit, after the lines that are still held."""
         held = [self._send_line(line) for line in self._held]
         self._held.clear()
-        return [*held, self._send(Incident(why, exit_code))]
+        out = [*held, self._send(Incident(why, exit_code))]
+        failure = Incident(why, exit_code, number=self._sent)
+        for nonce, earlier in list(self._job_failures.items()):
+            self._job_failures[nonce] = earlier or failure
+        return out
+
+    def agent_connected(self, link: int, nonce: str) -> list[Effect]:
+        """Repeat the job's failure to an agent that may have missed it. A new agent gets none."""
+        failure = self._job_failures.get(nonce)
+        self._job_failures[nonce] = failure
+        return [] if failure is None else [SendToNodes(failure, (link,))]
 
     def _send(self, incident: Incident) -> Effect:
         self._sent += 1
