@@ -231,6 +231,10 @@ class EngineApi:
     def has_world(self) -> bool:
         return self._engine.ranges.world is not None
 
+    def set_trainer_timeout(self, seconds: float) -> None:
+        """Apply this timeout outside of training steps. Call this before the Manager starts."""
+        self._engine.trainer_timeout_s = seconds
+
     def declare(self, *traits: Trait) -> None:
         engine = self._engine
         for trait in traits:

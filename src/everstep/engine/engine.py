@@ -106,6 +106,8 @@ class Engine:
         self._arguments = arguments
         self._init_sync = init_sync
         self._host = host
+        # This is the timeout that the script has given to its trainer.
+        self.trainer_timeout_s: float | None = None
         self._sigterm = DrainOnSigterm(self._on_sigterm) if drain_on_sigterm else None
         participant = self.participant = Participant(arguments)
         self._changes_to_torch: list[Callable[[], Undo]] = []
@@ -188,6 +190,8 @@ class Engine:
             start_step=participant.known_step(),
             held_number=participant.numbers.held_number,
         )
+        if self.trainer_timeout_s is not None:
+            runtime.timekeeper.allow_outside_steps(self.trainer_timeout_s)
         fetches = SlicedFetches(runtime, self.rank_layout.may_hold_copies)
         fetches.open()
         recovery = Recovery(runtime, self.live_state, fetches)
@@ -629,6 +633,9 @@ class Engine:
         """
         drawn, source_headers = self.samples.contribution(is_of_backward=is_of_backward)
         drawn = self.warnings.same_batches.with_fingerprint(drawn)
+        is_converted = self.ranges.world is not None and not self.live_state.positions.sources
+        if is_converted and is_of_backward and self.loop.batch_index is not None:
+            drawn = drawn.with_batch_index(self.loop.batch_index)
         if self.step_so_far.is_weightless:
             drawn = dataclasses.replace(drawn, weight=0)
         return self.uneven_passes.with_current_weight(drawn), source_headers

@@ -14,7 +14,7 @@ from types import CodeType
 from typing import Protocol
 
 from everstep.collectives.torch_private.backward import backward_pass_id
-from everstep.core.loop.kinds import NO_LOOP, LoopKind, Start
+from everstep.core.loop.kinds import NO_LOOP, RANGE_BATCHES, RANGE_STEPS, LoopKind, Start
 from everstep.core.loop.machine import LoopMachine
 from everstep.core.loop.phases import Action, Phase
 from everstep.core.loop.turns import ANY_OPTIMIZER, ONLY_REDUCTIONS
@@ -71,6 +71,8 @@ class ScriptLoop:
         decide: Decide,
     ) -> None:
         self.machine = LoopMachine()
+        # The current index of `manager.enumerate()`, or of `manager.steps()` in a converted script.
+        self.batch_index: int | None = None
         self._participant = participant
         self._live_state = live_state
         self._copies = copies
@@ -116,6 +118,10 @@ class ScriptLoop:
         there, since the others may have left the job.
         """
         machine = self.machine
+        if start.kind is RANGE_BATCHES:
+            self.batch_index = start.batch
+        else:
+            self.batch_index = start.number if start.kind is RANGE_STEPS else None
         if machine.kind is NO_LOOP and start.kind.repeats_starts:
             self._guess(Call.DRAW, None)
         is_boundary = machine.iteration_starts(start)

@@ -68,7 +68,9 @@ def prepare(accelerator: Any, *, skip_nonfinite: bool = False, **manager: Any) -
         )
     if accelerator._models or accelerator._dataloaders:
         raise ConfigError("call everstep's prepare(accelerator) before accelerator.prepare(...)")
-    own_manager = make_manager(accelerator.device, manager)
+    timeout = getattr(accelerator.init_handler, "timeout", None)
+    timeout_s = None if timeout is None else timeout.total_seconds()
+    own_manager = make_manager(accelerator.device, manager, timeout_s=timeout_s)
     return _ReplicaGroup(accelerator, own_manager, skip_nonfinite=skip_nonfinite).manager
 
 

@@ -17,6 +17,7 @@ from everstep.core.member.moves import Move
 from everstep.core.member.replica_state import ReplicaState
 from everstep.core.messages import Activity
 from everstep.engine.member.phases import REDUCTION, VOTE, Phases
+from everstep.engine.member.trainer_timeout import TrainerTimeout
 from everstep.errors import StepInterrupted
 from everstep.monitor import debugger, saves
 
@@ -28,6 +29,11 @@ class Timekeeper:
         self._replica = replica
         self.stopwatch = replica.stopwatch
         self._phases = Phases()
+        self._trainer_timeout: TrainerTimeout | None = None
+
+    def allow_outside_steps(self, timeout_s: float) -> None:
+        """Let the script keep the others waiting for this long while it is in no training step."""
+        self._trainer_timeout = TrainerTimeout(self._replica, timeout_s)
 
     def begin(self) -> None:
         self.stopwatch.ledger.begin(time.monotonic())
@@ -99,6 +105,8 @@ class Timekeeper:
     def step_ended(self) -> None:
         self._phases.step_ended()
         self.stopwatch.step_ended()
+        if self._trainer_timeout is not None:
+            self._trainer_timeout.step_ended()
 
     @contextlib.contextmanager
     def section(self, name: str) -> Iterator[None]:
@@ -127,16 +135,24 @@ class Timekeeper:
     def loading(self) -> Iterator[None]:
         """Count the block's time as the script's wait for a batch of data."""
         self.stopwatch.load(time.monotonic(), is_over=False)
+        if self._trainer_timeout is not None:
+            self._trainer_timeout.enter_step()
         try:
             yield
         finally:
             self.stopwatch.load(time.monotonic(), is_over=True)
+            if self._trainer_timeout is not None:
+                self._trainer_timeout.leave_step()
 
     def note_forward(self) -> None:
         """Note that a forward pass in training mode begins."""
         self.stopwatch.train(time.monotonic())
+        if self._trainer_timeout is not None:
+            self._trainer_timeout.enter_step()
 
     def note_evaluation(self) -> None:
         """Note that a forward pass in eval mode begins. Any thread may call this."""
         self.stopwatch.evaluate(time.monotonic())
         self._phases.evaluate()
+        if self._trainer_timeout is not None:
+            self._trainer_timeout.leave_step()

@@ -42,7 +42,8 @@ class Contribution:
     # previous batch instead (same_batches.py).
     digest: int = 0
     # A step's samples are divided into `slots` parts, and this member has drawn part number `slot`.
-    # Without one of Everstep's samplers, `slots` is 0.
+    # Without one of Everstep's samplers, `slots` is 0. A converted script then sends its batch index
+    # plus one in `slot`, so that the header keeps the layout of earlier releases.
     slot: int = 0
     slots: int = 0
     # How many batches it has drawn, and their size. A ShardedLoader knows no size. It sends
@@ -56,6 +57,9 @@ class Contribution:
     # how many of the two have ended, and `further` is how many of its batches are from the second.
     ended: int = 0
     further: int = 0
+
+    def with_batch_index(self, index: int) -> "Contribution":
+        return self if self.slots else dataclasses.replace(self, slot=max(0, index + 1))
 
     @property
     def columns(self) -> tuple[int, ...]:
@@ -191,6 +195,18 @@ class Contributions(Mapping[MemberId, Contribution]):
         if not 0 <= total <= _LIMB_MASK * len(self._members):
             raise RemoteProtocolError(_INVALID_SUM)
         return len(self._members) / total if total else 1.0
+
+    def differing_batch_indices(self) -> dict[MemberId, int]:
+        """Return the batch indices that the members have sent, or {} if those are all equal.
+
+        Every step asks for them, so the usual case needs no tensor operation.
+        """
+        numbers = memoryview(self._content).cast(_TYPE_CODES[self._dtype])  # type: ignore[call-overload]
+        if not self._members or numbers[_SLOTS * _LIMBS]:
+            return {}
+        if len(set(numbers[_SLOT * _LIMBS :: ROW_NUMBERS]) - {0}) <= 1:
+            return {}
+        return {member: row.slot - 1 for member, row in self.items() if row.slot and not row.slots}
 
     def with_lost_members(self, earlier: "Contributions") -> "Contributions":
         """Return these contributions, and those of members that have died since `earlier`.

@@ -16,12 +16,14 @@ from everstep.core.types import Quorum
 from everstep.engine.divergence.comparison import Comparison, are_equal, extremes
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.step.no_learners import NoLearners
+from everstep.engine.step.skipped_batches import REMEDY, SkippedBatches
 from everstep.errors import ConfigError, PeerLost
 
 _HOW_TO_KEEP_SCRIPTS_ALIKE = (
     "All groups must freeze and unfreeze layers, and call backward() and manager.allreduce, at the "
     "same steps: let manager.current_step() decide when, not the script's own counter or this "
-    "group's data. If only one group makes a forward pass, run it under torch.no_grad()"
+    "group's data. If only one group makes a forward pass, run it under torch.no_grad(). No "
+    "group may skip a batch alone"
 )
 
 
@@ -67,6 +69,7 @@ def blame_odd_script(
     runtime: MemberRuntime,
     along: NoLearners,
     comparison: Comparison,
+    skipped: SkippedBatches,
     quorum: Quorum,
     operation: str,
 ) -> NoReturn:
@@ -82,6 +85,12 @@ def blame_odd_script(
     group = runtime.process_group
     odd_ranks, what = comparison.find_odd_scripts(group, quorum.member_ids, operation)
     text = f"the scripts of the replica groups differ after step {runtime.view().step}: {what}. "
+    remedy = _HOW_TO_KEEP_SCRIPTS_ALIKE
+    # The members that have skipped batches are the odd ones even if they are the majority.
+    if ahead := skipped.furthest_ahead(quorum.member_ids):
+        odd_ranks = [quorum.member_ids.index(member) for member in ahead]
+        text = f"{skipped.name(ahead)} skipped more batches than the other ranks, and {text}"
+        remedy = REMEDY
     if group.rank in odd_ranks:
-        raise ConfigError(text + _HOW_TO_KEEP_SCRIPTS_ALIKE) from None
+        raise ConfigError(text + remedy) from None
     raise PeerLost(text, odd_ranks[0]) from None

@@ -53,6 +53,7 @@ from everstep.engine.reductions.step_result import EndedAttempt, StepResult
 from everstep.engine.reductions.weight_changes import ChangeReduction
 from everstep.engine.step.differing_scripts import agree_to_give_up_optional, blame_odd_script
 from everstep.engine.step.no_learners import NoLearners
+from everstep.engine.step.skipped_batches import SkippedBatches
 from everstep.engine.step.unequal_digests import UnequalDigests
 from everstep.engine.step.voter import AttemptRecord, Voter
 from everstep.engine.step.wait_log import WaitLog
@@ -111,6 +112,7 @@ class Stepper:
         self._contribution = contribution
         self._loop = loop
         self._inquiry = inquiry
+        self._skipped = SkippedBatches(runtime)
         self.use_for_learners(NoLearners(runtime, recovery))
 
         # These belong to the current attempt. `_begun` is None between two attempts.
@@ -513,7 +515,12 @@ class Stepper:
                         self._give_up_optional(quorum)
                     # The mismatch remains, so find the group whose script differs from the others.
                     blame_odd_script(
-                        self._runtime, self.along, self._comparison, quorum, str(error)
+                        self._runtime,
+                        self.along,
+                        self._comparison,
+                        self._skipped,
+                        quorum,
+                        str(error),
                     )
                 raise
 
@@ -637,6 +644,8 @@ class Stepper:
         self.has_returned_members = outcome.has_returned_members
         self.along.step_ended(outcome)
         contributions = self.contributions if outcome.committed else Contributions()
+        if outcome.committed or self._loop.kind.is_epoch:
+            self._skipped.step_ended(contributions, outcome.step)
         first_reduction_groups = self._first_reduction_groups()
         self._reduction_log.clear()
         self._begun = None

@@ -110,7 +110,9 @@ def prepare(
     check_sharding(trainer)
     if trainer.is_fsdp_enabled:
         warn_of_grouping(args)
-    own_manager = make_manager(args.device, manager, is_sharded=trainer.is_fsdp_enabled)
+    own_manager = make_manager(
+        args.device, manager, is_sharded=trainer.is_fsdp_enabled, timeout_s=args.ddp_timeout
+    )
     exact_steps = ExactSteps(trainer, own_manager, global_batch_size) if exact else None
     # The _ReplicaGroup installs its methods in the trainer, so no other reference is needed.
     _ReplicaGroup(trainer, own_manager, exact_steps, skip_nonfinite=skip_nonfinite)
