@@ -240,6 +240,8 @@ WALL_CLOCK_FILES = frozenset(
         *("train/checkpoints/final", "train/checkpoints/ownership", "train/checkpoints/saving"),
         # pthread_mutex_timedlock takes no other clock, and glibc 2.28 has no pthread_mutex_clocklock.
         "monitor/life_mutex",
+        # torch stamps the flight recorder's entries with the wall clock.
+        "monitor/flight_recorder",
         # The header Retry-After may have a date.
         "link/api/notify",
     ]
@@ -267,6 +269,7 @@ INTROSPECTION_ALLOWED: dict[str, dict[str, str]] = {
     },
     "source": {"engine/loop/breaks.py": "names the one instruction at which a loop was left"},
     "frames": {
+        "monitor/flight_recorder.py": "says where a rank is that the others wait for",
         # These decide something.
         "collectives/torch_private/group_registry.py": "get_rank needs an answer of its own",
         "collectives/torch_private/loader_errors.py": "a DataLoader's errors have no class",
