@@ -115,6 +115,8 @@ def _table_values(
     """Return the table's values by option name, which is the key with `prefix` before it."""
     found: dict[str, Written] = {}
     for key, value in table.items():
+        if key == "<<":
+            raise ConfigError(f"{where}: << must name a table or a list of tables, as in <<: *base")
         check_key(f"{where}: ", spelling.key(key), known)
         name = prefix + spelling.key(key)
         written = _one_value(name, value, f"{where}: {spelling.key(key)}")
@@ -219,19 +221,28 @@ def _parse_yaml(text: str, where: str) -> object:
     """Parse YAML, and leave values as text: YAML 1.1 takes `1:4` for 64, and `no` for false."""
     import yaml
 
+    from everstep.launcher.config.yaml_aliases import check_expanded_size, take_merged_tables
+
     class Loader(yaml.BaseLoader):
+        def construct_document(self, node: Any) -> Any:
+            check_expanded_size(node, where)
+            return super().construct_document(node)
+
         def construct_scalar(self, node: Any) -> str:
             value = str(super().construct_scalar(node))
             # `style` is the value's quote character, or the `|` or `>` of a block, or else None.
             return value if node.style else Unquoted(value)
 
         def construct_mapping(self, node: Any, deep: bool = False) -> dict[Any, Any]:
+            merged: dict[Any, Any] = {}
+            for source in take_merged_tables(node):
+                merged |= self.construct_object(source)
             seen = set()
             for key in (key.value for key, _ in node.value if isinstance(key, yaml.ScalarNode)):
                 if key in seen:
                     log.warning("%s has %s twice; the last one counts", where, key)
                 seen.add(key)
-            table = super().construct_mapping(node, deep)
+            table = merged | super().construct_mapping(node, deep)
             if not node.flow_style:
                 return table
             return {
