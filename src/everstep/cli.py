@@ -60,6 +60,7 @@ FOREIGN_PREFIXES = (
     "PET_",
     "SLURM_",
     "TORCHELASTIC_",
+    "TORCHFT_",
     "REPLICA_GROUP_",
     "NUM_REPLICA_",
     "JOB_COMPLETION_INDEX",
@@ -124,9 +125,10 @@ def _run(arguments: list[str]) -> int:
     options.apply_log_options(settings.options)
     # Importing the agent is slow, so it comes after parsing, where `--help` has already exited.
     from everstep.launcher import run
+    from everstep.launcher.torchft_jobs import without_torchfts_lighthouse
 
     try:
-        return run.run(settings)
+        return run.run(without_torchfts_lighthouse(settings, arguments[1:], os.environ))
     except EverstepError as error:
         logs.write_line(logging.ERROR, str(error))
         return error.exit_code

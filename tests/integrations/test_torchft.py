@@ -13,6 +13,7 @@ import torch
 
 from everstep.compat import torchft
 from everstep.errors import ConfigError
+from everstep.train.manager import engine_of
 from tests.kit.agents import ROOT, script, start_agent
 from tests.support.processes import Spawner
 
@@ -192,18 +193,55 @@ def test_outer_optimizers_are_refused_if_their_parameter_groups_have_different_r
         manager.shutdown()
 
 
-def test_the_address_of_torchfts_lighthouse_is_not_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("EVERSTEP_LIGHTHOUSE", raising=False)
-    monkeypatch.setenv("TORCHFT_LIGHTHOUSE", "http://host:29510")
-    with pytest.raises(ConfigError, match="set EVERSTEP_LIGHTHOUSE"):
-        make()
+def test_an_unsupported_class_fails_when_it_is_called_and_not_when_it_is_imported() -> None:
+    from everstep.compat.torchft.process_group import ProcessGroupXCCL  # type: ignore[import-not-found]
+
+    assert not isinstance(torchft.ProcessGroupGloo(), ProcessGroupXCCL | None)
+    for unsupported in ProcessGroupXCCL, type("Subclass", (ProcessGroupXCCL,), {}):
+        with pytest.raises(ConfigError, match=r"no ProcessGroupXCCL .* help from-torchft"):
+            unsupported(timeout=timedelta(seconds=30))
 
 
-def test_a_name_that_is_missing_says_where_to_look() -> None:
-    with pytest.raises(
-        ImportError, match="no LighthouseServer like torchft's: `everstep help from-torchft`"
-    ):
-        from everstep.compat.torchft.coordination import LighthouseServer  # type: ignore[import-not-found]  # noqa: F401
+def test_a_name_that_torchft_lacks_too_cannot_be_imported() -> None:
+    with pytest.raises(ImportError, match="no Manger like torchft's: `everstep help from-torchft`"):
+        from everstep.compat.torchft import Manger  # noqa: F401
+
+
+def test_the_sampler_takes_the_forks_name_for_the_groups_number() -> None:
+    def share(**number: Any) -> list[int]:
+        dataset = torch.utils.data.TensorDataset(torch.zeros(6))
+        options = number | {"group_rank": 0, "num_replicas": 1, "shuffle": False}
+        return list(torchft.DistributedSampler(dataset, num_replica_groups=2, **options))
+
+    assert share(replica_group_id=1) == share(replica_rank=1) == [1, 3, 5]
+    assert share(replica_group_id=0) == [0, 2, 4]
+    with pytest.raises(ConfigError, match="pass one of them"):
+        share(replica_rank=0, replica_group_id=1)
+    with pytest.raises(ConfigError, match="pass replica_rank"):
+        share()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ({}, (False, 7)),
+        ({"proactive_recovery": True, "connect_timeout": timedelta(seconds=60)}, (True, 60)),
+    ],
+)
+def test_torchfts_variables_apply_unless_an_argument_is_given(arguments, expected, monkeypatch):
+    monkeypatch.setenv("TORCHFT_PROACTIVE_RECOVERY", "0")
+    monkeypatch.setenv("TORCHFT_CONNECT_TIMEOUT_SEC", "7")
+    manager = make(**arguments)
+    settings = engine_of(manager).settings()
+    manager.shutdown()
+    assert (settings.proactive_recovery, settings.connect_timeout_s) == expected
+
+
+def test_one_line_names_the_settings_that_are_not_needed(monkeypatch, caplog) -> None:
+    monkeypatch.setenv("TORCHFT_TIMEOUT_SEC", "5")
+    make(use_async_quorum=False, max_retries=None).shutdown()
+    (line,) = [message for message in caplog.messages if "does not need" in message]
+    assert line.endswith("use_async_quorum, max_retries, TORCHFT_TIMEOUT_SEC")
 
 
 @pytest.mark.extra
@@ -221,6 +259,11 @@ def test_the_page_knows_every_public_name_of_torchft_and_every_argument_of_those
             continue
         for node in ast.parse(file.read_text()).body:
             if isinstance(node, ast.ClassDef | ast.FunctionDef) and node.name[0] != "_":
+                path = ".".join(file.relative_to(Path(spec.origin).parent).with_suffix("").parts)
+                try:
+                    getattr(importlib.import_module(f"{torchft.__name__}.{path}"), node.name)
+                except ImportError:
+                    missing.append(f"{path}.{node.name} cannot be imported")
                 names = {node.name}
                 for method in node.body if node.name in vars(torchft) else ():
                     if isinstance(method, ast.FunctionDef) and method.name == "__init__":

@@ -37,7 +37,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from everstep.core.types import Address, joined
+from everstep.core.types import QUORUM_SIZE_MAX, Address, joined
 from everstep.errors import PeerLost, StepInterrupted
 from everstep.net import fork_guard
 from everstep.net.call import Call, complete
@@ -46,7 +46,7 @@ from everstep.net.frames import FrameTooLong, IllegalFrame, frame, read_message
 from everstep.net.gate import Gate
 from everstep.net.peer_auth import NotProven, PeerCredentials, seal, unseal
 
-MEMBERS_MAX = 4096
+MEMBERS_MAX = QUORUM_SIZE_MAX
 # A member that asks for only some values gets a reply of its own, which must stay small.
 WANTED_MAX = MEMBERS_MAX.bit_length()
 # Every rank of every member may connect to the same store, all at about the same time.

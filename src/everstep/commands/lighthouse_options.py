@@ -4,12 +4,13 @@ The command itself is in cli.py.
 """
 
 import argparse
+import logging
 from argparse import Namespace
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from everstep.commands.declaration import nonempty_path, option, seconds_option
+from everstep.commands.declaration import Option, nonempty_path, option, seconds_option
 from everstep.commands.job_options import TOKEN_FILE
 from everstep.errors import ConfigError
 from everstep.settings import addresses, receiver, spelling
@@ -17,12 +18,31 @@ from everstep.settings import addresses, receiver, spelling
 if TYPE_CHECKING:
     from everstep.settings.config import LighthouseSettings
 
+# torchft's lighthouse polls at these intervals. The second is the proactive-recovery fork's.
+_TORCHFT_TICKS = ("quorum_tick_ms", "failure_tick_ms")
+
+
+def _milliseconds_as_seconds(text: str) -> float:
+    # Everstep has no timeouts of zero, so `--join_timeout_ms 0` waits for one millisecond.
+    return max(spelling.number(text), 1) / 1000
+
+
+_MILLISECONDS = spelling.Kind("a number of milliseconds", _milliseconds_as_seconds)
+
+
+def _torchft_timeout(name: str) -> Option:
+    help_text = f"torchft's name for --{name.replace('_', '-')}, in milliseconds."
+    return option(
+        f"--{name}_ms", kind=_MILLISECONDS, metavar="MS", dest=f"{name}_s", help=help_text
+    )
+
+
 LIGHTHOUSE_OPTIONS = (
     option("--port", kind=addresses.PORT, help="The TCP port; 0 takes a free one. Default: 29520."),
     option(
         "--bind",
         metavar="ADDRESS",
-        help="The address to listen on. Any but loopback needs a token. Default: 127.0.0.1.",
+        help="The HOST or HOST:PORT to listen on. Any but loopback needs a token. Default: 127.0.0.1.",
     ),
     option(
         "--min-replicas",
@@ -80,6 +100,23 @@ LIGHTHOUSE_OPTIONS = (
         default="text",
         help="The format of the log on stderr. Default: text.",
     ),
+    option(
+        "--min_replicas",
+        kind=spelling.COUNT,
+        metavar="N",
+        help="torchft's name for --min-replicas.",
+    ),
+    _torchft_timeout("join_timeout"),
+    _torchft_timeout("heartbeat_timeout"),
+    *(
+        option(
+            f"--{name}",
+            kind=_MILLISECONDS,
+            metavar="MS",
+            help="A flag of torchft that has no effect here.",
+        )
+        for name in _TORCHFT_TICKS
+    ),
     # This option of earlier releases is still accepted. cli.py only says that it is outdated.
     option("--crash-loop-limit", dest="former_limit", kind=spelling.COUNT, help=argparse.SUPPRESS),
 )
@@ -93,6 +130,11 @@ def lighthouse_settings(args: Namespace, environ: Mapping[str, str]) -> "Lightho
     # Most options are named like a field of LighthouseSettings. An option that was not given is
     # None, and is left out so that the field's default applies.
     given = {name: value for name, value in vars(args).items() if value is not None}
+    if ticks := [f"--{name}" for name in _TORCHFT_TICKS if name in given]:
+        logging.getLogger("everstep").warning(
+            "Everstep does not need %s: its lighthouse acts on each event at once, and does not poll",
+            " or ".join(ticks),
+        )
     given["jobs"] = tuple(given.get("jobs", ()))
     given |= _where_to_listen(args.bind, args.port)
     if args.notify is None:

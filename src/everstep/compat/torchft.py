@@ -7,8 +7,9 @@ ConfigError.
 
 import enum
 import functools
+import logging
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from datetime import timedelta
 from typing import Any
 
@@ -18,7 +19,12 @@ from torch.utils import data as torch_data
 
 import everstep.train.diloco
 import everstep.train.manager
+from everstep.compat.torchft_unsupported import UNSUPPORTED, advice, placeholder
 from everstep.errors import ConfigError
+from everstep.logs import announce
+from everstep.settings import spelling
+from everstep.settings.config import name_from_agent
+from everstep.settings.worker_environment import copy_of_environment
 from everstep.train.ddp import DistributedDataParallel as DistributedDataParallel
 from everstep.train.manager import AllReduce, engine_of
 from everstep.train.members_group import MembersGroup
@@ -37,10 +43,26 @@ NOT_NEEDED = {
             "store_port",
             "port",
             "hostname",
+            "proactive_recovery_subscribe_timeout",
         }
     ),
     "DiLoCo": frozenset({"backup_device", "pin_memory", "use_bucketization", "bucket_cap_mb"}),
 }
+_VARIABLES_NOT_NEEDED = (
+    "TORCHFT_MANAGER_PORT",
+    "TORCHFT_OTEL_RESOURCE_ATTRIBUTES_JSON",
+    "TORCHFT_QUORUM_RETRIES",
+    "TORCHFT_QUORUM_TIMEOUT_SEC",
+    "TORCHFT_TIMEOUT_SEC",
+    "TORCHFT_TRIGGER_FR_ON_ABORT",
+    "TORCHFT_USE_BUCKETIZATION",
+    "TORCHFT_USE_OTEL",
+    "TORCHFT_WATCHDOG_TIMEOUT_SEC",
+)
+_CONNECT_TIMEOUT_VARIABLE = "TORCHFT_CONNECT_TIMEOUT_SEC"
+_DEFAULT_CONNECT_TIMEOUT = timedelta(seconds=60)
+
+log = logging.getLogger("everstep")
 
 
 def _stand_in(setting: str) -> Callable[..., str]:
@@ -66,7 +88,10 @@ class WorldSizeMode(enum.Enum):
 
 
 class Manager(everstep.train.manager.Manager):
-    """An `everstep.Manager` that joins the job when it is made, and leaves as the script ends."""
+    """An `everstep.Manager` that joins the job when it is made, and leaves as the script ends.
+
+    `replica_id` names the replica group, unless `everstep run` has named it already.
+    """
 
     def __init__(
         self,
@@ -80,9 +105,10 @@ class Manager(everstep.train.manager.Manager):
         rank: int | None = None,
         world_size: int | None = None,
         world_size_mode: WorldSizeMode = WorldSizeMode.DYNAMIC,
-        connect_timeout: timedelta = timedelta(seconds=60),
+        connect_timeout: timedelta = _DEFAULT_CONNECT_TIMEOUT,
         checkpoint_transport: str | None = None,
         init_sync: bool = True,
+        proactive_recovery: bool | None = None,
         **not_needed: object,
     ) -> None:
         _check_options("Manager", not_needed)
@@ -92,20 +118,27 @@ class Manager(everstep.train.manager.Manager):
                 "DYNAMIC. To have the same number of samples in every step, use "
                 "everstep.DistributedSampler(global_batch_size=...)"
             )
+        environ = copy_of_environment()
+        agents_name = name_from_agent(lighthouse=lighthouse_addr, group_size=world_size)
         super().__init__(
             backend=pg,
             min_replicas=min_replica_size,
             lighthouse=lighthouse_addr,
-            replica_group_id=replica_id,
+            replica_group_id=agents_name or replica_id,
             group_rank=rank,
             group_size=world_size,
-            connect_timeout_s=connect_timeout.total_seconds(),
+            connect_timeout_s=_connect_timeout_s(connect_timeout, environ),
+            proactive_recovery=proactive_recovery,
             recovery_transport=checkpoint_transport or "http",
             init_sync=init_sync,
         )
         if load_state_dict is not None and state_dict is not None:
             self.set_state_dict_fns(load_state_dict, state_dict)
         self.start().leave_with_script()
+        ignored = [*not_needed, *(name for name in _VARIABLES_NOT_NEEDED if environ.get(name))]
+        if agents_name and replica_id not in (None, agents_name):
+            ignored.append(f"replica_id (`everstep run` has named this group {agents_name})")
+        _log_ignored(self, ignored)
 
     def set_state_dict_fns(
         self,
@@ -147,17 +180,30 @@ class DistributedSampler(torch_data.DistributedSampler[Any]):
 
     The share of a missing group is skipped. `everstep.DistributedSampler` would give it to the
     other groups.
+
+    `replica_group_id` is the proactive-recovery fork's name for `replica_rank`.
     """
 
     def __init__(
         self,
         dataset: torch_data.Dataset[Any],
-        replica_rank: int,
-        num_replica_groups: int,
+        replica_rank: int | None = None,
+        num_replica_groups: int | None = None,
         group_rank: int | None = None,
         num_replicas: int | None = None,
+        *,
+        replica_group_id: int | None = None,
         **options: Any,
     ) -> None:
+        if replica_rank is None:
+            replica_rank = replica_group_id
+        elif replica_group_id is not None:
+            raise ConfigError("replica_rank and replica_group_id mean the same: pass one of them")
+        if replica_rank is None or num_replica_groups is None:
+            raise ConfigError(
+                "DistributedSampler needs this group's number and the number of groups: pass "
+                "replica_rank and num_replica_groups"
+            )
         group_size = torch.distributed.get_world_size() if num_replicas is None else num_replicas
         rank = torch.distributed.get_rank() if group_rank is None else group_rank
         world_size = group_size * num_replica_groups
@@ -227,6 +273,7 @@ class DiLoCo(_CountsSteps):
         **not_needed: object,
     ) -> None:
         _check_options("DiLoCo", not_needed)
+        _log_ignored(manager, not_needed)
         # torchft allows an outer optimizer for each fragment. Here the first one updates all
         # fragments, so all must have the same settings.
         outer = outer_optimizer if isinstance(outer_optimizer, list) else [outer_optimizer]
@@ -266,9 +313,23 @@ def _with_parameters(
     return optimizer
 
 
+def _connect_timeout_s(argument: timedelta, environ: Mapping[str, str]) -> float:
+    """Return the script's timeout, or else that of torchft's variable, or else the default."""
+    text = spelling.variable(environ, _CONNECT_TIMEOUT_VARIABLE)
+    if text and argument is _DEFAULT_CONNECT_TIMEOUT:
+        return spelling.SECONDS.parse(text, _CONNECT_TIMEOUT_VARIABLE)
+    return argument.total_seconds()
+
+
+def _log_ignored(manager: Manager, names: Collection[str]) -> None:
+    if names and engine_of(manager).settings().group.rank == 0:
+        announce(log, "Everstep does not need these settings of torchft: %s", ", ".join(names))
+
+
 def _check_options(name: str, options: Mapping[str, object]) -> None:
     """Raise ConfigError for any option that the class `name` cannot ignore."""
-    unsupported = [option for option in options if option not in NOT_NEEDED[name]]
+    given = [option for option, value in options.items() if value is not None]
+    unsupported = [option for option in given if option not in NOT_NEEDED[name]]
     if unsupported:
         raise ConfigError(
             f"Everstep's {name} has nothing like {', '.join(unsupported)}: leave it out"
@@ -276,16 +337,16 @@ def _check_options(name: str, options: Mapping[str, object]) -> None:
 
 
 def __getattr__(name: str) -> Any:
-    """Raise ImportError with advice for a name that this module lacks.
+    """Return a placeholder for a name that only torchft has. Raise ImportError for any other.
 
     If this raised AttributeError, `from ... import name` would replace the advice by Python's own
     message. Only names such as `__path__` get an AttributeError, since Python probes for them.
     """
     if name.startswith("__"):
         raise AttributeError(name)
-    raise ImportError(
-        f"Everstep has no {name} like torchft's: `everstep help from-torchft` says what to write"
-    )
+    if name in UNSUPPORTED:
+        return placeholder(name)
+    raise ImportError(advice(name))
 
 
 # Scripts also import from torchft's submodules. This one module answers to all of their names.
@@ -298,12 +359,19 @@ _SUBMODULES = (
     "futures",
     "local_sgd",
     "manager",
+    "multiprocessing_dummy_context",
     "optim",
+    "otel",
     "parameter_server",
     "process_group",
+    "quantization",
+    "torchcomms",
+    "torchx",
+    "utils",
     "checkpointing",
     "checkpointing.http_transport",
     "checkpointing.pg_transport",
+    "checkpointing.transport",
 )
 for _module in _SUBMODULES:
     sys.modules[f"{__name__}.{_module}"] = _this_module

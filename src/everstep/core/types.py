@@ -17,6 +17,8 @@ import msgspec
 
 REPLICA_ID_CHARS_MAX = 128
 REPLICA_GROUPS_MAX = 100_000
+# The most replica groups that can train together. One store serves them all (collectives/store.py).
+QUORUM_SIZE_MAX = 4096
 JOB_ID_CHARS_MAX = 128
 # An event or a log line names at most this many members. The exception is a RESYNC event, which
 # gives a reader that has missed events the current state: it names all members.

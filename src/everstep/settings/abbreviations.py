@@ -29,6 +29,9 @@ KEPT_FOR_RUN = {
 }
 # The table for all other commands.
 KEPT_FOR_OTHERS = {"--stuck-timeout": "--stu", "--token-file": "--t"}
+# torchft's flags for its lighthouse count only in full. Otherwise `--heartbeat_timeout 5` would
+# mean five milliseconds.
+NEVER_ABBREVIATED = ("--min_replicas", "--join_timeout_ms", "--heartbeat_timeout_ms")
 
 
 class AbbreviatingParser(argparse.ArgumentParser):
@@ -39,6 +42,7 @@ class AbbreviatingParser(argparse.ArgumentParser):
     def _get_option_tuples(self, option_string: str) -> list[Any]:
         """Return the options that an abbreviation may stand for. This overrides argparse's."""
         matches = super()._get_option_tuples(option_string)
+        matches = [match for match in matches if match[1] not in NEVER_ABBREVIATED]
         word = _usual_spelling(option_string)
         for match in matches:
             # A match begins with its argparse action, and the flag that the abbreviation fits.

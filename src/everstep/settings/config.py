@@ -10,6 +10,7 @@ reads the environment. It writes only torch's NCCL variables (nccl_variables.py)
 
 import dataclasses
 import enum
+import logging
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -33,7 +34,12 @@ from everstep.settings.nccl_variables import NCCL_VARIABLES, missing_nccl_defaul
 from everstep.settings.networks import NETWORK_VARIABLES
 from everstep.settings.receiver import Receiver, receiver
 from everstep.settings.tokens import check_token, read_token_file, token_in
-from everstep.settings.worker_environment import Grouping, grouping, names_of_place_in_group
+from everstep.settings.worker_environment import (
+    Grouping,
+    group_and_rank,
+    grouping,
+    names_of_place_in_group,
+)
 
 GROUP_RANKS_MAX = 10_000
 WORKER_CHARS_MAX = 128
@@ -290,15 +296,11 @@ def manager_settings(
     if others.get("backend") == "nccl" and environ is None:
         os.environ.update(NCCL_VARIABLES | missing_nccl_defaults(os.environ))
     address = lighthouse
+    address_source = "lighthouse"
     if address is None:
-        address = spelling.variable(env, "EVERSTEP_LIGHTHOUSE") or None
-    address_source = "lighthouse" if lighthouse is not None else "EVERSTEP_LIGHTHOUSE"
+        address_source = spelling.variable_or_torchfts(env, "EVERSTEP_LIGHTHOUSE")
+        address = spelling.variable(env, address_source) or None
     ca_path = tls_ca if tls_ca is not None else spelling.variable(env, "EVERSTEP_TLS_CA")
-    if address is None and spelling.variable(env, "TORCHFT_LIGHTHOUSE"):
-        raise ConfigError(
-            f"TORCHFT_LIGHTHOUSE={env['TORCHFT_LIGHTHOUSE']} is the address of torchft's "
-            "lighthouse: start `everstep lighthouse`, and set EVERSTEP_LIGHTHOUSE"
-        )
     group_name = (
         str(replica_group_id) if replica_group_id is not None else name_in(env, "REPLICA_GROUP_ID")
     )
@@ -312,7 +314,8 @@ def manager_settings(
     if replica_groups is None:
         replica_groups = count_in(env, "NUM_REPLICA_GROUPS")
     if proactive_recovery is None:
-        proactive_recovery = _flag_in(env, "EVERSTEP_PROACTIVE_RECOVERY", default="1")
+        variable = spelling.variable_or_torchfts(env, "EVERSTEP_PROACTIVE_RECOVERY")
+        proactive_recovery = _flag_in(env, variable, default="1")
     return ManagerSettings(
         lighthouse=lighthouse_url(address, address_source) if address is not None else None,
         job_id=job_id,
@@ -330,6 +333,33 @@ def manager_settings(
         steps_file=env.get("EVERSTEP_STEPS_FILE", ""),
         **others,
     )
+
+
+def name_from_agent(*, lighthouse: str | None, group_size: int | None) -> str:
+    """Return the name under which `everstep run` reports a Manager's replica group, or "".
+
+    There is none without an agent, or if the Manager's arguments ask for another lighthouse or
+    for a group of other ranks.
+    """
+    name, _ = group_and_rank()
+    agents_address = named_lighthouse(None)
+    if not name or not agents_address or group_size not in (None, own_group().size):
+        return ""
+    is_elsewhere = lighthouse and lighthouse_url(lighthouse) != lighthouse_url(agents_address)
+    return "" if is_elsewhere else name
+
+
+def warn_of_second_name(settings: ManagerSettings) -> None:
+    """Warn if the script has given its group another name than `everstep run` has."""
+    name = name_from_agent(lighthouse=settings.lighthouse, group_size=settings.group.size)
+    is_agents_job = settings.job_id == named_job(None)
+    if name not in ("", settings.replica_group_id) and is_agents_job and settings.group.rank == 0:
+        logging.getLogger("everstep").warning(
+            "replica_group_id=%r renames the group that `everstep run` has started as %s, so the "
+            "status counts it twice. Leave the argument out, or pass --replica-group-id instead",
+            settings.replica_group_id,
+            name,
+        )
 
 
 def join_mode(join: str | None) -> JoinMode:
@@ -433,7 +463,8 @@ def token_path(token_file: str | Path | None, environ: Mapping[str, str]) -> Pat
 
 def named_lighthouse(address: str | None) -> str:
     """Return the lighthouse that the argument or else the environment names, as typed, or ""."""
-    return address or spelling.variable(os.environ, "EVERSTEP_LIGHTHOUSE")
+    variable = spelling.variable_or_torchfts(os.environ, "EVERSTEP_LIGHTHOUSE")
+    return address or spelling.variable(os.environ, variable)
 
 
 def named_job(job_id: str | None) -> str | None:

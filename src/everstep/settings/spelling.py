@@ -148,6 +148,12 @@ def variable(environ: Mapping[str, str], variable_name: str) -> str:
     return text if unquoted(text) else ""
 
 
+def variable_or_torchfts(environ: Mapping[str, str], ours: str) -> str:
+    """Return the name of the variable to read: EVERSTEP_X, or TORCHFT_X if only that is set."""
+    theirs = ours.replace("EVERSTEP_", "TORCHFT_")
+    return theirs if variable(environ, theirs) and not variable(environ, ours) else ours
+
+
 def path(text: str) -> str:
     """Return a path with `~` expanded. Blanks and quotes stay only if a file has that very name."""
     return os.path.expanduser(text if os.path.lexists(text) else unquoted(text))

@@ -194,9 +194,9 @@ def local_rank() -> int:
 def has_lighthouse() -> bool:
     """Return whether the environment names a lighthouse."""
     # This is imported late, since most workers never call this function.
-    from everstep.settings.spelling import variable
+    from everstep.settings.spelling import variable, variable_or_torchfts
 
-    return bool(variable(os.environ, "EVERSTEP_LIGHTHOUSE"))
+    return bool(variable(os.environ, variable_or_torchfts(os.environ, "EVERSTEP_LIGHTHOUSE")))
 
 
 def without_job(environ: Mapping[str, str]) -> Mapping[str, str]:

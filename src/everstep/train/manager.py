@@ -25,7 +25,7 @@ from everstep.engine.step.script_reductions import AllReduce as AllReduce
 from everstep.errors import ConfigError
 from everstep.recovery import RecoveryTransport
 from everstep.settings.checks import check_count, check_flag
-from everstep.settings.config import join_mode, skips_max
+from everstep.settings.config import join_mode, skips_max, warn_of_second_name
 from everstep.train import formats
 from everstep.train.members_group import MembersGroup
 from everstep.train.object_collectives import keep_object_collectives_whole
@@ -219,6 +219,7 @@ class Manager(FormerMethods):
         """
         engine_of(self).start()
         say_if_unprotected(engine_of(self).settings(), "--replica-groups auto")
+        warn_of_second_name(engine_of(self).settings())
         return self
 
     def shutdown(self) -> None:

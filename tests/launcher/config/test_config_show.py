@@ -5,6 +5,7 @@ import os
 
 import pytest
 
+from everstep.errors import ConfigError
 from everstep.launcher.config_show import show
 
 
@@ -63,3 +64,18 @@ def test_options_that_contradict_each_other_are_shown_as_given_with_a_warning(ca
     show(["--json", "--standalone", "--nnodes", "2"], {})
     assert json.loads(capsys.readouterr().out)["nnodes"] == "2"
     assert "--standalone is one node" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--replica-groups {}",
+        "--replica-group-id a --num-replica-groups {}",
+        "--replica-groups auto --nproc-per-node {}",
+        "--job-ranks --nnodes {}:9000 --lighthouse localhost:1",
+    ],
+)
+def test_more_groups_than_can_train_together_are_refused(options):
+    show([*options.format(4096).split(), "train.py"], {})
+    with pytest.raises(ConfigError, match="4,097 replica groups, but at most 4,096"):
+        show([*options.format(4097).split(), "train.py"], {})

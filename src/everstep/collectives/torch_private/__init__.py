@@ -44,6 +44,7 @@ They are attributes or keys of objects that torch or the script hands over:
     _ddp_params_and_buffers_to_ignore       integrations/torchtitan_trainer.py
     _extra_state                            train/module_state.py, recovery/fit.py
     _metadata                               recovery/layout.py, recovery/manifest.py
+    _metadata                               compat/wrapper_prefix.py
 
 They are text in code that must not import torch, and so cannot import this folder:
 

@@ -9,6 +9,7 @@ import logging
 import re
 from collections.abc import Mapping, Sequence
 
+from everstep.core.types import QUORUM_SIZE_MAX
 from everstep.errors import ConfigError
 from everstep.launcher.config import command_line, option_files, option_kinds
 from everstep.launcher.config.file_variables import with_variables
@@ -28,6 +29,7 @@ from everstep.settings import spelling
 from everstep.settings.spelling import Written
 
 COMMAND_LINE = "command line"
+TORCHFT_LIGHTHOUSE = "TORCHFT_LIGHTHOUSE"
 # These loggers report protocol details. Below WARNING they are shown only with `--log-level debug`.
 PROTOCOL_LOGGERS = ("everstep.lighthouse", "everstep.link", "everstep.rendezvous")
 
@@ -131,7 +133,9 @@ def read(
         raw_flag = given.get("ignore_missing_fault_tol_cfg", RawOption("0", "default")).value
         may_lack_section = spelling.FLAG.parse(raw_flag, "--ignore-missing-fault-tol-cfg")
         in_files |= _of_file(option_files.ft_file(path, may_lack_section), path, environ)
-    options = ParsedOptions(with_current_names(in_files | in_line_or_environment))
+    given = with_current_names(in_files | in_line_or_environment)
+    options = ParsedOptions(given | _torchfts_lighthouse(given, environ))
+    _check_number_of_groups(options)
     _check_that_nodes_can_meet(options, environ)
     _check_script(options)
     return options
@@ -160,6 +164,39 @@ def _in_environment(environ: Mapping[str, str]) -> dict[str, RawOption]:
     if check is not None and check.value == option_kinds.ALWAYS_FAILS:
         found["health_check"] = check._replace(value=spelling.OFF)
     return found
+
+
+def _torchfts_lighthouse(
+    given: Mapping[str, RawOption], environ: Mapping[str, str]
+) -> dict[str, RawOption]:
+    """Take TORCHFT_LIGHTHOUSE for `--lighthouse` in a command for one named group, as torchft's are.
+
+    Any other command knows where its groups meet, and must not follow a variable left in the shell.
+    """
+    address = spelling.variable(environ, TORCHFT_LIGHTHOUSE)
+    has_place = any(
+        name in given for name in ("lighthouse", "rdzv_endpoint", "master_addr", "standalone")
+    )
+    if not address or has_place or "replica_group_id" not in given:
+        return {}
+    return {"lighthouse": RawOption(address, TORCHFT_LIGHTHOUSE)}
+
+
+def _check_number_of_groups(options: ParsedOptions) -> None:
+    counts = {"num_replica_groups": options.num_replica_groups or 0}
+    if options.replica_groups != AUTO:
+        counts["replica_groups"] = options.replica_groups or 0
+    elif options.max_nodes > 1:
+        # The upper end of a range may just mean "no limit".
+        counts["nnodes"] = options.min_nodes
+    elif options.nproc_per_node.isdecimal():
+        counts["nproc_per_node"] = int(options.nproc_per_node)
+    for name, count in counts.items():
+        if count > QUORUM_SIZE_MAX:
+            raise ConfigError(
+                f"{options.named(name)} asks for {count:,} replica groups, but at most "
+                f"{QUORUM_SIZE_MAX:,} can train together: use fewer groups, with more GPUs in each"
+            )
 
 
 def _check_script(options: ParsedOptions) -> None:

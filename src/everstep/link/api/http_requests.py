@@ -10,7 +10,7 @@ import http.client
 from urllib.parse import urlsplit
 
 from everstep.errors import ConfigError, LighthouseUnreachable
-from everstep.link.websocket import auth
+from everstep.link.websocket import auth, torchft_lighthouse
 from everstep.link.websocket.dial import (
     LinkTarget,
     client_tls_context,
@@ -66,6 +66,9 @@ def request(
 
 def check_that_a_lighthouse_answers(response: http.client.HTTPResponse, url: str) -> None:
     """Raise ConfigError if the response cannot have come from a lighthouse's API."""
+    is_empty_404 = response.status == http.client.NOT_FOUND and response.length == 0
+    if is_empty_404 and torchft_lighthouse.is_seen_at(url):
+        raise ConfigError(torchft_lighthouse.message(url))
     # These two statuses reject the HTTP method. A lighthouse accepts every method that we send.
     if response.status in (http.client.METHOD_NOT_ALLOWED, http.client.NOT_IMPLEMENTED):
         raise ConfigError(not_a_lighthouse_message(url))

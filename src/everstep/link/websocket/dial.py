@@ -14,7 +14,7 @@ from everstep.core.commands import everstep_command, option_words
 from everstep.core.messages import Refused
 from everstep.core.types import RefusalCode, RemoteProtocolError
 from everstep.errors import ConfigError, LighthouseRefused
-from everstep.link.websocket import auth, codec, pem_files
+from everstep.link.websocket import auth, codec, pem_files, torchft_lighthouse
 from everstep.settings import addresses
 
 # This covers one try to connect: TCP, TLS and the WebSocket handshake.
@@ -160,6 +160,10 @@ async def _dial_one(
             raise LighthouseRefused(
                 RefusalCode.BAD_CONFIG, not_a_lighthouse_message(url)
             ) from error
+        is_not_found = error.status == HTTPStatus.NOT_FOUND
+        if is_not_found and await torchft_lighthouse.is_seen_by(session, url):
+            detail = torchft_lighthouse.message(url)
+            raise LighthouseRefused(RefusalCode.BAD_CONFIG, detail) from error
         if error.status == HTTPStatus.FORBIDDEN:
             raise LighthouseRefused(RefusalCode.BAD_CONFIG, _forbidden_message(url)) from error
         raise
