@@ -91,9 +91,9 @@ class Trial:
 
     @property
     def _fails_only_its_own_node(self):
-        """Whether a rank of the other group raises after its loop, which restarts nothing."""
-        is_exception = self.kind in ("passing", "lasting")
-        return is_exception and self.rank >= self.ranks and self.line > self._loop.end_lineno
+        """Whether a rank of the other group fails after its loop, which restarts nothing."""
+        is_failure = self.kind in ("passing", "lasting", "kill")
+        return is_failure and self.rank >= self.ranks and self.line > self._loop.end_lineno
 
     @property
     def is_within_callback(self):
@@ -137,7 +137,7 @@ class Trial:
         has_succeeded = not any(codes)
         if self._fails_only_its_own_node:
             if Counter(codes) != Counter({0: self.ranks - 1, 1: 1}):
-                found.append(f"another rank has raised after its loop: exit codes {codes}")
+                found.append(f"another rank has failed after its loop: exit codes {codes}")
             found += self._flaws_of_export(folder)
         elif has_succeeded and None not in codes:
             found += [f"exit code 0, but {it}" for it in self._flaws_of_export(folder)]

@@ -40,6 +40,7 @@ HOW_IT_ENDS = {
     "hangs": {},
     "killed": {"signal": 9},
     "killed in the loop": {"signal": 9},
+    "exits with 3": {"code": 3, "has_raised": True, "is_deliberate": True},
     "outage": {"code": 1, "has_raised": True, "error": ErrorKind.MAY_PASS},
     "typo": {"code": 1, "has_raised": True, "error": ErrorKind.PROGRAMMING},
     "lacks a variable": {"code": 1, "has_raised": True, "error": ErrorKind.PROGRAMMING},
@@ -54,7 +55,10 @@ class Node:
         self.group = group
         self.code = None
         self.is_lost = False
+        self.was_last_start_killed = False
         self.knows_job_is_complete = False
+        self.why_job_failed = ""
+        self._nonce = f"agent {next(job.numbers)}"
         self.link = 0
         # The link breaks just before the verdict with this number arrives. The first has 0.
         self.misses_verdict = None
@@ -87,7 +91,7 @@ class Node:
         if self.is_there and not self.link:
             self.link = next(self.job.numbers)
             self.tell(events.LinkChanged(self.group, is_open=True))
-            self._send(WorkersRunning((), self._report))
+            self._send(WorkersRunning((), self._report, self._nonce))
 
     def disconnect(self):
         if link := self.link:
@@ -109,6 +113,7 @@ class Node:
                 self.tell(events.EndJudged(self.group, message, has_joined))
             else:
                 self.job.log.append(message.text)
+                self.why_job_failed = self.why_job_failed or message.text
                 self.tell(events.Closed.with_code(self.group, message.ends_with, message.text))
 
         self._carry("down", arrive)
@@ -159,6 +164,8 @@ class Node:
         job.has_joined[self] = is_first or start.rerun is not Rerun.NO
         if job.is_exported and start.rerun is not Rerun.NO:
             raise Violation("G15 the main rank has finished, and runs again")
+        if job.has_refused and start.rerun is not Rerun.NO:
+            raise Violation("G15 a script has exited on purpose, and runs again")
         if not job.has_joined[self]:
             # This worker loads for a while, and then finds no job to join.
             self._notes, self._steps = [ScriptNote(is_too_late=True)] * job.workers, 0
@@ -167,6 +174,7 @@ class Node:
             return
         self._steps = LAST_STEP * is_first
         endings = [job.next_ending(self.group, rank) for rank in range(job.workers)]
+        self.was_last_start_killed = "killed" in endings
         is_in_loop = "killed in the loop" in endings
         job.is_last_save_missing |= is_in_loop and self.group == MAIN
         note = ScriptNote(
@@ -205,6 +213,7 @@ class Node:
         self._alive.remove(rank)
         note, how = self._notes[rank], HOW_IT_ENDS[ending]
         self.job.is_exported |= note.is_main and how.get("code") == 0
+        self.job.has_refused |= "is_deliberate" in how
         if "error" in how:
             error = events.ScriptError(kind=how["error"], type_and_line=ending, note=note)
             how = how | {"error": error}
@@ -235,6 +244,7 @@ class JobEnd:
         self.now = 0.0
         self.numbers = itertools.count(1)
         self.is_exported = False
+        self.has_refused = False
         self.is_last_save_missing = False
         self.log = []
         self.has_joined = {}

@@ -477,7 +477,7 @@ class RestartMachine:
         if group.stage is GroupStage.WAITING and group.gone and failed is None:
             return actions + self._finish(group, JOB_COMPLETE)
         outcome = JOB_COMPLETE
-        if failed is not None and failed.has_raised and last_lines.is_after_loop(failed):
+        if failed is not None and last_lines.is_after_loop(failed):
             outcome = Outcome(CODE_FAILED, f"{failed.cause}, after its loop", is_job_complete=True)
         elif group.alive and report.loop_ended_at is not None:
             outcome = Outcome(CODE_FAILED, _HANGS_TEXT, is_job_complete=True)

@@ -6,9 +6,10 @@ import msgspec
 import pytest
 
 from everstep.core.lighthouse.completion import Completion
+from everstep.core.lighthouse.failures.incident_lines import IncidentLines
 from everstep.core.rendezvous.node_messages import Ending
 from tests.simulator.checkers import Violation
-from tests.simulator.rendezvous.job_end import LAST_STEP, JobEnd
+from tests.simulator.rendezvous.job_end import LAST_STEP, JobEnd, Node
 from tests.simulator.sabotage.sabotage import SabotagedLighthouse
 
 SEEDS = [range(5), pytest.param(range(5, 1000), marks=pytest.mark.soak)]
@@ -17,7 +18,13 @@ STORIES = {
     "nothing fails": ({}, [0, 0, 0]),
     "the main rank tests its model for hours": ({"0": ["works for hours"]}, [0, 0, 0]),
     "the main rank is killed": ({"0": ["killed", "finishes"]}, [0, 0, 0]),
-    "the keeper is killed": ({"1": ["killed", "finishes"]}, [0, 0, 0]),
+    "the keeper is killed": ({"1": ["killed", "finishes"]}, [0, 1, 0]),
+    "all exit on purpose": ({it: ["exits with 3", "finishes"] for it in "012"}, [93, 93, 93]),
+    "another rank exits on purpose": ({"2": ["exits with 3"]}, [0, 0, 1]),
+    "that makes the main rank fail": (
+        {"0": ["outage", "finishes"], "2": ["exits with 3", "finishes"]},
+        [93, 93, 93],
+    ),
     "all are killed twice": ({it: ["killed", "killed", "finishes"] for it in "012"}, [0, 0, 0]),
     "the storage is down for a while": ({"0": ["outage"] * 8 + ["finishes"]}, [0, 0, 0]),
     "another rank raises once": ({"2": ["outage", "finishes"]}, [0, 0, 1]),
@@ -56,7 +63,9 @@ def test_a_lost_link_or_lighthouse_turns_no_failure_into_a_success(story, seeds)
         assert any(node.knows_job_is_complete for node in nodes) == (0 in codes), seed
         for node, code in zip(nodes, codes, strict=True):
             # A node fails if the lighthouse dies before it has told it, and the main rank's is gone.
-            assert (node.code == 0) == (code == 0 and node.knows_job_is_complete), seed
+            # It also fails if its script was killed, and it has missed the order to run again.
+            is_done = node.knows_job_is_complete and not node.was_last_start_killed
+            assert (node.code == 0) == (code == 0 and is_done), seed
 
 
 def miss_each_verdict(story, seeds, *lighthouse_type):
@@ -71,6 +80,47 @@ def miss_each_verdict(story, seeds, *lighthouse_type):
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 20), marks=pytest.mark.soak)])
 def test_a_node_that_misses_a_verdict_still_ends(story, seeds):
     miss_each_verdict(story, seeds)
+
+
+def miss_the_failure(story, *lighthouse_type):
+    endings, codes = STORIES[story]
+    for seed, group in itertools.product(range(4), "012"):
+        job = JobEnd(seed, endings, *lighthouse_type)
+        job.nodes[group].misses_verdict = 1
+        found = job.run()
+        reasons = {node.why_job_failed for node in job.nodes.values()}
+        if found != codes or len(reasons) > 1 or job.now > 120.0:
+            raise Violation(f"G15 after {job.now:.0f} s the nodes exit with {found}: {reasons}")
+
+
+@pytest.mark.parametrize(
+    "story", ["the main rank is killed in its last save", "all exit on purpose"]
+)
+def test_a_node_that_misses_the_jobs_failure_gets_its_cause_when_it_reconnects(story):
+    miss_the_failure(story)
+
+
+class _TellsTheFailureOnce(IncidentLines):
+    def agent_connected(self, link, nonce):
+        return []
+
+
+class _ForgetsTheFailure(SabotagedLighthouse):
+    def start(self, now):
+        self._incidents.lines = _TellsTheFailureOnce(self._state, self._workers)
+        return super().start(now)
+
+
+def test_a_lighthouse_that_does_not_repeat_the_failure_is_caught():
+    with pytest.raises(Violation, match="the nodes exit with"):
+        miss_the_failure("the main rank is killed in its last save", _ForgetsTheFailure)
+
+
+def test_the_next_run_of_a_failed_job_is_not_told_of_that_failure():
+    job = JobEnd(0, {"0": ["exits with 3", "finishes"]})
+    assert job.run() == [93, 93, 93]
+    job.nodes = {group: Node(job, group) for group in "012"}
+    assert job.run() == [0, 0, 0]
 
 
 def test_a_rerun_that_fails_in_another_way_is_the_last_and_names_the_first_failure():
@@ -138,6 +188,12 @@ class _TakesAKillInTheLoopForOneAfterIt(Completion):
         return super().note_report(link, report, now)
 
 
+class _TakesAnExitForAnException(Completion):
+    def note_report(self, link, report, now):
+        report = msgspec.structs.replace(report, deliberate_exit="", may_rerun=True)
+        return super().note_report(link, report, now)
+
+
 class _HasNoClock(Completion):
     _idle_until = None
 
@@ -148,6 +204,7 @@ class _HasNoClock(Completion):
         (_TakesAnyFinisherForMain, {"0": ["killed", "finishes"]}, "exits with 0"),
         (_RerunsForAnyException, {"2": ["outage", "finishes"]}, "runs again"),
         (_TakesAKillInTheLoopForOneAfterIt, {"0": ["killed in the loop", "finishes"]}, "with 0"),
+        (_TakesAnExitForAnException, {"0": ["exits with 3", "finishes"]}, "on purpose"),
         (_HasNoClock, {"0": ["hangs"]}, "does not end"),
     ],
 )
@@ -166,7 +223,7 @@ class _OverlooksWhoAwaitsAVerdict(Completion):
 
 
 def test_a_lighthouse_that_overlooks_who_awaits_a_verdict_is_caught():
-    class Lighthouse(SabotagedLighthouse):
+    class Lighthouse(_ForgetsTheFailure):
         completion_type = _OverlooksWhoAwaitsAVerdict
 
     with pytest.raises(Violation, match="does not end"):
