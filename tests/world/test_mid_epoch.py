@@ -111,7 +111,6 @@ def test_a_job_that_cannot_finish_the_epoch_without_it_fails_with_the_cause(star
     assert list(tmp_path.glob("everstep-final-*")), job.log
 
 
-@soak
 def test_groups_that_wait_for_it_after_the_epoch_continue_with_it(start, tmp_path):
     start(source(tmp_path, min_replicas=2, after_epoch="example", ends_epoch=AFTER_REJOIN)).wait()
     assert trained_by(tmp_path, 1) == trained_by(tmp_path, 0)[-4:]

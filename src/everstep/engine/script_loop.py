@@ -14,7 +14,14 @@ from types import CodeType
 from typing import Protocol
 
 from everstep.collectives.torch_private.backward import backward_pass_id
-from everstep.core.loop.kinds import NO_LOOP, RANGE_BATCHES, RANGE_STEPS, LoopKind, Start
+from everstep.core.loop.kinds import (
+    NO_LOOP,
+    RANGE_BATCHES,
+    RANGE_EPOCHS,
+    RANGE_STEPS,
+    LoopKind,
+    Start,
+)
 from everstep.core.loop.machine import LoopMachine
 from everstep.core.loop.phases import Action, Phase
 from everstep.core.loop.turns import ANY_OPTIMIZER, ONLY_REDUCTIONS
@@ -130,7 +137,8 @@ class ScriptLoop:
         if is_boundary:
             self._tell(Listener.at_boundary)
             self._tell(Listener.may_save)
-            has_let_in = self.hold_entry_vote_if_due()
+            begins_epoch = start.kind is RANGE_EPOCHS and not is_after_last
+            has_let_in = self._admit_to_epoch() if begins_epoch else self.hold_entry_vote_if_due()
         if not start.kind.is_range:
             self.end_reductions(is_between_iterations=is_boundary or start.kind.repeats_starts)
         # The state is served when a step begins.
@@ -153,6 +161,20 @@ class ScriptLoop:
         turn = ANY_OPTIMIZER if has_gradients else ONLY_REDUCTIONS
         why = SkipReason.BETWEEN_STEPS.value
         return self._decide(why, turn, needs_gradients=has_gradients).lets_in
+
+    def _admit_to_epoch(self) -> bool:
+        """Hold the entry vote before an epoch. Return whether it has let joiners in.
+
+        Some groups can enter nowhere else, so members that are too few to train must wait here. But
+        after a reduction of the script's they cast their vote at once, and may notice only then that
+        a group has died since. A second vote begins by counting the members.
+        """
+        may_miss_death = self.machine.is_entry_vote_due and self._participant.has_open_step
+        has_let_in = self.hold_entry_vote_if_due()
+        if has_let_in or not may_miss_death or self._participant.min_replicas() == 1:
+            return has_let_in
+        why = SkipReason.BETWEEN_STEPS.value
+        return self._decide(why, ONLY_REDUCTIONS, needs_gradients=False).lets_in
 
     def keep_counters(self) -> None:
         """Store the script's counters with this boundary, since the next may be an epoch away."""
