@@ -5,6 +5,7 @@ import faulthandler
 import gc
 import os
 import signal
+import sys
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -29,6 +30,9 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 # Tests run more processes than there are cores. An OpenMP thread that spins while it waits for
 # another would keep that one from running.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+
+# Collection and the simulator make millions of objects, and hardly any reference cycles.
+gc.set_threshold(20_000)
 
 # Commands cut their lines to this width, which readline sets for the workers of a parallel run.
 os.environ.pop("COLUMNS", None)
@@ -108,6 +112,13 @@ def _freeze_imported_objects() -> None:
     """
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _use_one_thread_in_torch() -> None:
+    """The tests' tensors are tiny, so waking a second thread takes longer than the operation."""
+    if "torch" in sys.modules:
+        sys.modules["torch"].set_num_threads(1)
 
 
 @pytest.fixture(scope="session")

@@ -11,7 +11,7 @@ import pytest
 from tests.every_line import mends
 from tests.every_line.trial import GROUPING, Trial, faults_of
 
-SAMPLE = 3
+SAMPLE = 2
 # With --every-line the soak has this many parts for each script, so that a release check that is
 # stopped loses little.
 PARTS = 32

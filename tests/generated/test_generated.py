@@ -45,7 +45,7 @@ def lose_power(_manager):
     raise Crash
 
 
-@pytest.mark.parametrize("seed", seeds(quick=2, soak=40))
+@pytest.mark.parametrize("seed", seeds(quick=1, soak=40))
 def test_a_job_that_is_stopped_and_resumed_ends_as_an_undisturbed_one(seed, tmp_path):
     habits = Habits.of(seed)
     undisturbed, points = run_alone(habits, tmp_path / "undisturbed")

@@ -1,10 +1,11 @@
-"""A pytest plugin that lets tests with the marker `timed` run alone under pytest-xdist.
+"""A pytest plugin that sizes `-n auto`, and lets tests with the marker `timed` run alone.
 
 Every test holds a lock on one file: a timed test exclusively, and the others shared.
 """
 
 import contextlib
 import fcntl
+import os
 from pathlib import Path
 
 import pytest
@@ -46,6 +47,13 @@ class TimedTestsAlone:
             fcntl.lockf(queue, fcntl.LOCK_EX)
             running = self._held.enter_context((self._directory / "running.lock").open("a+"))
             fcntl.lockf(running, kind)
+
+
+@pytest.hookimpl(optionalhook=True, wrapper=True)
+def pytest_xdist_auto_num_workers():
+    """Add one worker, which uses the time in which others wait for a timeout."""
+    count = yield
+    return count if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ else count + 1
 
 
 def pytest_configure(config: pytest.Config) -> None:

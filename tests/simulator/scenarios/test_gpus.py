@@ -29,8 +29,9 @@ class TrustsResultsThatItIsSent(Process):
 
 
 @pytest.mark.parametrize(("ranks", "runs_along"), [(1, False), (1, True), (2, False), (2, True)])
-def test_no_script_is_given_what_an_aborted_kernel_has_left(ranks, runs_along):
-    for seed in range(16 // ranks):
+@pytest.mark.parametrize("seeds", [8, pytest.param(16, marks=pytest.mark.soak)])
+def test_no_script_is_given_what_an_aborted_kernel_has_left(ranks, runs_along, seeds):
+    for seed in range(seeds // ranks):
         world = World(
             seed, groups=2 + seed % 4, steps=10, ranks=ranks, runs_along=runs_along, has_gpus=True
         )

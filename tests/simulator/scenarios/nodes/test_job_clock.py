@@ -10,7 +10,7 @@ from tests.simulator.checkers import Violation
 from tests.simulator.rendezvous.failing_jobs import BUDGET, TIMEOUT_S, FailingJob, Story
 from tests.simulator.sabotage.sabotage import SabotagedLighthouse
 
-SEEDS = [range(3), pytest.param(range(3, 60), marks=pytest.mark.soak)]
+SEEDS = [range(1), pytest.param(range(1, 60), marks=pytest.mark.soak)]
 TYPO, OUTAGE = ErrorKind.PROGRAMMING, ErrorKind.MAY_PASS
 OTHERS = ("g0", "g1")
 WITH_LONG_TIMEOUT = dataclasses.replace(BUDGET, no_progress_s=10 * TIMEOUT_S)
