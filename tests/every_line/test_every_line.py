@@ -107,7 +107,7 @@ def fault_at(text, kind, **more):
         (
             fault_at('"export.pt"', "kill"),
             mends.the_job_is_done_when_any_group_is,
-            "exit code 0, but the export is missing",
+            "a passing fault needs a person",
         ),
         pytest.param(
             fault_at('"pretrained.pt"', "lasting"),

@@ -93,6 +93,6 @@ def test_two_lighthouses_of_one_job_found_two_histories_and_neither_takes_the_ot
                 deadline = time.monotonic() + DEADLINE_S
                 for holder in holders:
                     # The advice comes once the lighthouse has noticed that its own groups are gone.
-                    while "everstep new-history --job job" not in refusal_of_stranger(holder):
+                    while "everstep drain" not in refusal_of_stranger(holder):
                         assert time.monotonic() < deadline
                 assert [holder.replica.lineage for holder in holders] == held
