@@ -10,8 +10,6 @@ from tests.kit.groups import Crash
 from tests.kit.loop import wrap
 from tests.launcher.workers.test_step_watch import PATIENCE_S, lighthouse
 
-pytestmark = pytest.mark.cold
-
 __all__ = ["lighthouse"]
 
 OLDER_GROUP = f"""
@@ -64,6 +62,7 @@ def does_returned_group_train_on(older, lighthouse):
         pytest.param(HANDLES_SIGNAL, False, id="signal", marks=pytest.mark.soak),
     ],
 )
+@pytest.mark.cold
 def test_only_a_clean_exit_ends_a_returned_group(last_lines, is_clean, spawn, tmp_path, lighthouse):
     path = script(tmp_path, OLDER_GROUP + last_lines)
     options = ("--lighthouse", lighthouse.url, "--rdzv-id=node", "--no-standby", "--max-restarts=0")
@@ -96,6 +95,7 @@ def test_an_exit_code_of_the_scripts_own_loses_no_step(spawn, tmp_path):
 
 
 @pytest.mark.soak
+@pytest.mark.cold
 def test_without_the_launcher_no_exit_is_taken_for_clean_and_the_log_says_so(
     spawn, tmp_path, lighthouse
 ):

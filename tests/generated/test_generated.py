@@ -112,7 +112,7 @@ class Return:
         return script.result()
 
 
-@pytest.mark.parametrize("seed", seeds(quick=2, soak=40))
+@pytest.mark.parametrize("seed", seeds(quick=1, soak=40))
 def test_a_group_that_returns_has_each_update_once(seed):
     habits = Habits.of(seed)
     choose = random.Random(seed)

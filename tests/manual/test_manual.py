@@ -53,9 +53,11 @@ def test_an_unknown_topic_is_an_error_that_says_how_to_list_them(topic):
         pages.look_up(topic, WIDTH)
 
 
-@pytest.mark.parametrize("release", ["0.3.0", "0.4.0", "0.5.0", "0.6.0"])
-def test_every_page_and_heading_of_a_release_is_still_a_topic(release):
-    for link in Path(__file__).with_name(f"headings-{release}.txt").read_text().split():
+def test_every_page_and_heading_of_a_release_is_still_a_topic():
+    files = Path(__file__).parent.glob("headings-*.txt")
+    links = {link for file in files for link in file.read_text().split()}
+    assert links
+    for link in sorted(links):
         page, heading = link.split("#")
         assert pages.look_up(page, WIDTH).startswith("# ")
         assert pages.look_up(link, WIDTH).startswith("From `everstep help")

@@ -50,9 +50,9 @@ def test_a_seed_of_another_kind_that_once_failed_ends_well(options):
     assert main(options.partition("#")[0].split()) == 0
 
 
-@pytest.mark.parametrize("first", [0, pytest.param(40, marks=pytest.mark.soak)])
-def test_mixed_faults_end_well(first: int) -> None:
-    for seed in range(first, first + 40):
+@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 80), marks=pytest.mark.soak)])
+def test_mixed_faults_end_well(seeds: range) -> None:
+    for seed in seeds:
         outcome = World(seed, groups=2 + seed % 6, steps=8 + seed % 9).run()
         assert outcome.is_ok, str(outcome)
 
