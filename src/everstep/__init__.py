@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from everstep.link.subscribe import subscribe_events as subscribe_events
     from everstep.link.subscribe import subscribe_failures as subscribe_failures
     from everstep.logs import configure_logging as configure_logging
+    from everstep.memory.checkpointer import MemoryCheckpointer as MemoryCheckpointer
     from everstep.monitor.beats import heartbeat as heartbeat
     from everstep.monitor.beats import section as section
     from everstep.settings.config import LighthouseSettings as LighthouseSettings
@@ -64,6 +65,7 @@ _NAMES = {
     "lighthouse.app": "Lighthouse",
     "link.api.subscription": "Subscription",
     "logs": "configure_logging",
+    "memory.checkpointer": "MemoryCheckpointer",
     "monitor.beats": "heartbeat section",
     "link.subscribe": "subscribe_events subscribe_failures",
     "settings.config": "LighthouseSettings",

@@ -190,6 +190,7 @@ DEPENDENCIES_OF = {
         | {"datasets", "pyarrow", "safetensors", "transformers"}
     ),
     "recovery": frozenset({"numpy"}),  # only when the state holds numpy values
+    "memory": frozenset({"numpy"}),
 }
 
 PICKLING_MODULES = frozenset(

@@ -96,6 +96,16 @@ _CAUSED_BY_PEER = re.compile(
     r"|Dist(Store|Backend)Error: .*(wait timeout after|waiting for clients|Socket Timeout)"
 )
 
+# These errors of communication do not show which side has caused them.
+_COMMUNICATION = re.compile(
+    r"gloo/transport/|Dist(Backend|Network|Store)Error|NCCL (error|communicator)|errors\.PeerLost"
+)
+# A DataLoader and `mp.spawn` report the death of a child with these words, and CUDA a broken GPU.
+_CRASH = re.compile(
+    r"DataLoader worker \(.*\) (is killed by signal|exited unexpectedly)|terminated with signal SIG"
+    r"|uncorrectable (ECC|NVLink) error|busy or unavailable"
+)
+
 # torch puts these words before the traceback of a worker's exception.
 _FROM_LOADERS_WORKER = re.compile(r"Caught \w+ in .*\nOriginal ")
 _BETWEEN_CAUSES = re.compile(
@@ -114,6 +124,16 @@ def judge_error(error: BaseException | str) -> ErrorKind:
 def is_caused_by_peer(text: str) -> bool:
     """Return whether this traceback or output shows that another rank was late, or has gone."""
     return _CAUSED_BY_PEER.search(text) is not None
+
+
+def is_communication_error(traceback: str) -> bool:
+    """Return whether a collective or a connection between ranks has failed, for any reason."""
+    return is_caused_by_peer(traceback) or _COMMUNICATION.search(traceback) is not None
+
+
+def is_crash(traceback: str) -> bool:
+    """Return whether the exception only reports a killed child process, or a hardware fault."""
+    return _CRASH.search(traceback) is not None
 
 
 def chain_of(error: BaseException | None) -> Iterator[BaseException]:

@@ -71,6 +71,20 @@ class StepTimes(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
     pause_s: Seconds = 0.0
 
 
+class MemoryNews(msgspec.Struct, frozen=True, kw_only=True):
+    """The in-memory checkpoints of the script's current training stage (core/memory/)."""
+
+    name: str = ""
+    generation: int = 0
+    # The newest checkpoint's step and age. A spare does not know the age of one that it has fetched.
+    step: int | None = None
+    age_s: Seconds | None = None
+    # The workers have resumed from this step, and repeat this many.
+    resumed_at: int | None = None
+    repeated: int = 0
+    warnings: tuple[str, ...] = ()
+
+
 class NodeNews(msgspec.Struct, frozen=True, kw_only=True):
     """An agent's report: the progress of a script without a Manager, or how a group has ended."""
 
@@ -79,6 +93,8 @@ class NodeNews(msgspec.Struct, frozen=True, kw_only=True):
     steps: int = 0
     stall: Stall | None = None
     step_times: StepTimes | None = None
+    # A report with this field has no other news.
+    memory: MemoryNews | None = None
     # The group has ended on this node, with this exit code and for this reason.
     exit_code: int | None = None
     why: str = ""

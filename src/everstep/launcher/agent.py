@@ -78,6 +78,7 @@ from everstep.launcher.reports.failure_news import FailureNews
 from everstep.launcher.reports.final_report import FinalReport
 from everstep.launcher.reports.notifier import Notifier
 from everstep.launcher.workers.final_states import FinalStates
+from everstep.launcher.workers.memory_keeper import MemoryKeeper
 from everstep.launcher.workers.report import Failure
 from everstep.launcher.workers.starter import Starter
 from everstep.launcher.workers.store_host import StoreHost
@@ -171,6 +172,7 @@ class Agent:
             scratch=scratch,
             log_folder=make_log_folder(settings, scratch),
             final_states=FinalStates(settings),
+            memory=MemoryKeeper(settings),
             cpus_by_gpu=cpus_near_gpus(numa, settings.environment) if numa else (),
             on_gone=self._on_gone,
             on_request=self._on_request,
@@ -314,6 +316,7 @@ class Agent:
         for rendezvous in self._rendezvous.values():
             rendezvous.wait_left()
         self.stores.end()
+        self._node.memory.close()
 
     def _conclude(self, code: int) -> int:
         """Print how the job went. Return the exit code, given the state machine's `code`."""
@@ -341,7 +344,7 @@ class Agent:
 
         - Workers that have left a warning, have a Checkpointer, or are writing a checkpoint.
         - Workers that wait for job ranks, have made their first step, or have left their loop.
-        - In a plain world: a script's request for replica groups.
+        - In a plain world: a script's request for replica groups, and its in-memory checkpoints.
         - Under `--replica-groups auto`: the end of the job, and a change of this node's group
           assignment.
         """
@@ -362,6 +365,8 @@ class Agent:
             )
             if is_running and workers.all_wait_for_job_ranks():
                 self._start_again_with_job_ranks(name)
+        if memory_news := self._node.memory.take_news():
+            self._rendezvous[WORLD].tell(memory_news)
         if WORLD in self._rendezvous and agent_notes.wants_groups(self._node.scratch):
             self._rendezvous[WORLD].regroup(wants_job_ranks=self._node.wants_job_ranks())
         if self._assignment_client is None:
@@ -587,6 +592,11 @@ class Agent:
         self._final_report.forget_failures(group, is_rerun=start.rerun is not Rerun.NO)
         self._followed_failures.note_start(time.monotonic())
         agent_notes.forget_unfinished(self._node.scratch)
+        if group == WORLD:
+            is_restart = start.start_number > 1 or start.restarts > 0
+            self._node.memory.prepare(
+                rendezvous.round, rendezvous.own_address, is_restart=is_restart
+            )
         self._workers[group] = GroupWorkers(self._node, rendezvous, start, rendezvous.round)
         self._workers[group].steps.on_training = self._warn_if_no_manager
         self._workers[group].start()

@@ -216,13 +216,13 @@ class GroupRendezvous(NodeClient):
         `next_round` calls this only on the node that is to host the round's store.
         """
         settings = self._settings
-        host, port = settings.endpoints.store or (self._address(), 0)
+        host, port = settings.endpoints.store or (self.own_address(), 0)
         # Either the agent hosts the store, or the workers' rank 0 opens it on the reserved port.
         if agent_hosts_store(settings):
             return self._stores.open(self.group, host, port)
         return self._stores.reserve(self.group, host, port)
 
-    def _address(self) -> str:
+    def own_address(self) -> str:
         """Return the address at which the other nodes' workers reach this node."""
         settings = self._settings
         if settings.options.local_addr:

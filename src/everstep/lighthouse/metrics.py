@@ -30,6 +30,12 @@ METRICS = {
         "Part of the time since the job's first step that went into steps which count.",
     ),
     "seconds_since_checkpoint": ("gauge", "Age of the newest checkpoint."),
+    "seconds_since_memory_checkpoint": ("gauge", "Age of the newest in-memory checkpoint."),
+    "repeated_steps_total": ("counter", "Steps that were repeated after resumes from memory."),
+    "last_repeated_steps": (
+        "gauge",
+        "Steps that were repeated after the latest resume from memory.",
+    ),
     "failures_total": ("counter", "Members that failed, since this lighthouse knows the job."),
     "node_failures_total": ("counter", "Those of the failures in which nodes were lost."),
     "spares": ("gauge", "Nodes that wait to replace a lost one."),
@@ -73,6 +79,10 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
     yield "goodput", job_labels, summary["goodput"]
     yield "failures_total", job_labels, summary["failures"]
     yield "node_failures_total", job_labels, summary["node_failures"]
+    memory = summary.get("memory") or {}
+    yield "repeated_steps_total", job_labels, memory.get("repeated_steps")
+    if memory.get("resumes"):
+        yield "last_repeated_steps", job_labels, memory["resumes"][-1]["repeated"]
     # "missing" is the time lost to absent groups, and "disturbed" that lost to failures and waits.
     for account in ("training", "missing", "disturbed"):
         yield (
@@ -91,6 +101,7 @@ def _samples(job_id: str, job: Mapping[str, Any]) -> Iterator[tuple[str, dict[st
     yield "steps_per_second", job_labels, summary["steps_per_s"]
     yield "seconds_since_step", job_labels, summary["step_s_ago"]
     yield "seconds_since_checkpoint", job_labels, summary["saved_s_ago"]
+    yield "seconds_since_memory_checkpoint", job_labels, memory.get("saved_s_ago")
     # `doors` has the voting nodes' addresses, beginning with the node that runs this lighthouse.
     for index, proxy in enumerate(job["doors"]):
         is_leader = index == 0

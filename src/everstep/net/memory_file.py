@@ -6,6 +6,7 @@ import tempfile
 from pathlib import Path
 
 _CGROUPS = Path("/sys/fs/cgroup")
+_MFD_CLOEXEC = 1
 
 
 def memory_file(name: str) -> int:
@@ -15,7 +16,13 @@ def memory_file(name: str) -> int:
     """
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name, os.MFD_CLOEXEC)
-    # Python builds for an old C library, such as conda's Python, lack `os.memfd_create`.
+    # Python builds for an old C library, such as conda's Python, lack `os.memfd_create`. The
+    # machine's own C library usually has the function. Few workers need ctypes, so it loads late.
+    import ctypes
+
+    create = getattr(ctypes.CDLL(None), "memfd_create", None)
+    if create is not None and (descriptor := create(name.encode(), _MFD_CLOEXEC)) >= 0:
+        return int(descriptor)
     with tempfile.TemporaryFile(prefix=name) as file:
         return os.dup(file.fileno())
 

@@ -24,6 +24,8 @@ OFFERS_JOB_RANKS = "EVERSTEP_OFFERS_JOB_RANKS"
 FINAL_STATE = "EVERSTEP_FINAL_STATE"
 RERUN = "EVERSTEP_RERUN"
 PROVEN_END = "EVERSTEP_PROVEN_END"
+# This names the abstract Unix socket of launcher/workers/memory_keeper.py.
+MEMORY_KEEPER = "EVERSTEP_MEMORY_KEEPER"
 # The names of torchrun's ranks, each with that of its size. Its "group" is a node.
 _SIZE_OF = {"RANK": "WORLD_SIZE", "GROUP_RANK": "GROUP_WORLD_SIZE", "ROLE_RANK": "ROLE_WORLD_SIZE"}
 
@@ -156,6 +158,11 @@ def final_state_paths() -> tuple[str, str] | None:
     """Return the agent's file for this rank's final state, and that for its node's first rank."""
     own, _, first = os.environ.get(FINAL_STATE, "").partition(":")
     return (own, first) if own else None
+
+
+def memory_keeper() -> str:
+    """Return where the agent takes in-memory checkpoints, or "" if it takes none."""
+    return os.environ.get(MEMORY_KEEPER, "")
 
 
 def rerun_word() -> str:

@@ -76,6 +76,8 @@ class WorkerGone(msgspec.Struct, frozen=True, kw_only=True):
     was_never_started: bool = False
     # The worker has ended by an exception or an exit code of its own, or another of its group has.
     has_raised: bool = False
+    # A resume from an in-memory checkpoint may have caused the failure (core/memory/inventory.py).
+    may_be_bad_resume: bool = False
     note: ScriptNote = ScriptNote()
     # The script has no es.Manager, and the agent has counted this many steps of its optimizer.
     counted_steps: int = 0

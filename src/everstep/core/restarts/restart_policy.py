@@ -18,6 +18,7 @@ The *budget* (budget.py) says how often workers start again. Only failures use i
 free if other nodes have ended the rendezvous round, if new nodes have come, or if this node was
 evicted. It is also free just after the lighthouse has lost contact to a node of the round, and if
 the group could not enter in mid-epoch and now waits for the next epoch.
+A failure that a resume from an in-memory checkpoint may have caused is free too.
 
 Two kinds of failure are never followed by a restart:
 
@@ -99,6 +100,7 @@ _NO_VERDICT_TEXT = (
 )
 _NEVER_JOINED_TEXT = "it exited with 0 before it had joined the job"
 _AFTER_LOOP_TEXT = "that was after its loop"
+_BAD_RESUME_TEXT = "that was just after a resume from memory, so it uses up no restart"
 _HANGS_TEXT = "the main rank has finished, and these workers have been idle since"
 _RERUN_DONE_TEXT = (
     "the lines after the loop have run again in new processes. There, each variable that is not "
@@ -367,6 +369,11 @@ class RestartMachine:
         if is_after_loop:
             last_lines.is_held = True
             return self._ask_budget(group, why, gone, now)
+        if gone.may_be_bad_resume and not group.is_closed and not group.is_job_stopped:
+            failure = ReportFailure(
+                group.name, why, _BAD_RESUME_TEXT, is_restarted=True, error=gone.error
+            )
+            return [failure, *self._restart(group, now)]
         if gone.cannot_start and not counts_steps(group, gone) and not group.has_trained:
             # Without restarts the exit code is torchrun's, which lets a scheduler try again.
             allows_restarts = self._config.budget.allows_restarts

@@ -64,6 +64,7 @@ class AlarmCause(str, enum.Enum):
     STANDS_STILL = "stands-still"
     LOW_GOODPUT = "low-goodput"
     CHECKPOINTS_FAIL = "checkpoints-fail"
+    MEMORY_CHECKPOINTS = "memory-checkpoints"
     DIVERGED = "diverged"
     TWO_JOBS = "two-jobs"
     RESUMED = "resumed"
@@ -96,6 +97,8 @@ class Ask(msgspec.Struct, frozen=True, kw_only=True):
     knows_checkpoints: bool = False
     # An agent before release 0.6.0 cannot read the causes KEEPS_FAILING, NODE_LOST and NO_SPARE.
     knows_failing_groups: bool = False
+    # An agent before release 0.7.0 cannot read the cause MEMORY_CHECKPOINTS.
+    knows_memory_checkpoints: bool = False
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True):
@@ -127,6 +130,7 @@ class _Occurrence(NamedTuple):
     cause: AlarmCause
     at: float
     group: str = ""
+    text: str = ""
 
 
 class _LastAsk(NamedTuple):
@@ -256,6 +260,9 @@ class Alarms:
         do_saves_fail = summary["save_failure"] and summary["state"] != OverallState.FINISHED
         if do_saves_fail and ask.knows_checkpoints:
             raised.append((Alarm(AlarmCause.CHECKPOINTS_FAIL, "checkpoints are not written"), []))
+        if ask.knows_memory_checkpoints and (warnings := _memory_warnings(summary)):
+            title = "in-memory checkpoints need attention"
+            raised.append((Alarm(AlarmCause.MEMORY_CHECKPOINTS, title), warnings))
         if (diverged := summary.get("diverged")) and ask.knows_checkpoints:
             title = f"the job has diverged at step {diverged['step']:,}"
             raised.append((Alarm(AlarmCause.DIVERGED, title), []))
@@ -354,6 +361,14 @@ def _failing_groups(summary: Summary) -> list[_Occurrence]:
         if row["failures_in_a_row"] >= FAILURES_IN_A_ROW
         and not row["is_well"]
         and row["state"] != GroupState.FAILED
+    ]
+
+
+def _memory_warnings(summary: Summary) -> list[_Occurrence]:
+    memory = summary.get("memory")
+    return [
+        _Occurrence(AlarmCause.MEMORY_CHECKPOINTS, summary["started_at"] or 0.0, text=text)
+        for text in (memory["warnings"] if memory else ())
     ]
 
 

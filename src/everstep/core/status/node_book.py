@@ -21,6 +21,7 @@ from everstep.core.messages import Heartbeat
 from everstep.core.node_news import Launched, NodeNews, Stall
 from everstep.core.rendezvous.node_messages import NodeSpec
 from everstep.core.restarts.restart_events import CODE_OK
+from everstep.core.status.memory_book import MemoryBook
 from everstep.core.status.pace import Pace
 from everstep.core.types import BoundedDict, BoundedSet, OrderedSet
 
@@ -86,6 +87,7 @@ class NodeBook:
         self._steps = 0
         self._earlier_steps = 0
         self._do_limits_differ = False
+        self._memory = MemoryBook()
 
     def take_differing_limits(self, spec: NodeSpec) -> list[str]:
         """Return the options in which this node's limits differ from the first node's, once."""
@@ -128,6 +130,7 @@ class NodeBook:
     def _begin_run(self, launched: Launched) -> None:
         self._first_launch = launched
         self._groups.clear()
+        self._memory = MemoryBook()
         self._ended_last = None
         self.is_stopped = False
         self.last_stall = ""
@@ -141,6 +144,9 @@ class NodeBook:
         node = self._nodes.get(link)
         group = self._groups.get(node.group) if node is not None else None
         if node is None or group is None:
+            return
+        if news.memory is not None:
+            self._memory.heard(news.round, news.memory, now)
             return
         if news.exit_code is None:
             node.news = news
@@ -277,8 +283,8 @@ class NodeBook:
         pace = None
         if self._measured_group is not None:
             # Pace has the sum over all rounds, because it ignores a count that falls. The step
-            # that is shown counts this round alone, as the groups' rows do.
-            pace = self._pace.status(now) | {"step": self._steps}
+            # that is shown counts from this round's start, as in the groups' rows.
+            pace = self._pace.status(now) | {"step": self._shown_step(self._round, self._steps)}
         return {
             "script": self._first_launch.script if self._first_launch is not None else "",
             "started_at": self._first_launch.started_at if self._first_launch is not None else None,
@@ -287,19 +293,24 @@ class NodeBook:
             "last_stall": self.last_stall,
             "ended_last": self._ended_last if self._is_over else None,
             "pace": pace,
+            "memory": self._memory.status(now),
             "groups": {name: self._row(group, alive, now) for name, group in self._groups.items()},
         }
+
+    def _shown_step(self, round_: str, steps: int) -> int:
+        return self._memory.first_step(round_) + steps
 
     def _row(self, group: _Group, alive: set[str], now: float) -> dict[str, object]:
         news_by_link = self._fresh_news(group.links, now)
         stalls = {link: news.stall for link, news in news_by_link.items() if news.stall is not None}
         stall = self._group_stall(group, stalls, now) if stalls else None
+        steps = [self._shown_step(it.round, it.steps) for it in news_by_link.values() if it.steps]
         ended = group.ended if not group.links else None
         return {
             "command": group.launched.command,
             "node_command": group.launched.node_command,
             "can_restart": bool(group.links) or not alive.isdisjoint(group.ended_on),
-            "step": max((news.steps for news in news_by_link.values()), default=0) or None,
+            "step": max(steps, default=None),
             "stall": stall,
             "exit_code": ended.exit_code if ended is not None else None,
             "why": ended.why if ended is not None else "",

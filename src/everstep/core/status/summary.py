@@ -30,6 +30,7 @@ from everstep.core.status.group_rows import after_the_end, group_row
 from everstep.core.status.group_states import failed_if_without_nodes, known_states
 from everstep.core.status.job_troubles import about_steps
 from everstep.core.status.loop_position import about_counts, about_replay
+from everstep.core.status.memory_book import about_memory
 from everstep.core.status.overall_state import OverallState
 from everstep.core.types import natural_key
 
@@ -100,6 +101,7 @@ def summary(
         "resumed": msgspec.to_builtins(chronicle.resumed),
         **pace,
         "about_steps": [*about_counts(pace), *about_steps(pace)],
+        "memory": job.get("agents", {}).get("memory"),
         "known": len(records),
         "excluded_nodes": job["excluded_nodes"],
         "groups": rows,
@@ -107,6 +109,8 @@ def summary(
         "incidents_since": chronicle.began_at,
     }
     entries |= condition(entries, job, {record.state for record in records})
+    has_ended = is_finished or entries["ending"] is not None
+    entries["about_steps"] += about_memory(entries["memory"], has_ended=has_ended)
     # The members have reported their time up to their last step. If the job should be training and
     # is not, the time since then counts as lost.
     until = job_time.until

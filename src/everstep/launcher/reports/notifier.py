@@ -118,6 +118,7 @@ class Notifier:
         ask = Ask(
             knows_checkpoints=True,
             knows_failing_groups=True,
+            knows_memory_checkpoints=True,
             receiver=self._settings.notify.digest,
             asker=self._agent_id,
             goodput_min=self._settings.options.notify_goodput,

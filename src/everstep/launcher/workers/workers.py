@@ -33,6 +33,7 @@ from everstep.launcher.config.settings import JobSettings, RunAs
 from everstep.launcher.workers.death_watch import ExitStatus
 from everstep.launcher.workers.final_states import FinalStates
 from everstep.launcher.workers.interpreter import Launch, WorkerNotStarted
+from everstep.launcher.workers.memory_keeper import MemoryKeeper
 from everstep.launcher.workers.rank_findings import pass_on_finding
 from everstep.launcher.workers.report import Failure, first_failure
 from everstep.launcher.workers.script_watch import ScriptWatch
@@ -76,6 +77,7 @@ class LocalNode:
     scratch: Path
     log_folder: Path | None
     final_states: FinalStates
+    memory: MemoryKeeper
     # With `--numa-binding`, this has the CPUs for each GPU's worker.
     cpus_by_gpu: tuple[frozenset[int], ...]
     # Any thread may call these: when a worker has ended, and when its script asks for an action.
@@ -328,6 +330,7 @@ class GroupWorkers:
         }
         if self._start.keeps_final_state:
             environment |= self._node.final_states.variables(self._start, local_rank)
+        environment |= self._node.memory.variables()
         environment |= self._output_variables(files)
         # The worker writes to `steps_file` how far it has trained. If the file cannot be made, the
         # agent treats the worker as if it had made no step.
@@ -486,6 +489,7 @@ class GroupWorkers:
             signal=status.signal,
             detail=detail,
             error=error,
+            may_be_bad_resume=root_cause is not None and self._node.memory.note_failure(root_cause),
             was_never_started=root_cause is not None and root_cause.pid == 0,
             has_raised=root_cause is not None and bool(root_cause.raised or root_cause.status.code),
             is_deliberate=failure is not None and failure.is_deliberate,

@@ -161,7 +161,7 @@ function detailsButton(group, summary) {
 function restartButton(group, summary) {
   const query = { job: summary.job, group: group.name };
   const question = group.name === ""
-    ? "Restart all workers? They resume from the script's own checkpoint."
+    ? `Restart all workers? They resume from ${summary.memory?.step ? "the in-memory" : "the script's own"} checkpoint.`
     : `Restart group ${group.name}?`;
   return mayOperate && group.can_restart && h("button", { onclick: () => confirmThen(question, "restart", query) }, "restart");
 }

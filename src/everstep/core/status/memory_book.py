@@ -1,0 +1,84 @@
+"""Keeps what the agents report of a job's in-memory checkpoints, for its status."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from everstep.core.node_news import MemoryNews
+from everstep.core.status.explanation import span
+from everstep.core.types import BoundedDict, BoundedSet
+
+RESUMES_MAX = 30
+WARNINGS_MAX = 5
+TEXT_CHARS_MAX = 1000
+
+
+class MemoryBook:
+    """All nodes report the same, at slightly different times. Times are on the monotonic clock."""
+
+    def __init__(self) -> None:
+        self._latest: MemoryNews | None = None
+        self._saved_at: float | None = None
+        self._round = ""
+        self._rounds: BoundedSet[str] = BoundedSet(RESUMES_MAX)
+        # For each rendezvous round that has resumed, the checkpoint's step and the repeated steps.
+        self._resumes: dict[str, tuple[int, int]] = BoundedDict(RESUMES_MAX)
+        self._repeated_steps = 0
+        self._warnings: BoundedSet[str] = BoundedSet(WARNINGS_MAX)
+
+    def heard(self, round_: str, news: MemoryNews, now: float) -> None:
+        for warning in news.warnings[-WARNINGS_MAX:]:
+            self._warnings.add(warning[:TEXT_CHARS_MAX])
+        latest = self._latest
+        if round_ != self._round and round_ in self._rounds:
+            # This node has not learned of the restart yet.
+            return
+        self._rounds.add(round_)
+        if latest is None or round_ != self._round or news.generation > latest.generation:
+            self._round = round_
+            if news.resumed_at is not None:
+                # Each training stage of a script repeats its own steps.
+                _, of_earlier_stages = self._resumes.get(round_, (0, 0))
+                self._resumes[round_] = (news.resumed_at, of_earlier_stages + news.repeated)
+                self._repeated_steps += news.repeated
+        elif news.generation < latest.generation or 0 < (news.step or 0) < (latest.step or 0):
+            return
+        self._latest = news
+        if news.step is None:
+            self._saved_at = None
+        elif news.age_s is not None:
+            self._saved_at = now - news.age_s
+
+    def first_step(self, round_: str) -> int:
+        """Return the step at which the workers of this round have begun."""
+        step, _ = self._resumes.get(round_, (0, 0))
+        return step
+
+    def status(self, now: float) -> dict[str, object] | None:
+        """Return the summary's entry "memory", or None if the script has no such checkpoints."""
+        if self._latest is None:
+            return None
+        return {
+            "step": self._latest.step,
+            "saved_s_ago": None if self._saved_at is None else round(now - self._saved_at, 1),
+            "resumes": [
+                {"step": step, "repeated": count} for step, count in self._resumes.values()
+            ],
+            "repeated_steps": self._repeated_steps,
+            "warnings": list(self._warnings),
+        }
+
+
+def about_memory(memory: Mapping[str, Any] | None, *, has_ended: bool) -> list[str]:
+    """Return the lines that the status shows for that entry."""
+    if memory is None:
+        return []
+    lines = []
+    if not has_ended and memory["step"] is None:
+        lines.append("no in-memory checkpoint")
+    elif not has_ended:
+        age = "" if memory["saved_s_ago"] is None else f", {span(memory['saved_s_ago'])} ago"
+        lines.append(f"in-memory checkpoint of step {memory['step']:,}{age}")
+    if memory["resumes"]:
+        counts = ", ".join(str(resume["repeated"]) for resume in memory["resumes"])
+        lines.append(f"steps repeated after each failure: {counts}")
+    return [*lines, *(f"warning: {text}" for text in memory["warnings"])]

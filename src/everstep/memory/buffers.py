@@ -1,0 +1,77 @@
+"""The files in memory that hold the parts of a checkpoint."""
+
+import ctypes
+import mmap
+import os
+from typing import NamedTuple
+
+import xxhash
+
+from everstep.core.memory.messages import Contents
+from everstep.net.memory_file import memory_file
+
+# A file is this much longer than its contents, whose size varies a little from save to save. Pages
+# that were never written take no memory.
+SLACK_BYTES = 4 << 20
+
+
+def checksum(data: memoryview) -> int:
+    # `update` releases the GIL, so the training thread keeps running.
+    digest = xxhash.xxh3_64()
+    digest.update(data)
+    return digest.intdigest()
+
+
+class Buffer:
+    """A file that this process writes. It is reused, since new pages cost more than a copy."""
+
+    def __init__(self) -> None:
+        self.descriptor = -1
+        self._mapping = memoryview(b"")
+        # These are the bytes in use.
+        self.data = self._mapping
+
+    def resize(self, size: int) -> None:
+        """Make `data` this long, with undefined contents. The agent must not hold the file."""
+        if not size < len(self._mapping) <= size + 2 * SLACK_BYTES:
+            self.free()
+            self.descriptor = memory_file("everstep-checkpoint")
+            os.ftruncate(self.descriptor, size + SLACK_BYTES)
+            self._mapping = memoryview(mmap.mmap(self.descriptor, 0))
+            # This allocates the pages without holding the GIL.
+            ctypes.memset(ctypes.byref(ctypes.c_char.from_buffer(self._mapping)), 0, size)
+        self.data = self._mapping[:size]
+
+    def contents(self) -> Contents:
+        return Contents(len(self.data), checksum(self.data))
+
+    def free(self) -> None:
+        """Release the memory, even if a DataLoader's worker has inherited the file."""
+        if self.descriptor >= 0:
+            os.ftruncate(self.descriptor, 0)
+        self.close()
+
+    def close(self) -> None:
+        """Leave the file to the agent."""
+        if self.descriptor >= 0:
+            os.close(self.descriptor)
+        self.descriptor = -1
+        self.data = self._mapping = memoryview(b"")
+
+
+class KeptFile(NamedTuple):
+    """A file that the agent holds. Use it in a `with` block, which closes the descriptor."""
+
+    descriptor: int
+    contents: Contents
+
+    def __enter__(self) -> "KeptFile":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        os.close(self.descriptor)
+
+    def map(self) -> memoryview:
+        """Return the contents. They stay valid after the block, and writes do not reach the file."""
+        mapping = mmap.mmap(self.descriptor, 0, access=mmap.ACCESS_COPY)
+        return memoryview(mapping)[: self.contents.size]

@@ -1,0 +1,100 @@
+"""Notices the script's optimizer steps, and the gradients that no step has used yet.
+
+Usually no such gradients exist after a step. But a second optimizer may step less often than the
+first, and a GAN's generator leaves gradients in the discriminator. Only the script knows whether it
+will use or discard them, so they are saved.
+"""
+
+import weakref
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import torch
+from torch.optim import Optimizer
+
+from everstep.collectives.torch_private.tensors import writes_to
+from everstep.recovery.sharded import local_of
+
+# These are the gradients by optimizer and parameter. None stands for zeros.
+Gradients = dict[str, dict[int, torch.Tensor | None]]
+
+
+class _UsedGradient(NamedTuple):
+    """An optimizer's first gradient, as its latest step has left it."""
+
+    tensor: "weakref.ref[torch.Tensor]"
+    writes: int
+
+
+class OptimizerSteps:
+    """Follows the optimizers among the script's objects or, if there are none, all optimizers."""
+
+    def __init__(self, objects: Mapping[str, object]) -> None:
+        self._given = {name: it for name, it in objects.items() if isinstance(it, Optimizer)}
+        self._used: weakref.WeakKeyDictionary[Optimizer, _UsedGradient] = (
+            weakref.WeakKeyDictionary()
+        )
+        # These have stepped in the current iteration, in this order.
+        self.stepped: dict[Optimizer, None] = {}
+
+    def followed(self, optimizer: Optimizer) -> Optimizer | None:
+        """Return the optimizer, or the given one that wraps it, or None if it is not followed."""
+        for given in self._given.values():
+            if given.param_groups is optimizer.param_groups:
+                return given
+        return None if self._given else optimizer
+
+    def note_step(self, optimizer: Optimizer) -> None:
+        self.stepped[optimizer] = None
+        if (gradient := _first_gradient(optimizer)) is not None:
+            self._used[optimizer] = _UsedGradient(weakref.ref(gradient), writes_to(gradient))
+
+    def end_step(self) -> bool:
+        """Return False if an optimizer is accumulating gradients that cannot be saved."""
+        others = [] if self._given else [it for it in self._used if it not in self.stepped]
+        self.stepped = {}
+        return not any(map(self._has_new_gradients, others))
+
+    def learning_rates(self) -> dict[str, list[float]]:
+        """Return those of the optimizers that have stepped. This may wait for a GPU."""
+        names = {optimizer: name for name, optimizer in self._given.items()}
+        return {
+            names.get(optimizer, f"optimizer {number}"): [
+                float(group.get("lr") or 0.0) for group in optimizer.param_groups
+            ]
+            for number, optimizer in enumerate(self.stepped)
+        }
+
+    def unused_gradients(self) -> Gradients:
+        return {
+            name: {
+                index: parameter.grad if local_of(parameter.grad).any() else None
+                for index, parameter in enumerate(parameters_of(optimizer))
+                if parameter.grad is not None
+            }
+            for name, optimizer in self._given.items()
+            if self._has_new_gradients(optimizer)
+        }
+
+    def restore_gradients(self, gradients: Gradients) -> None:
+        for name, saved in gradients.items():
+            parameters = parameters_of(self._given[name])
+            for index, gradient in saved.items():
+                parameter = parameters[index]
+                parameter.grad = torch.zeros_like(parameter) if gradient is None else gradient
+
+    def _has_new_gradients(self, optimizer: Optimizer) -> bool:
+        gradient = _first_gradient(optimizer)
+        if gradient is None:
+            return False
+        used = self._used.get(optimizer)
+        return used is None or used.tensor() is not gradient or used.writes != writes_to(gradient)
+
+
+def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _first_gradient(optimizer: Optimizer) -> torch.Tensor | None:
+    gradients = (it.grad for group in optimizer.param_groups for it in group["params"])
+    return next((gradient for gradient in gradients if gradient is not None), None)

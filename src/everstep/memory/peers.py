@@ -1,0 +1,222 @@
+"""Connects the ranks, for small reductions and for the transfer of parts.
+
+The script's process group is not used, since a background thread would disturb the order of its
+collectives. A second Gloo group would connect every pair of ranks, and authenticates nobody. So the
+ranks form a tree, in which each has a few connections however large the job is.
+"""
+
+import collections
+import contextlib
+import functools
+import os
+import queue
+import secrets
+import socket
+import struct
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import msgspec
+from torch.distributed import Store  # type: ignore[attr-defined]
+
+from everstep.core.memory.messages import Contents, Keep, Node, Part
+from everstep.memory.agent import Agent
+from everstep.memory.buffers import Buffer
+from everstep.net.call import Call, complete, wait_for
+from everstep.net.fork_guard import guard
+from everstep.net.frames import frame, read_exactly, read_message
+from everstep.net.gate import Gate
+from everstep.net.memory_file import free_memory_bytes
+from everstep.net.peer_auth import PeerCredentials, seal, unseal
+from everstep.settings.hosts import is_ipv6, is_loopback
+
+CHILDREN_MAX = 4
+# A connection fails if it is not made, or if a transfer moves no byte, within this time.
+TIMEOUT_S = 60
+# The largest message lists the parts of all nodes after a restart, with about 2 kB for each node.
+MESSAGE_BYTES_MAX = 256 << 20
+# The listener's thread notices `close` within this time.
+POLL_S = 1.0
+_CHILD = b"child"
+_FETCH = b"fetch"
+
+T = TypeVar("T")
+
+
+class Unreachable(Exception):
+    """Some ranks cannot connect to each other. All ranks raise this together."""
+
+
+class _Peer(msgspec.Struct, frozen=True, order=True, array_like=True):
+    rank: int
+    node_id: str
+    address: tuple[str, int]
+
+
+class Peers:
+    """One rank's connections. One thread at a time may use them. Methods raise OSError."""
+
+    def __init__(self, agent: Agent, node: Node, rank: int, world_size: int) -> None:
+        self._agent = agent
+        self._node = node
+        self.rank = rank
+        self.world_size = world_size
+        # `connect` sets these. The nodes are numbered in the order of their ranks.
+        self.ranks_by_node = [[rank]]
+        self.node = 0
+        self.nonce = ""
+        self._peers: list[_Peer] = []
+        self._parent: socket.socket | None = None
+        self._children: list[socket.socket] = []
+        self._arrivals: queue.SimpleQueue[socket.socket] = queue.SimpleQueue()
+        self._is_closed = False
+
+    @property
+    def local_rank(self) -> int:
+        return self.ranks_by_node[self.node].index(self.rank)
+
+    @property
+    def local_size(self) -> int:
+        return len(self.ranks_by_node[self.node])
+
+    def connect(self, store: Store) -> None:
+        """Meet the other ranks through an empty store, or raise Unreachable."""
+        token = self._node.token
+        address = ("", 0)
+        try:
+            try:
+                address = self._listen()
+            finally:
+                key = str(self.rank)
+                store.set(key, seal(token, key, msgspec.msgpack.encode(address)).hex())
+            if self.rank:
+                key = str((self.rank - 1) // CHILDREN_MAX)
+                sealed = bytes.fromhex(store.get(key).decode())
+                host, port = msgspec.msgpack.decode(unseal(token, key, sealed))
+                self._parent = self._call((host, port), _CHILD)
+        except OSError as error:
+            store.set("problem", f"rank {self.rank} cannot connect to the others ({error})")
+        if store.add("arrived", 1) == self.world_size:
+            store.set("nonce", secrets.token_hex(4))
+        self.nonce = store.get("nonce").decode()
+        if store.check(["problem"]):
+            raise Unreachable(store.get("problem").decode())
+
+        first_child = self.rank * CHILDREN_MAX + 1
+        children = range(self.world_size)[first_child : first_child + CHILDREN_MAX]
+        self._children = [self._arrivals.get() for _ in children]
+        own = [_Peer(self.rank, self._node.id, address)]
+        self._peers = self.all_reduce(own, lambda one, other: one + other, list[_Peer])
+        self._peers.sort()
+        by_node = collections.defaultdict(list)
+        for peer in self._peers:
+            by_node[peer.node_id].append(peer.rank)
+        self.ranks_by_node = list(by_node.values())
+        self.node = list(by_node).index(self._node.id)
+
+    def all_reduce(self, value: T, combine: Callable[[T, T], T], value_type: Any = None) -> T:
+        """Combine the values of all ranks, in any order, and return the result on each."""
+        decoder = msgspec.msgpack.Decoder(value_type or type(value))
+        for child in self._children:
+            value = combine(value, _read(child, decoder))
+        if self._parent is not None:
+            self._parent.sendall(frame(value))
+            value = _read(self._parent, decoder)
+        for child in self._children:
+            child.sendall(frame(value))
+        return value
+
+    def barrier(self) -> None:
+        self.all_reduce(0, max)
+
+    def fetch(self, part: Part, rank: int, buffer: Buffer) -> None:
+        """Copy a part from the node of this rank, verify it, and give it to our own agent."""
+        with self._call(self._peers[rank].address, _FETCH) as sock:
+            _limit_waits(sock)
+            sock.sendall(frame(part))
+            contents = _read(sock, msgspec.msgpack.Decoder(Contents))
+            if (contents.size - len(buffer.data)) * self.local_size > free_memory_bytes():
+                raise OSError("host memory is too small")
+            buffer.resize(contents.size)
+            missing = buffer.data
+            while missing:
+                received = sock.recv_into(missing, 0, socket.MSG_WAITALL)
+                if not received:
+                    raise ConnectionResetError("its connection closed")
+                missing = missing[received:]
+        if buffer.contents() != contents:
+            raise OSError("its checksum is wrong")
+        self._agent.tell(Keep(part, contents), buffer.descriptor)
+
+    def close(self) -> None:
+        """Disconnect. The next reduction then raises on the neighboring ranks."""
+        self._is_closed = True
+        for sock in filter(None, (self._parent, *self._children)):
+            # This ends the connection even if a forked child has inherited it.
+            with sock, contextlib.suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)
+
+    def _credentials(self, about: bytes = b"") -> PeerCredentials:
+        purpose = f"in-memory checkpoints {self._agent.name}"
+        return PeerCredentials(secret=self._node.token, purpose=purpose, about=about)
+
+    def _call(self, address: tuple[str, int], about: bytes) -> socket.socket:
+        sock = complete(Call(address, self._credentials(about)), time.monotonic() + TIMEOUT_S)
+        sock.setblocking(True)
+        return sock
+
+    # ---- the listener
+
+    def _listen(self) -> tuple[str, int]:
+        host = self._node.host
+        if not self._node.token and not is_loopback(host):
+            raise PermissionError("the job has no token")
+        family = socket.AF_INET6 if is_ipv6(host) else socket.AF_INET
+        # A machine may resolve its own name to loopback, so a name stands for all interfaces.
+        is_address = is_ipv6(host) or host.replace(".", "").isdigit() or is_loopback(host)
+        listener = socket.create_server((host if is_address else "", 0), family=family)
+        gate = Gate(listener, self._credentials())
+        _start_thread(self._accept, gate)
+        return host, listener.getsockname()[1]
+
+    def _accept(self, gate: Gate) -> None:
+        unguard = guard(gate.fds)
+        while not self._is_closed:
+            due_s = gate.next_s()
+            wait_for([gate], POLL_S if due_s is None else min(due_s, POLL_S))
+            for sock, about in gate.admit():
+                sock.setblocking(True)
+                if about == _CHILD:
+                    self._arrivals.put(sock)
+                else:
+                    _start_thread(self._send_part, sock)
+        unguard()
+        gate.close()
+
+    def _send_part(self, sock: socket.socket) -> None:
+        # The receiver reports a transfer that has failed.
+        with sock, contextlib.suppress(OSError):
+            _limit_waits(sock)
+            with self._agent.open(_read(sock, msgspec.msgpack.Decoder(Part))) as file:
+                sock.sendall(frame(file.contents))
+                size = file.contents.size
+                offset = 0
+                while sent := os.sendfile(sock.fileno(), file.descriptor, offset, size - offset):
+                    offset += sent
+
+
+def _start_thread(function: Callable[[T], None], argument: T) -> None:
+    name = "everstep-memory-peers"
+    threading.Thread(target=function, args=(argument,), name=name, daemon=True).start()
+
+
+def _read(sock: socket.socket, decoder: "msgspec.msgpack.Decoder[T]") -> T:
+    return read_message(functools.partial(read_exactly, sock), decoder, MESSAGE_BYTES_MAX)
+
+
+def _limit_waits(sock: socket.socket) -> None:
+    """Set the kernel's timeouts. With Python's, a transfer would take the GIL for each packet."""
+    for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
+        sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", TIMEOUT_S, 0))

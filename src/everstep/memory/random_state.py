@@ -1,0 +1,102 @@
+"""Reads and sets the states of the random number generators of Python, NumPy and torch.
+
+A state is plain bytes, so that a DataLoader's worker can send it cheaply with each batch.
+"""
+
+import collections
+import itertools
+import json
+import random
+import types
+from collections.abc import Mapping
+from typing import Any
+
+import numpy
+import torch
+
+# These bound the search for generators within a dataset or a sampler.
+DEPTH_MAX = 8
+ITEMS_MAX = 100
+OBJECTS_MAX = 5000
+
+States = dict[str, bytes]
+
+_GENERATORS = (torch.Generator, random.Random, numpy.random.Generator, numpy.random.RandomState)
+_LEAVES = (str, bytes, int, float, type(None), type, types.ModuleType, torch.Tensor)
+
+
+def is_generator(value: object) -> bool:
+    # `isinstance` would ask the object for its class, and a proxy may raise then.
+    kind = type(value)
+    return issubclass(kind, _GENERATORS) and not issubclass(kind, random.SystemRandom)
+
+
+def global_generators() -> dict[str, Any]:
+    """Return the process's generators by name. Two modules stand for their hidden generators."""
+    generators = {"torch": torch.default_generator, "python": random, "numpy": numpy.random}
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        on_gpus: tuple[torch.Generator, ...] = torch.cuda.default_generators
+        generators |= {f"cuda:{index}": generator for index, generator in enumerate(on_gpus)}
+    return generators
+
+
+def generators_in(**roots: object) -> dict[str, Any]:
+    """Return the generators among the attributes of these objects, such as a transform's."""
+    found = {}
+    seen: set[int] = set()
+    queue = collections.deque((name, value, 0) for name, value in roots.items())
+    while queue and len(seen) < OBJECTS_MAX:
+        path, value, depth = queue.popleft()
+        if id(value) in seen or issubclass(type(value), _LEAVES):
+            continue
+        seen.add(id(value))
+        if is_generator(value):
+            found[path] = value
+        elif depth < DEPTH_MAX:
+            queue.extend((f"{path}.{key}", member, depth + 1) for key, member in _members(value))
+    return found
+
+
+def _members(value: Any) -> list[tuple[object, object]]:
+    if type(value) in (list, tuple):
+        return list(enumerate(value[:ITEMS_MAX]))
+    try:
+        table = value if type(value) is dict else object.__getattribute__(value, "__dict__")
+    except AttributeError:
+        return []
+    return list(itertools.islice(table.items(), ITEMS_MAX))
+
+
+def get_states(generators: Mapping[str, Any]) -> States:
+    return {name: get_state(generator) for name, generator in generators.items()}
+
+
+def set_states(generators: Mapping[str, Any], states: States) -> None:
+    for name, generator in generators.items():
+        if name in states:
+            set_state(generator, states[name])
+
+
+def get_state(generator: Any) -> bytes:
+    if isinstance(generator, torch.Generator):
+        return generator.get_state().numpy().tobytes()
+    if isinstance(generator, numpy.random.Generator):
+        state: object = generator.bit_generator.state
+    elif hasattr(generator, "getstate"):
+        state = generator.getstate()
+    else:
+        state = generator.get_state(legacy=False)
+    # Unlike MessagePack, JSON has NumPy's 128-bit integers.
+    return json.dumps(state, default=lambda array: array.tolist()).encode()
+
+
+def set_state(generator: Any, state: bytes) -> None:
+    if isinstance(generator, torch.Generator):
+        generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
+    elif isinstance(generator, numpy.random.Generator):
+        generator.bit_generator.state = json.loads(state)
+    elif hasattr(generator, "setstate"):
+        version, words, next_gaussian = json.loads(state)
+        generator.setstate((version, tuple(words), next_gaussian))
+    else:
+        generator.set_state(json.loads(state))

@@ -1,0 +1,349 @@
+"""`recipes.py KILLS NAME...` kills training loops of many shapes, and compares what they end with.
+
+It runs as the only worker of an agent. Each attempt is a forked child, so a restart takes no time.
+KILLS is "all", to try each iteration in turn, or a list of iterations at which one run is killed.
+"""
+
+import collections
+import functools
+import importlib
+import json
+import multiprocessing
+import os
+import random
+import signal
+import sys
+import traceback
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
+
+import everstep as es
+from tests.memory.scripts import PlainLoops, wait_for_save
+
+SAMPLES = 14
+EPOCHS = 3
+FORK = multiprocessing.get_context("fork")
+# The number of samples that all processes of a run have loaded.
+LOADS = FORK.RawValue("i")
+
+
+class Noisy(Dataset):
+    def __init__(self):
+        self.own = np.random.default_rng(5)
+
+    def __len__(self):
+        return SAMPLES
+
+    def __getitem__(self, index):
+        LOADS.value += 1
+        worker = get_worker_info()
+        noise = random.gauss(0, 1) + np.random.rand() + self.own.random()
+        return torch.randn(4) + index / 10 + noise + (worker.seed % 7 if worker else 0)
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        data = Noisy()
+        return (data[index] for index in random.sample(range(SAMPLES), SAMPLES))
+
+
+class Cursor:
+    """A stateful loader. With a buffer, its state is incomplete."""
+
+    def __init__(self, buffered=0):
+        self.buffered = buffered
+        self.position = 0
+
+    def __iter__(self):
+        buffer = []
+        while self.position < 9:
+            self.position += 1
+            LOADS.value += 1
+            buffer.append(torch.full((2, 4), self.position / 10))
+            if len(buffer) > self.buffered:
+                yield buffer.pop(0) + torch.randn(4)
+        self.position = 0
+        yield from buffer
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
+class CountingSampler:
+    """It shuffles by the number of passes that it has begun."""
+
+    passes = 0
+
+    def __iter__(self):
+        self.passes += 1
+        yield from random.Random(self.passes).sample(range(SAMPLES), SAMPLES)
+
+    def state_dict(self):
+        return {"passes": self.passes}
+
+    def load_state_dict(self, state):
+        self.passes = state["passes"]
+
+
+class Run:
+    """One attempt's model. `seen` grows with each iteration, and is part of the result."""
+
+    def __init__(self, make_loops, kill_at):
+        torch.manual_seed(0)
+        random.seed(0)
+        np.random.seed(0)
+        self.model = nn.Sequential(nn.Linear(4, 2048), nn.Dropout(0.5), nn.Linear(2048, 1))
+        self.optimizer = torch.optim.Adam(self.model.parameters(), lr=1e-3)
+        self.seen = []
+        self.bodies = []
+        self._make_loops = make_loops
+        self._kill_at = kill_at
+
+    def loops(self, **more):
+        objects = {"model": self.model, "optimizer": self.optimizer, "log": {"seen": self.seen}}
+        self.memory = self._make_loops(objects | more)
+        return self.memory
+
+    def backward(self, batch, *labels):
+        wait_for_save(self.memory)
+        if len(self.seen) == self._kill_at:
+            os.killpg(0, signal.SIGKILL)
+        loss = self.model(torch.as_tensor(batch)).square().mean()
+        loss.backward()
+        self.bodies.append(len(self.seen))
+        self.seen.append([*labels, loss.item()])
+
+    def train(self, batch, *labels):
+        self.backward(batch, *labels)
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+
+
+def through(run, loader, leaves_at=None, **more):
+    memory = run.loops(**more)
+    for epoch in memory.epochs(EPOCHS):
+        for i, batch in memory.enumerate(loader, 1):
+            run.train(batch, epoch, i)
+            if i == leaves_at:
+                break
+
+
+def as_array(samples):
+    """A worker that is killed while it sends a tensor may leave a file in /dev/shm."""
+    return torch.stack(samples).numpy()
+
+
+def shuffled(kind=DataLoader, **options):
+    return kind(Noisy(), 2, shuffle=True, collate_fn=as_array, **options)
+
+
+def given_sampler(run):
+    sampler = CountingSampler()
+    loader = DataLoader(Noisy(), 2, sampler=sampler, num_workers=1, collate_fn=as_array)
+    through(run, loader, sampler=sampler)
+
+
+def given_loader(run):
+    loader = Cursor()
+    through(run, loader, data=loader)
+
+
+class CountingCollator(CountingSampler):
+    def __call__(self, samples):
+        self.passes += 1
+        return torch.stack(samples) / self.passes
+
+
+def given_collator(run):
+    collator = CountingCollator()
+    through(run, DataLoader(Noisy(), 2, collate_fn=collator), collator=collator)
+
+
+def prefetches_a_view(run):
+    data = torch.randn(7, 4)
+    state = {"batch": data[0]}
+    for step in run.loops(state=state).steps(20):
+        run.train(state["batch"])
+        state["batch"] = data[(step + 1) % 7]
+
+
+def zero_redundancy(run):
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    run.optimizer = ZeroRedundancyOptimizer(run.model.parameters(), torch.optim.Adam, lr=1e-3)
+    code_before_the_inner_loop(run)
+
+
+def torchdata(run, **options):
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    through(run, shuffled(StatefulDataLoader, **options))
+
+
+def only_enumerate(run):
+    for i, batch in run.loops().enumerate(DataLoader(Noisy(), None, shuffle=True)):
+        run.train(batch, i)
+
+
+def only_steps(run):
+    generators = {"a": torch.Generator(), "b": random.Random(1), "c": np.random.RandomState(2)}
+    a, b, c = generators.values()
+    for step in run.loops(**generators).steps(5, 25):
+        run.train(torch.randn(4, generator=a) + b.random() + c.rand(), step)
+
+
+def only_epochs(run):
+    for epoch in run.loops().epochs(8):
+        for batch in torch.randn(2, 4):
+            run.train(batch, epoch)
+
+
+def code_before_the_inner_loop(run):
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.5)
+    progress = {"epochs": 0}
+    memory = run.loops(scheduler=scheduler, progress=progress)
+    for _ in memory.epochs(EPOCHS):
+        scheduler.step()
+        progress["epochs"] += 1
+        data = torch.randn(7, 4) * progress["epochs"]
+        for i in memory.steps(7):
+            run.train(data[i], progress["epochs"], i)
+
+
+def validates_in_our_loops(run):
+    memory = run.loops()
+    loader = shuffled()
+    for epoch in memory.epochs(EPOCHS):
+        before = sum(batch.sum().item() for _, batch in memory.enumerate(shuffled()))
+        for i, batch in memory.enumerate(loader):
+            run.train(batch, epoch, i, before)
+        run.seen[-1] += [batch.sum().item() for _, batch in memory.enumerate(shuffled())]
+
+
+def accumulates_across_epochs(run):
+    memory = run.loops()
+    loader = shuffled()
+    for epoch in memory.epochs(EPOCHS):
+        for i, batch in memory.enumerate(loader):
+            (run.train if i % 2 else run.backward)(batch, epoch, i)
+
+
+def second_optimizer_accumulates(run):
+    scale = nn.Parameter(torch.ones(4))
+    slow = torch.optim.SGD([scale], lr=0.1)
+    for step in run.loops(slow=slow, parameters={"scale": scale}).steps(20):
+        run.train(torch.randn(4) * scale)
+        if step % 7 == 6:
+            slow.step()
+            slow.zero_grad()
+
+
+def keeps_references_into_a_dict(run):
+    queue, counts = torch.zeros(4), collections.defaultdict(int)
+    array, window = np.zeros(3), collections.deque(maxlen=3)
+    state = {"queue": queue, "counts": counts, "array": array, "window": window, "gone": 1}
+    state["best"] = run.model.state_dict()
+    for step in run.loops(state=state).steps(20):
+        queue += torch.randn(4)
+        counts[step % 3] += 1
+        array += step
+        window.append(step)
+        if step == 1:
+            del state["gone"]
+            state["best"] = {key: it.clone() for key, it in run.model.state_dict().items()}
+        best = state["best"]["0.weight"].sum().item()
+        run.train(queue, list(counts.values()), array.tolist(), list(window), list(state), best)
+
+
+def has_master_weights(run):
+    half = nn.Parameter(torch.ones(4, dtype=torch.bfloat16))
+    run.optimizer.add_param_group({"params": [half]})
+    for _ in run.loops(half={"half": half}).steps(20):
+        run.train(torch.randn(4) * half)
+        master = run.optimizer.state[half].setdefault("master", torch.rand(4))
+        run.seen[-1] += master.tolist()
+
+
+def grows(run):
+    state = {"bank": []}
+    for step in run.loops(state=state).steps(20):
+        state["bank"].append(torch.full((2_000_000 if step == 4 else 5000,), float(step)))
+        run.train(torch.randn(4), [it[-1].item() for it in state["bank"]])
+
+
+PERSISTENT = {"num_workers": 2, "persistent_workers": True}
+RECIPES = {
+    "no_workers": lambda run: through(run, shuffled()),
+    "workers": lambda run: through(run, shuffled(num_workers=3)),
+    "own_generator": lambda run: through(run, shuffled(generator=torch.Generator(), num_workers=1)),
+    "persistent": lambda run: through(run, shuffled(**PERSISTENT)),
+    "persistent_with_break": lambda run: through(run, shuffled(**PERSISTENT), leaves_at=5),
+    "stream": lambda run: through(run, DataLoader(Stream(), 4, num_workers=2, collate_fn=as_array)),
+    "stateful": lambda run: through(run, Cursor()),
+    "incomplete_state": lambda run: through(run, Cursor(buffered=2)),
+} | {
+    recipe.__name__: recipe
+    for recipe in (
+        *(given_collator, prefetches_a_view, zero_redundancy),
+        *(given_sampler, given_loader, only_enumerate, only_steps, only_epochs),
+        *(code_before_the_inner_loop, validates_in_our_loops, accumulates_across_epochs),
+        *(second_optimizer_accumulates, keeps_references_into_a_dict, has_master_weights, grows),
+    )
+}
+WITH_TORCHDATA = {
+    "torchdata": torchdata,
+    "torchdata_workers": functools.partial(torchdata, num_workers=2),
+}
+
+
+def attempt(recipe, make_loops, kill_at=None):
+    """Return what the recipe ends with in a new process, or None if that was killed."""
+    reading, writing = os.pipe()
+    LOADS.value = 0
+    if not (child := os.fork()):
+        try:
+            os.setpgrp()
+            run = Run(make_loops, kill_at)
+            recipe(run)
+            weights = [it.double().sum().item() for it in run.model.parameters()]
+            draws = [torch.rand(1).item(), random.random(), np.random.rand()]
+            result = {"end": [run.seen, weights, draws], "bodies": run.bodies, "loads": LOADS.value}
+            os.write(writing, json.dumps(result).encode())
+        except BaseException:
+            os.write(writing, json.dumps({"end": traceback.format_exc()}).encode())
+        finally:
+            os.killpg(0, signal.SIGKILL)
+    os.close(writing)
+    with open(reading) as pipe:
+        text = pipe.read()
+    os.waitpid(child, 0)
+    return json.loads(text) if text else None
+
+
+def main():
+    # This imports what each child would otherwise import again.
+    torch.optim.Adam([torch.zeros(1)]).step()
+    importlib.import_module("torch.distributed.optim")
+    checkpointer = es.MemoryCheckpointer
+    for name in sys.argv[2:]:
+        recipe = (RECIPES | WITH_TORCHDATA)[name]
+        expected = attempt(recipe, PlainLoops)
+        is_sweep = sys.argv[1] == "all"
+        runs = [[it] for it in expected["bodies"]] if is_sweep else [json.loads(sys.argv[1])]
+        for kills in runs:
+            loops = functools.partial(checkpointer, every_steps=2, name=f"{name} {kills}")
+            survived = [attempt(recipe, loops, kill_at) for kill_at in kills]
+            result = {"name": name, "kills": kills, "survived": survived, "expected": expected}
+            print(json.dumps(result | attempt(recipe, loops)), flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,49 @@
+"""Loops and loaders of many shapes end as they would have without the kills (recipes.py)."""
+
+import json
+
+import pytest
+
+from tests.kit.agents import start_agent, stderr_of
+from tests.memory import recipes
+
+DEADLINE_S = 240.0
+
+
+def results_of(spawn, folder, kills, *names):
+    arguments = ("--no-standby", recipes.__file__, str(kills), *names)
+    agent = start_agent(spawn, folder, *arguments, OMP_NUM_THREADS="1")
+    assert agent.wait(DEADLINE_S) == 0, agent.output()
+    results = [json.loads(line) for line in agent.stdout_path.read_text().splitlines()]
+    assert {result["name"] for result in results} == set(names)
+    for result in results:
+        what = result["name"], result["kills"]
+        assert not any(result["survived"]), what
+        assert result["end"] == result["expected"]["end"], what
+        # The loop body runs only from the checkpoint on.
+        first = result["bodies"][0]
+        assert result["bodies"] == result["expected"]["bodies"][first:], what
+        assert first >= result["kills"][-1] - 5, what
+    assert "differs" not in stderr_of(agent)
+    return {result["name"]: result for result in results}
+
+
+def test_two_kills_change_no_batch_no_random_number_and_no_weight(spawn, tmp_path):
+    results = results_of(spawn, tmp_path, [5, 13], *recipes.RECIPES)
+
+    # These loaders load nothing that comes before the checkpoint.
+    for name, per_batch in {"no_workers": 2, "only_enumerate": 1, "stateful": 1}.items():
+        assert results[name]["loads"] == per_batch * len(results[name]["bodies"])
+    # Each of the workers but one may load one batch again.
+    assert results["workers"]["loads"] <= 2 * (len(results["workers"]["bodies"]) + 2)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", recipes.RECIPES)
+def test_a_kill_in_any_iteration_changes_nothing(spawn, tmp_path, name):
+    results_of(spawn, tmp_path, "all", name)
+
+
+@pytest.mark.extra
+def test_torchdatas_loader_continues_with_the_same_augmentations(spawn, tmp_path):
+    results_of(spawn, tmp_path, "all", *recipes.WITH_TORCHDATA)

@@ -1,0 +1,60 @@
+"""The tree of ranks, with a thread for each rank, and the schedule that they agree on."""
+
+import contextlib
+import operator
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import torch.distributed as dist
+
+from everstep.core.memory.messages import Choice, Node
+from everstep.memory.agent import Agent
+from everstep.memory.peers import Peers, Unreachable
+from everstep.memory.schedule import Schedule
+from tests.support.waiting import wait_until
+
+
+def on_ranks(tokens, function):
+    store = dist.HashStore()
+
+    def rank_main(rank):
+        node = Node(id=str(rank // 8), host="127.0.0.1", token=tokens[rank], is_restart=False)
+        with contextlib.closing(Peers(Agent("", ""), node, rank, len(tokens))) as peers:
+            try:
+                peers.connect(store)
+            except Unreachable as error:
+                return str(error)
+            return function(peers)
+
+    with ThreadPoolExecutor(len(tokens)) as pool:
+        results = list(pool.map(rank_main, range(len(tokens))))
+    wait_until(lambda: all(it.name != "everstep-memory-peers" for it in threading.enumerate()), 60)
+    return results
+
+
+def test_a_reduction_reaches_every_rank_of_a_deep_tree():
+    def reduce(peers):
+        return peers.node, peers.local_rank, peers.all_reduce(peers.rank, operator.add)
+
+    assert on_ranks([b"token"] * 30, reduce) == [(*divmod(rank, 8), 435) for rank in range(30)]
+
+
+def test_a_rank_without_the_token_is_refused_and_all_ranks_learn_of_it():
+    (reason,) = set(on_ranks([b"token", b"token", b"other"], lambda _: ""))
+    assert reason.startswith("rank 2 cannot connect")
+
+
+def test_ranks_at_different_steps_agree_on_one_and_wait_a_hundred_times_the_highest_cost():
+    def next_save(peers):
+        schedule = Schedule(Choice(generation=1, nodes=1), every_steps=None)
+        peers.barrier()
+        schedule.note_save(2, is_copied=True)
+        schedule.note_cost(2, 0.002 * peers.rank)
+        assert not schedule.is_due(10 + peers.rank)
+        schedule.agree_on_next(peers)
+        assert time.monotonic() - began_at >= 100 * 0.004
+        return next(step for step in range(11, 20) if schedule.is_due(step))
+
+    began_at = time.monotonic()
+    assert on_ranks([b""] * 3, next_save) == [13] * 3
