@@ -46,6 +46,7 @@ nav:
   - "Guides: your job":
       - docs/run.md
       - docs/restart-on-spares.md
+      - docs/memory-checkpoints.md
       - docs/gpu.md
       - docs/slurm.md
       - docs/kubernetes.md

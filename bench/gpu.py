@@ -92,6 +92,13 @@ CHECKS = (
         smaller=("--size", "small", "--kills", "2"),
     ),
     Check(
+        name="memory",
+        claim="DDP and FSDP2 resume from an in-memory checkpoint with the right loss; a save's pause",
+        limit_s=240,
+        command=("bench/memory_checkpoints.py", "--seconds", "0", "--json"),
+        smaller=("--mib", "4"),
+    ),
+    Check(
         name="step",
         claim="two groups train; a group killed in a reduction, and in the vote, returns, and nobody loses a step",
         limit_s=120,

@@ -52,6 +52,7 @@ API = {
     "DistributedSampler": "epochs batches steps epoch set_epoch skipped",
     "ShardedLoader": "steps skipped",
     "Checkpointer": "",
+    "MemoryCheckpointer": "epochs steps enumerate",
     "RngState": "",
     "DiLoCo": "step",
     "LocalSGD": "",
