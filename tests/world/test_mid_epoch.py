@@ -33,6 +33,12 @@ def logged():
         yield batch
         sum(losses) / len(losses)
 
+def with_outage():
+    if os.path.exists("killed") and not os.path.exists("outage"):
+        open("outage", "w").close()
+        raise ConnectionResetError
+    yield from plain
+
 def on_any_rank(condition):
     flag = torch.tensor(float(condition))
     dist.all_reduce(flag, dist.ReduceOp.MAX)
@@ -125,3 +131,18 @@ def test_in_the_last_epoch_a_notification_says_why_it_is_out(start, tmp_path):
     (tmp_path / "end").touch()
     job.wait()
     assert "this is the last epoch: the loader raised ZeroDivisionError" in notified.read_text()
+
+
+@soak
+def test_an_outage_in_the_last_epoch_keeps_no_group_out(start, tmp_path):
+    ends = f"{AFTER_REJOIN} or replica.does_proposal_await_epoch"
+    start(source(tmp_path, epochs=1, loader="with_outage()", ends_epoch=ends)).wait()
+    assert trained_by(tmp_path, 1) == trained_by(tmp_path, 0)[-1:]
+
+
+@soak
+def test_a_typo_on_rank_0_still_stops_a_job_with_one_epoch(start, tmp_path):
+    (tmp_path / "killed").touch()
+    ends = "(rank == 0 and i % 5 == 4 and typo) or replica.does_proposal_await_epoch"
+    job = start(source(tmp_path, epochs=1, ends_epoch=ends))
+    assert job.agents[0].wait(DEADLINE_S) == 93, job.log

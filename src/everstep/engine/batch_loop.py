@@ -212,6 +212,8 @@ class BatchLoop:
         if has_prepared and reader.position > position.batch and not reader.is_stateful:
             raise GroupFailed(_WENT_BACK)
         state = position.loader_states.get(self._participant.settings().replica_group_id)
+        if self._ranges.world is not None:
+            self._ranges.world.loader_seeks()
         with self._participant.section("loader"), self._skipping():
             is_found = reader.seek(position.batch, state if state and state.call == call else None)
         if not is_found:

@@ -118,7 +118,10 @@ class FinalState:
         paths = final_state_paths()
         facts = None if paths is None else _file_at(paths[0]).facts()
         if paths is None or facts is None:
-            if self._participant.numbers.rank() == 0 and self._live_state.rank_values.has_own_state:
+            if (
+                self._participant.numbers.rank() == 0
+                and self._live_state.rank_values.lacks_own_state
+            ):
                 raise ConfigError(_OWN_STATE_IS_LOST)
             return
         state: dict[str, Any] = _file_at(paths[0]).read(lambda _, local: local)[0]

@@ -9,6 +9,8 @@ If the other groups are too few to train, that process is admitted at once and t
 fails too, the job cannot go on (core/lighthouse/job_clock.py).
 """
 
+import traceback
+import zlib
 from collections.abc import Callable
 
 from everstep.collectives.torch_private.loader_errors import is_from_data_loader
@@ -19,6 +21,7 @@ from everstep.engine.joining.first_weights import ANSWER_TIMEOUT_S
 from everstep.engine.loop.listeners import Listener
 from everstep.engine.participant import Participant
 from everstep.errors import EverstepError, GroupFailed, first_line
+from everstep.monitor import agent_notes
 
 _PROGRAMMING_ERRORS = (ErrorKind.WRONG_VALUE, ErrorKind.PROGRAMMING, ErrorKind.CANNOT_START)
 _SCRIPT_RAISED = (
@@ -42,22 +45,31 @@ class MidEpochEntry(Listener):
         self._has_loop_ended = has_loop_ended
         # The script has missed the first batches of its current epoch.
         self.is_in_partial_epoch = False
+        self.has_next_epoch = False
         # The group's previous process has already failed to enter.
         self.is_second_try = False
 
     def script_ends(self, error: BaseException | None) -> None:
-        if error is None or not self.is_in_partial_epoch or self._has_loop_ended():
+        if error is None or self._has_loop_ended():
+            return
+        reason = _reason_to_wait(error)
+        if not self.is_in_partial_epoch:
+            if reason:
+                agent_notes.note_error_of_whole_epoch(_digest_of(error))
+            return
+        # An error that also comes without such an entry is a bug of the script's, and counts as one.
+        is_known_bug = agent_notes.is_error_of_whole_epoch(_digest_of(error))
+        # An outage of the storage proves nothing about the next try, so it keeps no group out for good.
+        is_transient = any(isinstance(cause, OSError) for cause in chain_of(error))
+        if is_known_bug or (is_transient and not self.has_next_epoch):
             return
         runtime = self._participant.session.runtime
-        reason = _reason_to_wait(error)
         if reason:
             self._tell_lighthouse(reason)
         if not self.is_second_try:
             # All ranks of the group see the answer, so none of its nodes counts the restart.
             runtime.steps_file.note(waits_for_epoch=bool(runtime.view().donor.waits_for_epoch))
         elif reason and not self._machine.is_between_epochs:
-            # An outage of the storage proves nothing about the next try.
-            is_transient = any(isinstance(cause, OSError) for cause in chain_of(error))
             runtime.steps_file.note(cannot_rejoin=not is_transient)
 
     def _tell_lighthouse(self, reason: str) -> None:
@@ -79,6 +91,13 @@ def _reason_to_wait(error: BaseException) -> str:
         return ""
     is_programming_error = judge_error(error) in _PROGRAMMING_ERRORS
     return _SCRIPT_RAISED.format(describe(error)) if is_programming_error else ""
+
+
+def _digest_of(error: BaseException) -> str:
+    """Identify an exception by its class and the line that has raised it."""
+    frames = traceback.extract_tb(error.__traceback__, limit=-1)
+    identity = (type(error).__name__, [(frame.filename, frame.lineno) for frame in frames])
+    return f"{zlib.crc32(ascii(identity).encode()):08x}"
 
 
 def describe(error: BaseException) -> str:

@@ -99,6 +99,8 @@ class WorldEvents(Protocol):
 
     def loop_begins(self) -> None: ...
 
+    def loader_seeks(self) -> None: ...
+
     def loop_ends(self) -> None: ...
 
     def script_ends(self) -> None:
@@ -225,6 +227,7 @@ class RangeLoop(Listener):
             self.number = job.epoch
             self.slow_call = job.slow_call
         position = self._machine.position
+        self.entry.has_next_epoch = self.number + 1 < own.stop
         is_behind_others = self._machine.is_before_position and position.is_live
         self.entry.is_in_partial_epoch = job is not None or (is_behind_others and position.call > 0)
         if self.world is not None:

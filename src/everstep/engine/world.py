@@ -217,6 +217,9 @@ class World:
     def loop_begins(self) -> None:
         self._session.runtime.note_patience(self._timeout_s)
 
+    def loader_seeks(self) -> None:
+        self._streams.release_reseeded()
+
     def loop_ends(self) -> None:
         self._session.runtime.note_patience(TIMEOUT_AFTER_LOOP_S)
 

@@ -22,6 +22,7 @@ _UNFINISHED = "unfinished"
 _JOB_FAILS = "job-fails"
 _SHOWN_PREFIX = "shown-"
 _HISTORY_PREFIX = "history-"
+_ERROR_PREFIX = "whole-epoch-error-"
 _FOLDER_PREFIX = "folder-"
 
 
@@ -115,6 +116,16 @@ def is_own_history(digest: str) -> bool:
     """Return whether a worker of this agent is known to have been part of this history."""
     folder = agent_folder()
     return bool(folder) and os.path.exists(os.path.join(folder, _HISTORY_PREFIX + digest))
+
+
+def note_error_of_whole_epoch(digest: str) -> None:
+    """Record that a worker has raised this error although it had not entered in mid-epoch."""
+    _write(_ERROR_PREFIX + digest, "")
+
+
+def is_error_of_whole_epoch(digest: str) -> bool:
+    folder = agent_folder()
+    return bool(folder) and os.path.exists(os.path.join(folder, _ERROR_PREFIX + digest))
 
 
 def does_job_fail() -> bool:

@@ -7,6 +7,7 @@ same batches after every restart. So each generator continues as the script has 
 - Otherwise it gets a new seed.
 """
 
+import random
 from typing import Any
 
 import torch
@@ -15,6 +16,10 @@ import xxhash
 from everstep.engine.state.generators import generators
 
 _NAMES = ("torch", "cuda", "python", "numpy")
+# Python and NumPy use a Mersenne Twister, whose key changes after each block of this many words.
+_BLOCK_WORDS = 624
+# Following this many blocks takes some milliseconds, and covers the draws at an epoch's start.
+_BLOCKS_MAX = 2000
 
 
 class RandomStreams:
@@ -27,6 +32,7 @@ class RandomStreams:
         # The states that those generators were last given, and torch's seed in that state.
         self._loaded: dict[str, Any] = {}
         self._loaded_seed = 0
+        self._has_checked_seeds = False
 
     def digests(self) -> torch.Tensor:
         """Return a digest of each generator, and its negation, for a minimum over all ranks."""
@@ -51,6 +57,25 @@ class RandomStreams:
                 generator.seed(_digest((self._rank, state[generator.name])))
         self._loaded = {name: state[name] for name in self._shared & state.keys()}
         self._loaded_seed = torch.initial_seed()
+        self._has_checked_seeds = False
+
+    def release_reseeded(self) -> None:
+        """Leave a generator to the script if that may have given it a seed of this rank's own.
+
+        Call this before the loader seeks, which may draw any amount of numbers.
+        """
+        if self._has_checked_seeds:
+            return
+        self._has_checked_seeds = True
+        for generator in generators():
+            if generator.name not in self._loaded:
+                continue
+            if generator.name in ("torch", "cuda"):
+                has_same_seed = torch.initial_seed() == self._loaded_seed
+            else:
+                has_same_seed = _leads_to(self._loaded[generator.name], generator.get_state())
+            if not has_same_seed:
+                del self._loaded[generator.name]
 
     def restore_shared(self) -> None:
         """Give the shared generators their loaded states again.
@@ -58,12 +83,25 @@ class RandomStreams:
         Those states already include what the script draws at the start of the epoch, and what its
         loader draws up to the job's batch.
         """
-        # Another seed than the donor's shows that this epoch seeds each rank differently.
-        if "torch" in self._loaded and torch.initial_seed() != self._loaded_seed:
-            return
+        self.release_reseeded()
         for generator in generators():
             if generator.name in self._loaded:
                 generator.set_state(self._loaded[generator.name])
+
+
+def _leads_to(earlier: Any, later: Any) -> bool:
+    """Return whether draws alone have led from one state of a Mersenne Twister to the other."""
+    if not isinstance(earlier, tuple | list) or not isinstance(later, tuple):
+        # The script has given NumPy another kind of generator.
+        return False
+    first, last = (tuple(map(int, state[1][:_BLOCK_WORDS])) for state in (earlier, later))
+    twister = random.Random()
+    twister.setstate((twister.VERSION, (*first, _BLOCK_WORDS), None))
+    for _ in range(_BLOCKS_MAX):
+        if twister.getstate()[1][:_BLOCK_WORDS] == last:
+            return True
+        twister.getrandbits(32 * _BLOCK_WORDS)
+    return False
 
 
 def _without_arrays(state: object) -> object:

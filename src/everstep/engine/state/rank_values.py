@@ -79,7 +79,9 @@ class RankValues:
         # One group reads a checkpoint for all. If another has saved it, this holds that group's own
         # entries until the first vote, by the group's number as text and by the part's name.
         self._passed_on: dict[str, dict[str, Any]] = {}
+        # These two describe the state that was loaded last.
         self._is_from_checkpoint = False
+        self._source: int | None = None
         # The job has started again only for its last lines, and has not begun anew.
         self.is_rerun = False
         # The sets and dicts know an entry by its number, which is the same in all processes.
@@ -117,7 +119,13 @@ class RankValues:
     @property
     def has_own_state(self) -> bool:
         """Whether some of the registered state is known to belong to single ranks."""
-        return bool(self._own or self._registry.own_parts)
+        return bool(self._own & self._jobs or self._registry.own_parts)
+
+    @property
+    def lacks_own_state(self) -> bool:
+        """Whether there is such state, and the latest load has not brought this group's."""
+        has_entries = self._source == self._group or str(self._group) in self._passed_on
+        return bool(self._registry.own_parts) or (self.has_own_state and not has_entries)
 
     def parts_of_rank(self, *, is_rank_zero: bool) -> list[str]:
         """Return the names of the parts that no other rank could give back to this one.
@@ -286,9 +294,10 @@ class RankValues:
         jobs, differing, own = state.get("everstep", {}).get("rank_values", ((), (), ()))
         self._jobs = set(jobs)
         self._is_from_checkpoint = is_from_checkpoint
+        self._source = state.get("everstep", {}).get(_SOURCE)
         self._passed_on = dict(state.get("everstep", {}).get(_PASSED_ON, {}))
         # A checkpoint of release 0.6 does not say who has saved it, so all ranks get its values.
-        self._own = set(own) if _SOURCE in state.get("everstep", {}) else set()
+        self._own = set(own) if self._source is not None else set()
         # A checkpoint gives all ranks the same value for every other entry.
         is_new_start = is_from_checkpoint and not self.is_rerun
         self._differing = set(self._own if is_new_start else differing)

@@ -65,6 +65,15 @@ def test_it_is_admitted_as_soon_as_the_others_are_too_few():
     assert 20 <= job.step_of_entry() <= 22
 
 
+def test_it_does_not_hold_up_the_last_members_that_leave():
+    job = job_with_waiting_g2()
+    job.world.script.steps_per_epoch = 10_000
+    for group in ("g0", "g1"):
+        job.world.lighthouse.ask(DrainGroup(group))
+    assert job.reaches(lambda: job["g0"].departure.has_left and job["g1"].departure.has_left)
+    assert job["g0"].lineage == job["g1"].lineage
+
+
 class NeverEntersInMidEpoch(Replica):
     def receive(self, event, now):
         out = super().receive(event, now)

@@ -97,8 +97,10 @@ class Proposer:
         joiners = self._members_to_add(current)
         staying = {m.id: m for m in current.members if m.id not in self._state.leaving}
         has_leavers = len(staying) < len(current.members)
-        # The groups that wait for an epoch would hold up the other joiners, so those go first.
-        joiners = {m.id: m for m in joiners.values() if not m.waits_for_epoch} or joiners
+        # The groups that wait for an epoch must hold up neither other joiners nor the job's end.
+        ready = {m.id: m for m in joiners.values() if not m.waits_for_epoch}
+        if ready or not staying:
+            joiners = ready
         if joiners and staying and has_leavers and self._may_hold_joiners(current):
             # The leavers cannot wait for as long as the joiners may have to, so they go first.
             return staying
