@@ -51,7 +51,10 @@ class Job:
     def is_running(self):
         codes = [agent.poll() for agent in self.agents]
         if any(codes) or time.monotonic() > self._deadline:
-            sys.exit((self.folder / "log").read_text() + "the job has failed")
+            lines = (self.folder / "log").read_text().splitlines()
+            # The workers' tracebacks come last, since `make gpu` keeps only the end of the output.
+            lines.sort(key=lambda line: line.startswith("[rank0]"))
+            sys.exit("\n".join([*lines, "the job has failed"]))
         return None in codes
 
     def figures(self):

@@ -137,7 +137,7 @@ def with_disk():
     start = 0
     if (args.folder / "killed").exists():
         saved = state()
-        dcp.load(saved, checkpoint_id=folder)
+        dcp.load(saved, checkpoint_id=folder, process_group=on_host)
         set_state_dict(
             model, optimizer, model_state_dict=saved["model"], optim_state_dict=saved["optimizer"]
         )
