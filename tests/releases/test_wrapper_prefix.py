@@ -74,6 +74,13 @@ def test_a_partial_load_names_the_keys_that_are_missing_and_leaves_the_dict_alon
     assert list(state) == ["module.weight", "module.head"]
 
 
+@pytest.mark.parametrize("make_net", [plain_net, HasChildNamedModule])
+def test_a_checkpoint_that_is_merged_into_the_modules_own_state_is_loaded(make_net) -> None:
+    source, model = wrapped(make_net()), wrapped(make_net())
+    model.module.load_state_dict(model.module.state_dict() | source.state_dict())
+    torch.testing.assert_close(model.state_dict(), source.state_dict())
+
+
 def test_a_layer_still_gets_the_version_that_it_was_saved_with() -> None:
     model = wrapped(plain_net())
     state = model.state_dict()

@@ -97,8 +97,16 @@ def _rename_if_better(module: Any, state: dict[str, Any], path: str, *, old: str
         *module.named_parameters(remove_duplicate=False),
         *module.named_buffers(remove_duplicate=False),
     )
-    own_keys = {path + _NOT_IN_KEYS.sub("", name) for name, _ in tensors}
-    if not own_keys.intersection(renamed.values()) > own_keys.intersection(state):
+    own = {path + _NOT_IN_KEYS.sub("", name): tensor for name, tensor in tensors}
+    if all(key in own or new_key not in own for key, new_key in renamed.items()):
+        return
+    # A script may merge a checkpoint into the module's own `state_dict()`. The entries that are left
+    # of the latter load nothing, so they do not count as a match.
+    unchanged = {key for key in own.keys() & state if _is_same_memory(own[key], state[key])}
+    renamed = {key: new_key for key, new_key in renamed.items() if key not in unchanged}
+    loaded_as_is = (own.keys() & state) - unchanged
+    loaded_if_renamed = own.keys() & renamed.values()
+    if not loaded_if_renamed > loaded_as_is:
         return
     _log_renaming()
     state.update({new_key: state.pop(key) for key, new_key in renamed.items()})
@@ -109,6 +117,14 @@ def _rename_if_better(module: Any, state: dict[str, Any], path: str, *, old: str
         layer_prefix = f"{layer}.".removeprefix(".")
         if layer_prefix.startswith(old):
             versions.setdefault((new + layer_prefix.removeprefix(old)).removesuffix("."), version)
+
+
+def _is_same_memory(own: Any, value: Any) -> bool:
+    try:
+        return bool(own.data_ptr() == value.data_ptr() != 0)
+    except (AttributeError, RuntimeError, ValueError):
+        # The value is no tensor, or one of the two has no storage of its own.
+        return False
 
 
 # ---- checkpoints that are matched against the script's current state
