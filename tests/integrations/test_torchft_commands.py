@@ -207,3 +207,25 @@ def test_the_launcher_still_runs_a_script_that_uses_torchft_itself(
     agent.expect_line(f"given {torchfts_address}", DEADLINE_S)
     assert agent.wait(DEADLINE_S) == 0, agent.output()
     assert "is torchft's lighthouse" in agent.stderr_path.read_text()
+
+
+@pytest.mark.extra
+def test_a_script_with_our_import_does_not_train_apart_at_torchfts_lighthouse(
+    torchfts_address, spawn, tmp_path
+):
+    program = script(tmp_path, NAMES_ITS_GROUP)
+    agent = start_agent(spawn, tmp_path, program, as_typed=True, REPLICA_GROUP_ID="0")
+    assert agent.wait(DEADLINE_S) == 1, agent.output()
+    assert f"{torchfts_address} is torchft's lighthouse, which" in agent.stderr_path.read_text()
+
+
+@pytest.mark.extra
+@pytest.mark.usefixtures("torchfts_address")
+def test_the_launcher_waits_for_a_torchft_lighthouse_that_starts_after_it(spawn, tmp_path):
+    (port,) = free_ports(1)
+    env = {"REPLICA_GROUP_ID": "0", "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{port}"}
+    agent = start_agent(spawn, tmp_path, script(tmp_path, "pass"), as_typed=True, **env)
+    wait_until(lambda: "waiting for the lighthouse" in agent.stderr_path.read_text(), DEADLINE_S)
+    package = Path(importlib.util.find_spec("torchft").origin).parent
+    spawn(["-c", TORCHFTS_LIGHTHOUSE.replace(":0", f":{port}"), str(package)], until_teardown=True)
+    assert agent.wait(DEADLINE_S) == 0, agent.output()

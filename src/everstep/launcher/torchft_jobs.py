@@ -1,12 +1,22 @@
 """Lets `everstep run` launch a script that uses torchft itself, with torchft's own lighthouse."""
 
+import contextlib
 import dataclasses
+import itertools
 import logging
+import socket
+import time
 from collections.abc import Mapping, Sequence
+from urllib.parse import urlsplit
 
 from everstep.launcher.config.options import TORCHFT_LIGHTHOUSE
 from everstep.launcher.config.settings import JobSettings, settings_of
 from everstep.link.websocket import torchft_lighthouse
+from everstep.settings.worker_environment import LIGHTHOUSE_ERROR
+
+# This is how long torchft itself waits for its lighthouse by default.
+_START_TIMEOUT_S = 60.0
+_RETRY_S = 1.0
 
 log = logging.getLogger("everstep.launcher")
 
@@ -17,12 +27,29 @@ def without_torchfts_lighthouse(
     """Return the settings, but leave TORCHFT_LIGHTHOUSE to the workers if torchft answers there."""
     url = (settings.endpoints.lighthouse or "").partition(",")[0]
     is_from_variable = settings.options.origin("lighthouse") == TORCHFT_LIGHTHOUSE
-    if not is_from_variable or not torchft_lighthouse.is_seen_at(url):
+    # torchft's lighthouse has no TLS.
+    if not is_from_variable or not url.startswith("http://"):
         return settings
-    log.warning(
-        "%s. This node starts a lighthouse of its own, so it finds other groups only if the script "
-        "uses torchft itself",
-        torchft_lighthouse.message(url),
-    )
+    _wait_until_listening(url)
+    if not torchft_lighthouse.is_seen_at(url):
+        return settings
+    log.info("%s is torchft's lighthouse, so this node starts one of its own", url)
     alone = settings_of(arguments, {**environ, TORCHFT_LIGHTHOUSE: ""})
-    return dataclasses.replace(alone, environment=settings.environment)
+    # A script that uses Everstep would train apart from the other groups, so it raises this error.
+    environment = {**settings.environment, LIGHTHOUSE_ERROR: torchft_lighthouse.message(url)}
+    return dataclasses.replace(alone, environment=environment)
+
+
+def _wait_until_listening(url: str) -> None:
+    """Wait for a lighthouse that is started together with this node. A later step reports none."""
+    parts = urlsplit(url)
+    deadline = time.monotonic() + _START_TIMEOUT_S
+    for tries in itertools.count():
+        with contextlib.suppress(OSError):
+            socket.create_connection((parts.hostname, parts.port or 80), _RETRY_S).close()
+            return
+        if time.monotonic() > deadline:
+            return
+        if tries == 0:
+            log.info("waiting for the lighthouse at %s (%s)", url, TORCHFT_LIGHTHOUSE)
+        time.sleep(_RETRY_S)

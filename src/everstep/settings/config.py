@@ -35,6 +35,7 @@ from everstep.settings.networks import NETWORK_VARIABLES
 from everstep.settings.receiver import Receiver, receiver
 from everstep.settings.tokens import check_token, read_token_file, token_in
 from everstep.settings.worker_environment import (
+    LIGHTHOUSE_ERROR,
     Grouping,
     group_and_rank,
     grouping,
@@ -298,6 +299,8 @@ def manager_settings(
     address = lighthouse
     address_source = "lighthouse"
     if address is None:
+        if error := env.get(LIGHTHOUSE_ERROR):
+            raise ConfigError(error)
         address_source = spelling.variable_or_torchfts(env, "EVERSTEP_LIGHTHOUSE")
         address = spelling.variable(env, address_source) or None
     ca_path = tls_ca if tls_ca is not None else spelling.variable(env, "EVERSTEP_TLS_CA")

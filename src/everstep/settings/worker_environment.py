@@ -26,6 +26,8 @@ RERUN = "EVERSTEP_RERUN"
 PROVEN_END = "EVERSTEP_PROVEN_END"
 # This names the abstract Unix socket of launcher/workers/memory_keeper.py.
 MEMORY_KEEPER = "EVERSTEP_MEMORY_KEEPER"
+# Why a Manager cannot use the lighthouse that the user has named (launcher/torchft_jobs.py).
+LIGHTHOUSE_ERROR = "EVERSTEP_LIGHTHOUSE_ERROR"
 # The names of torchrun's ranks, each with that of its size. Its "group" is a node.
 _SIZE_OF = {"RANK": "WORLD_SIZE", "GROUP_RANK": "GROUP_WORLD_SIZE", "ROLE_RANK": "ROLE_WORLD_SIZE"}
 
