@@ -19,7 +19,8 @@ spec:
             rules:
               - action: Ignore
                 onPodConditions: [{type: DisruptionTarget, status: "True"}]
-              - action: Ignore # the node was excluded or drained, which is no failure of the job
+              # The node was excluded or drained. Cordon an excluded node, or its pods keep returning to it.
+              - action: Ignore
                 onExitCodes: {containerName: agent, operator: In, values: [92]}
               - action: FailJob # and the JobSet with it. Usage, configuration, do not restart: docs/command-line.md
                 onExitCodes: {containerName: agent, operator: In, values: [2, 90, 93]}

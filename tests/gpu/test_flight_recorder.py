@@ -29,4 +29,4 @@ def test_the_watchdogs_abort_counts_against_the_node_of_the_missing_rank(start):
     assert faulty.wait(watch.DEADLINE_S) == 92
     healthy.kill(signal.SIGTERM)
     healthy.wait(watch.DEADLINE_S)
-    assert "this node is left out" not in stderr_of(healthy)
+    assert "nodes admit node0" not in stderr_of(healthy)

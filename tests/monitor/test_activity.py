@@ -61,6 +61,16 @@ def test_a_rank_that_spins_while_it_waits_for_others_is_idle():
         assert activity_of(pid, waiting=[pid]) is Activity.IDLE
 
 
+@pytest.mark.parametrize(("size", "expected"), [(200_000, Activity.IDLE), (10**7, Activity.BUSY)])
+def test_a_short_burst_does_not_end_a_long_idle_time(size, expected):
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as process:
+        meter = ActivityMeter(1.0)
+        for now in (0.0, 20.0):
+            meter.measure([process.pid], now)
+        process.stdin.write(bytes(size))
+        assert meter.measure([process.pid], 21.0) is expected
+
+
 def test_a_process_that_cannot_be_seen_is_not_idle():
     with worker("pass") as pid:
         pass

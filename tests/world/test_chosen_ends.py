@@ -106,6 +106,7 @@ def test_after_rank_0_is_drained_the_job_succeeds_if_another_rank_does_its_work(
     job = start(script(tmp_path, source), groups=3, on_nodes=True)
     assert sorted(codes_of(job)) == [code, code, 92], job.log
     assert (tmp_path / "exported").exists() == (code == 0)
+    assert ("nobody ran code under `rank == 0`" in job.log) == (code == 0)
 
 
 @soak

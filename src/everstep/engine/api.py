@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Protocol, cast
 import msgspec
 import torch
 
+from everstep.collectives.torch_private.group_timeout import default_group_timeout_s
 from everstep.collectives.torch_private.tracing import untraced
 from everstep.core.batches.evidence import Objection
 from everstep.core.loop.turns import BY_SCRIPT, FIRST_OPTIMIZER
@@ -232,8 +233,11 @@ class EngineApi:
         return self._engine.ranges.world is not None
 
     def set_trainer_timeout(self, seconds: float) -> None:
-        """Apply this timeout outside of training steps. Call this before the Manager starts."""
-        self._engine.trainer_timeout_s = seconds
+        """Apply this timeout outside of training steps. Call this before the Manager starts.
+
+        If the script has made torch's default group with a longer timeout, that one applies.
+        """
+        self._engine.trainer_timeout_s = max(seconds, default_group_timeout_s())
 
     def declare(self, *traits: Trait) -> None:
         engine = self._engine

@@ -40,6 +40,10 @@ from everstep.monitor.error_file import is_failure
 from everstep.monitor.steps_file import StepsFile
 from everstep.settings.worker_environment import proven_end, rerun_word
 
+_WITHOUT_RANK_ZERO = (
+    "the training has ended without rank 0. Another rank took over the code under "
+    "`manager.is_main`, but nobody ran code under `rank == 0`"
+)
 _STATE_IS_MISSING = (
     "the last lines cannot run again: the training has ended at step {final}, and the script "
     "resumes at step {step}"
@@ -142,6 +146,7 @@ class LastLines(Listener):
             if groups and all(name.isdecimal() and name != "0" for name in groups):
                 self._replaces_rank_zero = True
                 self._note(is_main=True)
+                agent_notes.leave_last_line(_WITHOUT_RANK_ZERO)
         return is_main
 
     def world_begins(self) -> None:

@@ -13,8 +13,11 @@ from everstep.monitor.processes import Process
 
 # A process that only waits takes less than this share of one CPU, with our own threads.
 BUSY_CPU_SHARE = 0.05
-# It also moves less than this between two samples, with its heartbeats and its stack dumps.
+# It also moves less than this per sampling interval, with its heartbeats and its stack dumps.
 BUSY_BYTES = 1 << 16
+# Both are averaged since the worker was last busy, over at most this time. So the short bursts of a
+# process that collects metrics do not hide a hang.
+WINDOW_S = 30.0
 
 
 class _Usage(NamedTuple):
@@ -30,53 +33,57 @@ class _Usage(NamedTuple):
 _UNUSED = _Usage(0.0, 0, {})
 
 
+class _Sample(NamedTuple):
+    at: float
+    usage: dict[int, _Usage]
+
+
 class ActivityMeter:
     """Compares samples of some workers and all their descendants."""
 
     def __init__(self, interval_s: float) -> None:
         """Samples are at least `interval_s` apart. CPU time needs a second to be meaningful."""
         self._interval_s = interval_s
-        self._sampled_at: float | None = None
-        self._usage: dict[int, _Usage] = {}
+        self._samples: list[_Sample] = []
         self._result: Activity | None = None
 
     def reset(self) -> None:
-        self._sampled_at = None
-        self._usage = {}
+        self._samples = []
         self._result = None
 
     def measure(
         self, workers: Iterable[int], now: float, waiting: Collection[int] = ()
     ) -> Activity | None:
-        """Return what these processes did between the last two samples, or None after the first.
+        """Return what these processes have done of late, or None after the first sample.
 
         The CPU time of the `waiting` processes does not count: a wait for a GPU spins.
         """
-        if self._sampled_at is not None and now < self._sampled_at + self._interval_s:
+        if self._samples and now < self._samples[-1].at + self._interval_s:
             return self._result
         traffic = tcp_traffic.bytes_by_inode()
         # A descendant stays one when its parent exits.
-        family = _with_descendants({*workers, *self._usage})
-        usage = {process.pid: _usage_of(process, traffic) for process in family}
-        if self._sampled_at is not None:
-            self._result = self._compare(usage, now - self._sampled_at, waiting)
-        self._sampled_at = now
-        self._usage = usage
+        known = self._samples[-1].usage if self._samples else {}
+        family = _with_descendants({*workers, *known})
+        sample = _Sample(now, {process.pid: _usage_of(process, traffic) for process in family})
+        if self._samples:
+            self._result = self._compare(self._samples[0], sample, waiting)
+        recent = [it for it in self._samples if now < it.at + WINDOW_S]
+        self._samples = [sample] if self._result is Activity.BUSY else [*recent, sample]
         return self._result
 
-    def _compare(
-        self, usage: dict[int, _Usage], elapsed_s: float, waiting: Collection[int]
-    ) -> Activity:
-        result = Activity.IDLE if usage else Activity.UNKNOWN
-        for pid, after in usage.items():
-            before = self._usage.get(pid, _UNUSED)
+    def _compare(self, first: _Sample, last: _Sample, waiting: Collection[int]) -> Activity:
+        elapsed_s = last.at - first.at
+        busy_bytes = BUSY_BYTES * elapsed_s / self._interval_s
+        result = Activity.IDLE if last.usage else Activity.UNKNOWN
+        for pid, after in last.usage.items():
+            before = first.usage.get(pid, _UNUSED)
             moved = sum(it - before.tcp_bytes.get(key, 0) for key, it in after.tcp_bytes.items())
             if after.io_bytes is None or before.io_bytes is None:
                 result = Activity.UNKNOWN
             else:
                 moved += after.io_bytes - before.io_bytes
             has_computed = after.cpu_s - before.cpu_s >= BUSY_CPU_SHARE * elapsed_s
-            if moved >= BUSY_BYTES or (has_computed and pid not in waiting):
+            if moved >= busy_bytes or (has_computed and pid not in waiting):
                 return Activity.BUSY
         return result
 

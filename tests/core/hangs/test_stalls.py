@@ -132,6 +132,11 @@ def test_an_upload_that_stands_at_one_line_is_busy_by_what_it_reads():
     assert (stall.is_busy, stall.is_overdue) == (True, False)
 
 
+def test_a_rank_that_waits_for_its_gpu_in_a_recorded_collective_is_not_said_to_hang():
+    stall = Ranks().step(5).pause(20, lambda _: [at(21)._replace(is_waiting=True), at(17)])
+    assert stall.where == "rank 1 hangs at train.py:17; rank 0 waits at train.py:21"
+
+
 def test_a_rank_whose_activity_is_unknown_is_reported_with_its_stack_and_is_not_overdue():
     ranks = Ranks(1).step(5)
     ranks.activity = Activity.UNKNOWN

@@ -207,6 +207,23 @@ def test_an_hour_of_a_plain_script_counts_as_progress(ran_s, is_progress):
     assert told.attempt.is_progress == is_progress
 
 
+def test_a_plain_scripts_count_is_compared_at_the_first_failure_of_each_attempt():
+    config = RestartConfig(
+        groups=("",), workers=2, policy=RestartPolicyName.ANY_FAILED, budget=AUTOMATIC
+    )
+    machine = RestartMachine(config)
+    found = []
+    for number, steps in enumerate([10, 10, 7, 30], 1):
+        now = 100.0 * number
+        machine.tick(now)
+        machine.receive(Joined(""), now)
+        how = {"group": "", "start_number": number, "code": 1}
+        told = machine.receive(WorkerGone(local_rank=1, counted_steps=steps, **how), now)[0]
+        machine.receive(WorkerGone(local_rank=0, counted_steps=steps + 1, **how), now)
+        found.append((told.attempt.is_progress, told.attempt.has_passed_error))
+    assert found == [(True, True), (False, False), (True, False), (True, True)]
+
+
 def test_a_plain_script_that_may_have_trained_is_not_said_to_fail_again():
     late = plain_failure(ErrorKind.CANNOT_START)
     told, *_, end = plain_script(BudgetPolicy()).receive(late, 3600.0)

@@ -92,7 +92,7 @@ def test_a_timeout_excludes_the_node_of_the_missing_rank_and_not_the_one_that_wa
     assert faulty.wait(DEADLINE_S) == 92
     healthy.kill(signal.SIGTERM)
     healthy.wait(DEADLINE_S)
-    assert "this node is left out" not in stderr_of(healthy)
+    assert "nodes admit node0" not in stderr_of(healthy)
 
 
 @pytest.mark.soak
@@ -158,4 +158,4 @@ def test_at_the_hang_timeout_only_the_missing_rank_is_ended(start):
     healthy, faulty = start(LATE, *options)
     assert faulty.wait(DEADLINE_S) == 92
     wait_for([healthy], f"rank 1: hangs at {HANGS_AT}")
-    assert "this node is left out" not in stderr_of(healthy)
+    assert "nodes admit node0" not in stderr_of(healthy)

@@ -13,6 +13,7 @@ Manager needs is undone at its end, except for dcp_defaults.py.
     group_registry.py    lets scripts pass a group of Everstep's to torch's collectives
     collective_hook.py   reports the script's collectives on its default group
     script_groups.py     aborts, destroys and numbers the process groups that the script has made
+    group_timeout.py     the timeout that the script has given to its default group
     script_stores.py     lets a wait for one of the script's TCPStores be interrupted
     backward.py          callbacks at the end of a backward pass, and passes within passes
     modules.py           the parameters and the state of a module, also under FSDP1
@@ -49,7 +50,8 @@ They are attributes or keys of objects that torch or the script hands over:
 They are text in code that must not import torch, and so cannot import this folder:
 
     _disable_dynamo                         monitor/step_hook.py
-    _C, _distributed_c10d, _world           monitor/flight_recorder.py
+    _C, _distributed_c10d                   monitor/flight_recorder.py
+    distributed_c10d._world                 monitor/flight_recorder.py
     _dump_fr_trace_json                     monitor/flight_recorder.py
     _dump_nccl_trace_json                   monitor/flight_recorder.py
     _dynamo                                 launcher/script.py

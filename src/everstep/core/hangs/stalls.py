@@ -70,6 +70,8 @@ class RankSample(NamedTuple):
     """A rank's stacks, or "" if it shows none."""
 
     stacks: str
+    # The flight recorder shows that the rank waits for others. On a GPU its stacks do not.
+    is_waiting: bool = False
 
 
 class Activity(enum.Enum):
@@ -364,7 +366,7 @@ def _places(
         innermost_line = ":".join(frames[0]) if frames else ""
         # `own_line` skips libraries, so it finds nothing in a script that is an installed package.
         line = own_line(frames) or innermost_line
-        waits = bool(waits_for_others(sample.stacks))
+        waits = sample.is_waiting or bool(waits_for_others(sample.stacks))
         stands_in_library = not (waits or is_busy or line == innermost_line or own_line(frames[:1]))
         within = innermost_line.rpartition("/")[2] if stands_in_library else ""
         ranks_at[line, within, waits].append(name)

@@ -408,7 +408,7 @@ class FailedAttempt(msgspec.Struct, frozen=True, kw_only=True):
     is_mistake: bool = False
     is_of_main: bool = False
     # The error does not strike every time: the script has run a whole epoch before it or, without
-    # an es.Manager, another number of steps than in its recent attempts.
+    # an es.Manager, more steps than in its recent attempts.
     has_passed_error: bool = False
     # Everstep has refused a converted script between the job's common setup and its first step.
     is_refused_at_start: bool = False

@@ -60,6 +60,8 @@ class FailedStart(msgspec.Struct, frozen=True, kw_only=True):
     # A script without an es.Manager has made steps, and no recent start has failed at that count.
     # Such a script resumes by itself, so only a count that recurs shows that it gets no further.
     has_new_count: bool = False
+    # That count is also higher than those of the recent starts.
+    has_highest_count: bool = False
 
 
 class Exhausted(msgspec.Struct, frozen=True):

@@ -29,6 +29,7 @@ def describe_start(group: GroupState, gone: WorkerGone, now: float) -> FailedSta
         position=(*gone.note.place, group.reached) if group.steps else NOWHERE,
         has_own_error=gone.error is not None and gone.error.kind is not ErrorKind.MAY_PASS,
         has_new_count=gone.counted_steps not in (0, *group.earlier_counts),
+        has_highest_count=gone.counted_steps > max(group.earlier_counts, default=0),
     )
 
 
@@ -80,7 +81,8 @@ def _without_manager(
     return msgspec.structs.replace(
         attempt,
         is_progress=start.has_new_count or start.ran_s >= policy.progress_s,
-        has_passed_error=start.has_new_count,
+        # A bug that strikes at a random step must still end the job.
+        has_passed_error=start.has_highest_count,
         is_of_main=True,
         is_mistake=gone.has_programming_error,
     )

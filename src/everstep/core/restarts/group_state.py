@@ -162,7 +162,8 @@ class GroupState(msgspec.Struct):
         self.alive = set(range(workers))
         self.failures = 0
         self.tolerated_failure = ""
-        counted_steps = max((gone.counted_steps for gone in self.gone), default=0)
+        # The first failure has the count that is compared. Other ranks may make one more step.
+        counted_steps = next((gone.counted_steps for gone in self.gone if not gone.is_clean), 0)
         self.earlier_counts = (*self.earlier_counts, counted_steps)[-COUNTS_KEPT:]
         self.gone = []
         self.last_lines.note_start()

@@ -43,7 +43,7 @@ class Contribution:
     digest: int = 0
     # A step's samples are divided into `slots` parts, and this member has drawn part number `slot`.
     # Without one of Everstep's samplers, `slots` is 0. A converted script then sends its batch index
-    # plus one in `slot`, so that the header keeps the layout of earlier releases.
+    # plus one in `slot`, so that the header needs no further column.
     slot: int = 0
     slots: int = 0
     # How many batches it has drawn, and their size. A ShardedLoader knows no size. It sends

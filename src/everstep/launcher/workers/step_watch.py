@@ -272,8 +272,10 @@ class StepWatch:
             # This fetches the ranks' stacks, which may take a second.
             samples = samples_of({name: running[name].probe for name in stepped})
             is_waiting = self.collectives.is_waiting
-            waiting = [rank.probe.pid for rank in running.values() if is_waiting(rank.number)]
-            activity = self._meter.measure(self._pids, time.monotonic(), waiting)
+            waiting = [name for name in samples if is_waiting(running[name].number)]
+            samples |= {name: samples[name]._replace(is_waiting=True) for name in waiting}
+            waiting_pids = [running[name].probe.pid for name in waiting]
+            activity = self._meter.measure(self._pids, time.monotonic(), waiting_pids)
             with self._judge_lock:
                 stall = self._judge.judge(samples, activity)
         else:
