@@ -106,6 +106,9 @@ class Run:
         self._make_loops = make_loops
         self._kill_at = kill_at
 
+    def die(self):
+        os.killpg(0, signal.SIGKILL)
+
     def loops(self, **more):
         objects = {"model": self.model, "optimizer": self.optimizer, "log": {"seen": self.seen}}
         self.memory = self._make_loops(objects | more)
@@ -114,7 +117,7 @@ class Run:
     def backward(self, batch, *labels):
         wait_for_save(self.memory)
         if len(self.seen) == self._kill_at:
-            os.killpg(0, signal.SIGKILL)
+            self.die()
         loss = self.model(torch.as_tensor(batch)).square().mean()
         loss.backward()
         self.bodies.append(len(self.seen))
@@ -164,6 +167,12 @@ class CountingCollator(CountingSampler):
 def given_collator(run):
     collator = CountingCollator()
     through(run, DataLoader(Noisy(), 2, collate_fn=collator), collator=collator)
+
+
+def leaves_its_workers_behind(run):
+    """As under mp.spawn, the death is noticed only when the loader's workers have ended too."""
+    run.die = lambda: os.kill(os.getpid(), signal.SIGKILL)
+    through(run, DataLoader(Noisy(), 1, num_workers=2, prefetch_factor=4, collate_fn=as_array))
 
 
 def prefetches_a_view(run):
@@ -292,7 +301,7 @@ RECIPES = {
 } | {
     recipe.__name__: recipe
     for recipe in (
-        *(given_collator, prefetches_a_view, zero_redundancy),
+        *(given_collator, prefetches_a_view, zero_redundancy, leaves_its_workers_behind),
         *(given_sampler, given_loader, only_enumerate, only_steps, only_epochs),
         *(code_before_the_inner_loop, validates_in_our_loops, accumulates_across_epochs),
         *(second_optimizer_accumulates, keeps_references_into_a_dict, has_master_weights, grows),

@@ -9,6 +9,9 @@ loads at most one batch per worker again.
 """
 
 import itertools
+import os
+import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -26,6 +29,8 @@ from everstep.memory.random_state import (
 )
 from everstep.memory.readers import Bookmark, Inputs, LoaderReader
 from everstep.recovery.loader_batches import loader_like
+
+PARENT_POLL_S = 1.0
 
 
 class _Indices:
@@ -64,6 +69,7 @@ class _WorkerHooks:
         self.states = [b""] * loader.num_workers
 
     def init(self, worker: int) -> None:
+        threading.Thread(target=_exit_with, args=(os.getppid(),), daemon=True).start()
         if self._init is not None:
             self._init(worker)
         info = get_worker_info()
@@ -76,6 +82,17 @@ class _WorkerHooks:
     def collate(self, samples: Any) -> tuple[Any, bytes]:
         batch = self._collate(samples)
         return batch, msgspec.msgpack.encode(get_states(self._generators))
+
+
+def _exit_with(parent: int) -> None:
+    """End this worker when its rank has died.
+
+    torch does that too, but first flushes the worker's pipe, which the generators' states may have
+    filled. The worker would then keep the rank's sockets open, and hide the death from `mp.spawn`.
+    """
+    while os.getppid() == parent:
+        time.sleep(PARENT_POLL_S)
+    os._exit(1)
 
 
 class LoaderCopy:
