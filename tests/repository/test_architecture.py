@@ -145,7 +145,7 @@ CAUGHT: list[tuple[Rule, str, str]] = [
         "simulator/a.py",
         "from everstep.errors import ConfigError",
     ),
-    (rules.import_direction, "integrations/a.py", "from everstep.recovery import http"),
+    (rules.import_direction, "integrations/a.py", "from everstep.collectives import gloo"),
     (rules.import_direction, "errors.py", "import everstep.settings.config"),
     (rules.import_direction, "net/fork_guard.py", "from everstep.core import types"),
     (rules.import_direction, "engine/a.py", "from everstep.train.manager import Manager"),

@@ -270,13 +270,13 @@ INTROSPECTION_ALLOWED: dict[str, dict[str, str]] = {
     },
     "source": {"engine/loop/breaks.py": "names the one instruction at which a loop was left"},
     "frames": {
-        "monitor/flight_recorder.py": "says where a rank is that the others wait for",
         # These decide something.
         "collectives/torch_private/group_registry.py": "get_rank needs an answer of its own",
         "collectives/torch_private/loader_errors.py": "a DataLoader's errors have no class",
         "collectives/torch_private/script_stores.py": "finds the store that a call waits for",
         "compat/guessed_loop/iteration_starts.py": "tells a loop's condition from other calls",
         "engine/loop/breaks.py": "a generator cannot tell a `break` from an exception",
+        "engine/mid_epoch.py": "recognizes an exception that an earlier attempt has raised too",
         "inprocess/main_stack.py": "whether a call moves, and whether it may be interrupted",
         "launcher/unconverted.py": "torch has no hook for init_process_group",
         "train/optimizer.py": "tells the zero_grad() at the top of the loop from others",
@@ -288,6 +288,7 @@ INTROSPECTION_ALLOWED: dict[str, dict[str, str]] = {
         "launcher/cut_checkpoint.py": "torch.load's errors do not name the file",
         "monitor/agent_notes.py": "shows equal tracebacks once",
         "monitor/error_file.py": "the stack of a hang, and argparse's message",
+        "monitor/flight_recorder.py": "says where a rank is that the others wait for",
         "monitor/script_line.py": "names the script's line",
     },
 }
