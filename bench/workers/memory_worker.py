@@ -47,7 +47,8 @@ torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(512, 512), nn.GELU(), nn.Linear(512, 512)).to(args.device)
 bulk = nn.Module()
 for number in range(TENSORS):
-    values = torch.full(((args.mib << 18) // TENSORS,), float(number), device=args.device)
+    # The shards must differ, or they would count as equal on all ranks, and not be replicated.
+    values = torch.arange(float((args.mib << 18) // TENSORS), device=args.device)
     bulk.register_parameter(f"table{number}", nn.Parameter(values))
 if args.fsdp:
     mesh = dist.init_device_mesh(args.device, (dist.get_world_size(),))
