@@ -13,6 +13,7 @@ import torch
 
 from everstep.errors import RecoveryFailed, StateMismatch, StepInterrupted
 from everstep.recovery import Arrival, Snapshot
+from everstep.recovery.donor_pool import DonorPool
 from everstep.recovery.http_fetch import Fetch
 from everstep.recovery.manifest import DTYPES
 from tests.recovery.trees import assert_same, raw_tensor
@@ -337,3 +338,19 @@ def test_every_dtype_lands_in_the_members_own_tensors() -> None:
     assert_same(there, state)
     for name in DTYPES:
         assert_same(own[name], state[name])
+
+
+def test_a_donor_that_answers_after_the_last_chunk_does_not_undo_the_fetch() -> None:
+    manifest = Snapshot.lend(state_of(0.1)).manifest
+    pool = DonorPool(["quick", "late"], Arrival(), retries=0)
+    quick, late = pool.donors
+    pool.add_manifest(quick, manifest, "1")
+    while work := pool.next_work(quick):
+        for chunk in work.chunks:
+            pool.note_intact(quick, chunk, b"checksum")
+    pool.note_stopped(quick)
+    assert pool.is_complete
+
+    pool.add_manifest(late, manifest, "2")
+
+    assert pool.is_complete

@@ -231,7 +231,7 @@ class DonorPool:
                 self._make_primary(donor)
             elif not manifest.is_laid_out_as(self._first_manifest):
                 raise RecoveryFailed(f"{donor.url} offers a state with a different layout")
-            elif self.donors[self._plan.primary].has_stopped:
+            elif self.donors[self._plan.primary].has_stopped and not self.is_complete:
                 # The primary has stopped, and `note_stopped` has found no successor.
                 self._make_primary(donor)
 
