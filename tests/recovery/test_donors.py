@@ -341,7 +341,7 @@ def test_every_dtype_lands_in_the_members_own_tensors() -> None:
 
 
 def test_a_donor_that_answers_after_the_last_chunk_does_not_undo_the_fetch() -> None:
-    manifest = Snapshot.lend(state_of(0.1)).manifest
+    manifest = Snapshot.lend(state_of(1.0)).manifest
     pool = DonorPool(["quick", "late"], Arrival(), retries=0)
     quick, late = pool.donors
     pool.add_manifest(quick, manifest, "1")
