@@ -39,6 +39,9 @@ CLEANER_GRACE_S = 5.0
 GROUP_POLL_S = 0.005
 # The interval at which the watching thread polls whether its worker is exiting. A poll takes 20 us.
 EXIT_POLL_S = 0.01
+# While the worker holds its mutex, the release wakes the thread. Polling then only finds a killed
+# worker that is stuck in the kernel, and frequent wake-ups would take CPU time from the training.
+HELD_POLL_S = 0.1
 # When the mutex is released, another thread may be just about to exit. So the interval starts anew
 # at this value, and doubles.
 EXIT_POLL_MIN_S = 0.0002
@@ -149,7 +152,7 @@ class WatchedProcess:
         pause_s = EXIT_POLL_MIN_S
         while not is_dying(self.pid):
             if page is not None and is_held:
-                is_held = not wait_for_release(page, EXIT_POLL_S)
+                is_held = not wait_for_release(page, HELD_POLL_S)
             else:
                 time.sleep(pause_s)
                 pause_s = min(2 * pause_s, EXIT_POLL_S)
