@@ -28,7 +28,8 @@ WORKER = Path(__file__).parent / "workers/memory_worker.py"
 EVERSTEP = ("-m", "everstep.cli", "run", "--max-restarts", "1")
 TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--max-restarts", "1")
 TIMEOUT_S = 600.0
-WARM_UP_S = 5.0
+# At the start, a standby imports torch, and the checkpoints' memory is allocated.
+WARM_UP_S = 30.0
 
 
 class Job:
