@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from everstep.core.memory.messages import Log
-from everstep.errors import ConfigError, RecoveryFailed
+from everstep.errors import ConfigError
 from everstep.memory.agent import Agent
 from everstep.memory.objects import Objects
 from everstep.memory.random_state import States, generators_in, get_states, set_states
@@ -114,7 +114,7 @@ class LoaderReader:
         )
 
     def resume(self, bookmark: Bookmark) -> Any:
-        """Open the loader at the bookmark, and return the batch there."""
+        """Open the loader at the bookmark, and return the batch there, or END."""
         self._restore_opening(bookmark.opening)
         self._batches = iter(self._loader)
         why = "the loader is not a map-style DataLoader, and has no state_dict() of plain data"
@@ -155,12 +155,7 @@ class LoaderReader:
         self._set_inputs(bookmark.current)
         self.start = bookmark.start
         self.index = bookmark.index + 1
-        batch = next(self._batches, END)
-        if batch is END:
-            raise RecoveryFailed(
-                f"the loader ends before batch {bookmark.index}, where the in-memory checkpoint is"
-            )
-        return batch
+        return next(self._batches, END)
 
 
 class _LoaderStates(msgspec.Struct, frozen=True):
@@ -196,7 +191,10 @@ class StatefulReader(LoaderReader):
             return super().resume(bookmark)
         self._load(states.current, bookmark)
         batch = self._read_at(bookmark)
-        if not bookmark.index or checksum_of([batch]) == bookmark.checksum != UNKNOWN:
+        # A worker's first batch is right even if the state lacks the workers' generators.
+        is_conclusive = bookmark.index >= getattr(self._loader, "num_workers", 0)
+        is_verified = is_conclusive and checksum_of([batch]) == bookmark.checksum != UNKNOWN
+        if not bookmark.index or is_verified:
             return batch
 
         self._load(states.at_start, bookmark)

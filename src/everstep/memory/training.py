@@ -339,6 +339,8 @@ class Training:
             # The batches may depend on the script's objects.
             self._load(reader)
         item = reader.resume(target.bookmark)
+        if item is END:
+            raise RecoveryFailed("the loader ends before the batch of the in-memory checkpoint")
         self._arrive(reader, target, item)
         return item
 
