@@ -1,4 +1,4 @@
-# An image with torch, Everstep and the example's script. See docs/kubernetes.md.
+# An image with torch, Everstep and the example's script. See docs/integrations/kubernetes.md.
 # It runs with any user number, and with a read-only root if /tmp can be written.
 ARG PYTHON=3.13
 

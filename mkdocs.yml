@@ -23,77 +23,77 @@ validation: { links: { anchors: warn } }
 nav:
   - Start:
       - README.md
-      - docs/install.md
-      - docs/tutorial.md
-      - docs/how-it-works.md
-      - docs/is-it-for-me.md
+      - docs/getting-started/install.md
+      - docs/getting-started/tutorial.md
+      - docs/concepts/how-it-works.md
+      - docs/getting-started/choose-a-mode.md
       - examples/README.md
       - docs/index.md
   - "Guides: your script":
-      - docs/convert.md
-      - docs/training-loop.md
-      - docs/sharded.md
-      - docs/data.md
-      - docs/checkpoints.md
-      - docs/log-and-validate.md
-      - docs/bad-data.md
-      - docs/huggingface.md
-      - docs/accelerate.md
-      - docs/lightning.md
-      - docs/torchtitan.md
-      - docs/diloco.md
-      - docs/restart-in-process.md
+      - docs/guides/convert.md
+      - docs/guides/training-loop.md
+      - docs/guides/sharded.md
+      - docs/guides/data.md
+      - docs/guides/checkpoints.md
+      - docs/guides/log-and-validate.md
+      - docs/guides/bad-data.md
+      - docs/integrations/huggingface.md
+      - docs/integrations/accelerate.md
+      - docs/integrations/lightning.md
+      - docs/integrations/torchtitan.md
+      - docs/guides/diloco.md
+      - docs/guides/restart-in-process.md
   - "Guides: your job":
-      - docs/run.md
-      - docs/restart-on-spares.md
-      - docs/memory-checkpoints.md
-      - docs/gpu.md
-      - docs/slurm.md
-      - docs/kubernetes.md
-      - docs/spot.md
-      - docs/observability.md
-      - docs/timeouts.md
-      - docs/campaign.md
-      - docs/lighthouse.md
-      - docs/upgrade.md
+      - docs/guides/run.md
+      - docs/guides/restart-on-spares.md
+      - docs/guides/memory-checkpoints.md
+      - docs/guides/gpu.md
+      - docs/integrations/slurm.md
+      - docs/integrations/kubernetes.md
+      - docs/guides/spot.md
+      - docs/guides/monitoring.md
+      - docs/guides/hangs.md
+      - docs/guides/campaign.md
+      - docs/guides/lighthouse.md
+      - docs/guides/upgrade.md
   - Concepts:
-      - docs/replica-groups.md
-      - docs/batch-and-loss.md
-      - docs/failover.md
-      - docs/security.md
+      - docs/concepts/replica-groups.md
+      - docs/concepts/batch-and-loss.md
+      - docs/concepts/failover.md
+      - docs/concepts/security.md
   - Reference:
       - Your script:
-          - docs/api.md
-          - docs/reference/convert.md
+          - docs/reference/api.md
+          - docs/reference/converted-scripts.md
           - docs/reference/loops.md
-          - docs/reference/data.md
+          - docs/reference/samplers.md
           - docs/reference/exact.md
-          - docs/reference/checkpoints.md
-          - docs/reference/sharded.md
-          - docs/trainers.md
-          - docs/memory-and-traffic.md
+          - docs/reference/checkpointer.md
+          - docs/reference/process-groups.md
+          - docs/reference/trainers.md
+          - docs/reference/memory-and-traffic.md
       - Your job:
-          - docs/command-line.md
-          - docs/failures.md
+          - docs/reference/command-line.md
+          - docs/guides/troubleshooting.md
           - docs/reference/timeouts.md
-          - docs/reference/run.md
+          - docs/reference/launcher.md
           - docs/reference/gpu.md
           - docs/reference/failover.md
           - docs/reference/monitoring.md
           - docs/reference/metrics.md
-          - docs/reference/campaign.md
+          - docs/internals/fault-injection.md
       - General:
-          - docs/glossary.md
-          - docs/benchmarks.md
-          - docs/versions.md
-          - docs/from-torchft.md
-          - docs/from-torchrun-and-nvidia.md
+          - docs/reference/glossary.md
+          - docs/reference/benchmarks.md
+          - docs/reference/compatibility.md
+          - docs/migrate/from-torchft.md
+          - docs/migrate/from-ft-launcher.md
           - CHANGELOG.md
           - docs/reference/upgrade.md
           - SECURITY.md
   - Internals:
       - CONTRIBUTING.md
-      - docs/ARCHITECTURE.md
-      - docs/protocol.md
-      - docs/recovery.md
-      - docs/testing.md
+      - docs/internals/architecture.md
+      - docs/internals/protocol.md
+      - docs/internals/recovery.md
+      - docs/internals/testing.md

@@ -54,7 +54,7 @@ def attempts(
 
     raised_at = 0.0
     used = [0.0, 0.0]
-    model = torch.nn.Linear(10, 1).to(device)  # kept, as in docs/restart-in-process.md
+    model = torch.nn.Linear(10, 1).to(device)  # kept, as in docs/guides/restart-in-process.md
 
     def attempt(number: int, connect: Callable[[], None]) -> None:
         nonlocal raised_at

@@ -2,7 +2,7 @@
 
     es.Manager(recovery_transport=SharedDirectory("/shared/transfers"))
 
-docs/recovery.md describes what a transport must do.
+docs/internals/recovery.md describes what a transport must do.
 """
 
 import threading

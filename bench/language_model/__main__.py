@@ -1,7 +1,7 @@
 """`make campaign`: a language model goes through the same faults under Everstep and two rivals.
 
 It is `everstep campaign` on with_everstep.py, with the rivals added. A machine's speed drifts, so
-the systems take turns in several rounds. docs/reference/campaign.md explains it.
+the systems take turns in several rounds. docs/internals/fault-injection.md explains it.
 """
 
 import argparse

@@ -1,6 +1,6 @@
 """Train a classifier with DDP, save it after each epoch, and resume from that file.
 
-plain.py and ported.py differ only in the lines that docs/convert.md shows.
+plain.py and ported.py differ only in the lines that docs/guides/convert.md shows.
 """
 
 import argparse

@@ -1,5 +1,5 @@
 # Four replica groups of two pods each, with eight GPUs in a pod. Needs JobSet 0.9 or newer (jobset.sigs.k8s.io).
-# The 16 ranks of a group hold one copy of the model: train.py shards it, or averages among them (docs/sharded.md).
+# The 16 ranks of a group hold one copy of the model: train.py shards it, or averages among them (docs/guides/sharded.md).
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:
@@ -14,7 +14,7 @@ spec:
           completions: 2 # --nnodes
           parallelism: 2
           backoffLimit: 10 # a pod that fails is replaced, but a job that gets nowhere must end
-          # With this policy the pod of a node that has lost its power waits for an operator: docs/kubernetes.md.
+          # With this policy the pod of a node that has lost its power waits for an operator: docs/integrations/kubernetes.md.
           podFailurePolicy:
             rules:
               - action: Ignore
@@ -22,7 +22,7 @@ spec:
               # The node was excluded or drained. Cordon an excluded node, or its pods keep returning to it.
               - action: Ignore
                 onExitCodes: {containerName: agent, operator: In, values: [92]}
-              - action: FailJob # and the JobSet with it. Usage, configuration, do not restart: docs/command-line.md
+              - action: FailJob # and the JobSet with it. Usage, configuration, do not restart: docs/reference/command-line.md
                 onExitCodes: {containerName: agent, operator: In, values: [2, 90, 93]}
           template:
             spec:

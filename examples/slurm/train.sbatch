@@ -47,7 +47,7 @@ on_each_node() { # train, and again if `everstep run` is killed or fails, up to 
     while kill -0 $agent 2>/dev/null; do wait $agent; done # a signal ends `wait`, too
     wait $agent
     code=$?
-    case $code in 0 | 2 | 90 | 92 | 93) break ;; esac # see docs/command-line.md
+    case $code in 0 | 2 | 90 | 92 | 93) break ;; esac # see docs/reference/command-line.md
     [ -e "$folder/unfinished" ] && break
     [ $code = 91 ] && grep -rqvx dead "$folder/ended" && break # the job has ended without this node
     ((++failures < 5)) || break # the job gets nowhere

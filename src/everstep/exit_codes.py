@@ -1,4 +1,4 @@
-"""The exit codes of Everstep's processes. The table in docs/command-line.md is made from them."""
+"""The exit codes of Everstep's processes. The table in docs/reference/command-line.md is made from them."""
 
 import enum
 

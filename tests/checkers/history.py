@@ -1,4 +1,4 @@
-"""Checks what a job's processes recorded against the invariants of docs/testing.md.
+"""Checks what a job's processes recorded against the invariants of docs/internals/testing.md.
 
 Knows nothing of how they came about.
 

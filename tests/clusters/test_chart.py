@@ -1,4 +1,4 @@
-"""examples/kubernetes/chart on a real control plane: what docs/kubernetes.md promises happens."""
+"""examples/kubernetes/chart on a real control plane: what docs/integrations/kubernetes.md promises happens."""
 
 import json
 import re
@@ -54,7 +54,7 @@ def test_the_guide_runs_as_it_is_written(cluster: Kubernetes, tmp_path: Path) ->
                 return pods[-1].log[before:]
         return cluster.plane.run("sh", "-c", f"cd {tmp_path} && {command}")
 
-    for step in guide.steps_of(EXAMPLES.parent / "docs/kubernetes.md"):
+    for step in guide.steps_of(EXAMPLES.parent / "docs/integrations/kubernetes.md"):
         if step.verb == "file":
             (tmp_path / step.argument).write_text(step.block)
         else:
@@ -66,7 +66,7 @@ def test_the_guide_runs_as_it_is_written(cluster: Kubernetes, tmp_path: Path) ->
 def test_the_guides_values_give_a_converted_script_its_ranks_at_the_first_start(
     tmp_path: Path,
 ) -> None:
-    manual = (EXAMPLES.parent / "docs/kubernetes.md").read_text()
+    manual = (EXAMPLES.parent / "docs/integrations/kubernetes.md").read_text()
     (tmp_path / "mine.yaml").write_text(re.findall(r"```yaml\n(.*?)```", manual, re.DOTALL)[0])
     command = [EXAMPLES.parent / "build/kubernetes/bin/helm", "template", CHART]
     rendered = subprocess.check_output([*command, "-f", tmp_path / "mine.yaml"], timeout=60)
@@ -180,7 +180,7 @@ def test_an_excluded_node_is_tainted_and_its_group_moves_to_another(cluster: Kub
     assert list(job_status(job)["excluded_nodes"]) == ["n1"]
 
     (undo,) = re.findall(r"`(kubectl taint .*)`", "".join(pod.log for pod in cluster.pods("")))
-    manual = (EXAMPLES.parent / "docs/kubernetes.md").read_text()
+    manual = (EXAMPLES.parent / "docs/integrations/kubernetes.md").read_text()
     (unset,) = re.findall(r"^kubectl patch node .*", manual, flags=re.MULTILINE)
     cluster.plane.run("sh", "-c", f"{undo} && {unset.replace('NODE', 'n1')}")
     node = cluster.plane.request("GET", "/api/v1/nodes/n1")

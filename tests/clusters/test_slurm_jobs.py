@@ -46,7 +46,7 @@ def test_the_guide_runs_as_it_is_written(slurm: Slurm) -> None:
     def run(command: str) -> str:
         return slurm.run("sh", "-c", re.sub("^sbatch ", on_small_nodes, command))
 
-    for step in guide.steps_of(ROOT / "docs/slurm.md"):
+    for step in guide.steps_of(ROOT / "docs/integrations/slurm.md"):
         if step.verb == "power-off":
             slurm.fail(step.argument)
         type_commands(step, run)
@@ -72,7 +72,9 @@ def test_jobs_that_are_submitted_one_for_each_group_train_together(slurm: Slurm)
 
 
 def test_the_manuals_batch_script_saves_before_its_time_is_over(slurm: Slurm) -> None:
-    found = re.search(r"```bash\n(#!/bin/bash\n.*?)```", (ROOT / "docs/slurm.md").read_text(), re.S)
+    found = re.search(
+        r"```bash\n(#!/bin/bash\n.*?)```", (ROOT / "docs/integrations/slurm.md").read_text(), re.S
+    )
     assert found is not None
     assert "#SBATCH --signal=USR1@120" in found[1]
     script = found[1].replace("train.py", TRAIN).replace("-node gpu", "-node 2")

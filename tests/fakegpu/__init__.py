@@ -1,4 +1,4 @@
-"""GPUs and NCCL, emulated on the CPU (docs/testing.md). Tests look into them from here."""
+"""GPUs and NCCL, emulated on the CPU (docs/internals/testing.md). Tests look into them from here."""
 
 import contextlib
 import ctypes

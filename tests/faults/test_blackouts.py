@@ -1,4 +1,4 @@
-"""Random faults that include the lighthouse's machine. docs/testing.md has the long run."""
+"""Random faults that include the lighthouse's machine. docs/internals/testing.md has the long run."""
 
 from pathlib import Path
 

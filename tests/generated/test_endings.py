@@ -111,7 +111,7 @@ def judge(ending, folder):
     if 0 in codes:
         assert exports[-1:] == [LAST] or (exports and ending.keeps_best and has_warned), story
         # A trainer's next group takes the main role over before the loop ends. It makes the
-        # trainer's own save, but cannot repeat a callback (docs/trainers.md).
+        # trainer's own save, but cannot repeat a callback (docs/reference/trainers.md).
         is_taken_over = ending.loop in TRAINERS and ending.place == "last save"
         assert is_taken_over or saves[-1:] == [LAST] * ending.saves_in_loop, story
     elif ending.place not in ("other rank", "neighbour"):

@@ -12,7 +12,7 @@ from tests.inprocess import functions
 from tests.inprocess.world import World, one_world, replica_groups
 from tests.support.ports import reserved_port
 
-DOCUMENT = Path(__file__).parents[2] / "docs/restart-in-process.md"
+DOCUMENT = Path(__file__).parents[2] / "docs/guides/restart-in-process.md"
 
 
 def test_four_ranks_go_through_exceptions_hangs_and_a_killed_rank_in_the_same_processes() -> None:

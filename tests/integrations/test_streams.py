@@ -45,7 +45,7 @@ def numbers_of(rows: list[dict[str, int]]) -> torch.Tensor:
 
 
 def webdataset(folder: Path) -> tuple[Any, Callable[[Any], Iterable[Any]]]:
-    """As the snippet in docs/reference/data.md says."""
+    """As the snippet in docs/reference/samplers.md says."""
     pytest.importorskip("webdataset")
     picture = io.BytesIO()
     pytest.importorskip("PIL.Image").new("RGB", (8, 8)).save(picture, "JPEG")
@@ -63,7 +63,7 @@ def webdataset(folder: Path) -> tuple[Any, Callable[[Any], Iterable[Any]]]:
                     tar.addfile(member, io.BytesIO(content))
     (snippet,) = [
         fence.text
-        for fence in fences(ROOT / "docs/reference/data.md", "python")
+        for fence in fences(ROOT / "docs/reference/samplers.md", "python")
         if "webdataset" in fence.text
     ]
     documented: dict[str, Any] = {}

@@ -6,5 +6,5 @@
   process. The processes run the scripts in worker/. outage.py lets its lighthouse die too.
 - `start_agent` (agents.py) starts `everstep run`, for tests of the launcher and of whole scripts.
 
-docs/testing.md has an example, and says which tests start their processes themselves.
+docs/internals/testing.md has an example, and says which tests start their processes themselves.
 """

@@ -220,8 +220,8 @@ def test_the_command_of_the_native_example_trains_two_groups_through_a_kill(
 
 
 def torchrun_commands() -> list[str]:
-    """Return the torchrun line of docs/reference/run.md with the variable before it, for two groups."""
-    text = (ROOT / "docs/reference/run.md").read_text()
+    """Return the torchrun line of docs/reference/launcher.md with the variable before it, for two groups."""
+    text = (ROOT / "docs/reference/launcher.md").read_text()
     (line,) = [line for line in text.splitlines() if " torchrun --standalone " in line]
     return [line.replace("REPLICA_GROUP_ID=1", f"REPLICA_GROUP_ID={group}") for group in (0, 1)]
 

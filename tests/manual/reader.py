@@ -1,6 +1,6 @@
 """Follows a guide as its reader would: saves the scripts, types the commands, reads the output.
 
-`python -m tests.manual.reader docs/tutorial.md` does that, and prints all real output. With
+`python -m tests.manual.reader docs/getting-started/tutorial.md` does that, and prints all real output. With
 `--draft` it goes on where the page shows other output, so that a writer can paste the real one.
 `guide.py` describes what a page may say.
 """
@@ -136,7 +136,7 @@ class Reader:
             case "hidden":
                 self._run(guide.Command(step.argument), {})
             case "token":
-                manual = (ROOT / "docs/security.md").read_text(encoding="utf-8")
+                manual = (ROOT / "docs/concepts/security.md").read_text(encoding="utf-8")
                 (command,) = re.findall(r"^\(umask .*", manual, flags=re.MULTILINE)
                 self._run(guide.Command(command.replace("> token", f"> {step.argument}")), {})
             case "output":

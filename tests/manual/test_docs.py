@@ -105,7 +105,7 @@ def test_the_command_line_page_lists_every_variable_and_every_key_of_the_rendezv
     source = "".join(file.read_text(encoding="utf-8") for file in (ROOT / "src").rglob("*.py"))
     names = {*re.findall(of_ours, source), *KIND_BY_KEY}
     assert {"EVERSTEP_LIGHTHOUSE", "REPLICA_GROUP_ID", "WORLD_SIZE", "join_timeout"} <= names
-    page = (ROOT / "docs/command-line.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/command-line.md").read_text(encoding="utf-8")
     assert {name for name in names if f"`{name}`" not in page} == set()
 
 
@@ -150,17 +150,22 @@ def test_the_readme_shows_the_calls_of_the_converted_example() -> None:
 
 def test_the_tutorial_and_the_first_example_show_the_readmes_way() -> None:
     (shown,) = fences(ROOT / "README.md", "python")
-    (script,) = fences(ROOT / "docs/tutorial.md", "python")
+    (script,) = fences(ROOT / "docs/getting-started/tutorial.md", "python")
     for call in set(re.findall(r"\b(?:es|manager)\.\w+\(", shown.text)) - {"manager.register("}:
         assert call in script.text
-    for name in ("README.md", "docs/tutorial.md", "docs/run.md", "examples/README.md"):
+    for name in (
+        "README.md",
+        "docs/getting-started/tutorial.md",
+        "docs/guides/run.md",
+        "examples/README.md",
+    ):
         assert set(re.findall(r"everstep run (--[\w-]+)", (ROOT / name).read_text())) == {
             "--job-ranks"
         }
 
 
 def test_every_public_name_is_on_the_api_page() -> None:
-    page = (ROOT / "docs/api.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/api.md").read_text(encoding="utf-8")
     entries = re.findall(r"^(?:## |\| `)(\w+)", page, flags=re.MULTILINE)
     assert set(everstep.__all__) - set(entries) == {"__version__"}
 

@@ -1,4 +1,4 @@
-"""The commands of docs/reference/run.md, as they stand there, in shells: a plain group, and one under torchrun."""
+"""The commands of docs/reference/launcher.md, as they stand there, in shells: a plain group, and one under torchrun."""
 
 import re
 from pathlib import Path
@@ -25,12 +25,12 @@ os.execvp("bash", ["bash", "-euc", sys.argv[1]])
 
 
 class Shells:
-    """Runs blocks of docs/reference/run.md, with another address, folder and join timeout, and fewer steps."""
+    """Runs blocks of docs/reference/launcher.md, with another address, folder and join timeout, and fewer steps."""
 
     def __init__(self, spawn: Spawner, folder: Path) -> None:
         self._spawn = spawn
         self._folder = folder
-        self.blocks = [fence.text for fence in fences(ROOT / "docs/reference/run.md", "sh")]
+        self.blocks = [fence.text for fence in fences(ROOT / "docs/reference/launcher.md", "sh")]
         self.address = ""
 
     def find(self, pattern: str) -> list[str]:

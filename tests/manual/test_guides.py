@@ -10,7 +10,7 @@ from tests.manual.reader import ROOT, Reader
 from tests.support.namespaces import why_not
 
 # `make test` runs these. The others are soak tests, or extra tests if they say so.
-ALWAYS = ("docs/tutorial.md", "docs/convert.md")
+ALWAYS = ("docs/getting-started/tutorial.md", "docs/guides/convert.md")
 MENU = yaml.load((ROOT / "mkdocs.yml").read_text(), yaml.BaseLoader)["nav"]
 GUIDES = [
     page for part in MENU for title, pages in part.items() if "Guides" in title for page in pages

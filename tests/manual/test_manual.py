@@ -32,7 +32,7 @@ def test_a_pages_title_has_the_words_of_its_name():
 
 
 @pytest.mark.parametrize(
-    "topic", ["constant batch", "Constant", "docs/reference/data.md#a-constant-batch"]
+    "topic", ["constant batch", "Constant", "docs/reference/samplers.md#a-constant-batch"]
 )
 def test_words_of_a_heading_or_a_link_print_that_section_alone(topic):
     text = pages.look_up(topic, WIDTH)

@@ -1,4 +1,4 @@
-"""The layers of docs/ARCHITECTURE.md hold: for every file as it is, and each rule does catch what it forbids."""
+"""The layers of docs/internals/architecture.md hold: for every file as it is, and each rule does catch what it forbids."""
 
 import collections
 import json
@@ -73,7 +73,7 @@ def test_no_import_in_the_core_the_engine_or_the_launcher_hides_a_circle(src):
 
 
 def test_the_manual_has_the_same_map_of_rooms():
-    page = (ROOT / "docs/ARCHITECTURE.md").read_text()
+    page = (ROOT / "docs/internals/architecture.md").read_text()
     for package, rooms in rules.ROOMS.items():
         table = page.split(f"| room of `{package.replace('.', '/')}/` |")[1].split("\n\n")[0]
         rows = re.findall(r"^\| `(\w+)/` \| .* \| (.*) \|$", table, flags=re.MULTILINE)

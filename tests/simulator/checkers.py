@@ -188,7 +188,7 @@ class Checkers:
         if known != weights.value:
             raise Violation(f"I2 {process} recovered other weights at step {lineage.step}")
 
-    # ---- the offer of live state (docs/recovery.md)
+    # ---- the offer of live state (docs/internals/recovery.md)
 
     def served(self, process: str, lineage: Lineage, weights: Weights) -> None:
         """A donor serves the state of the step that it committed to."""

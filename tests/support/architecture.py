@@ -1,4 +1,4 @@
-"""The layers of docs/ARCHITECTURE.md, and rules for every file, each a function from a source file to what breaks it.
+"""The layers of docs/internals/architecture.md, and rules for every file, each a function from a source file to what breaks it.
 
 Each finding reads `file:line: what is wrong; what to do`. To change what may import what, change the tables here
 together with the design; a rule is never worked around.

@@ -8,7 +8,7 @@ import pytest
 
 from tests.kit.agents import ROOT, script
 
-GUIDE = (ROOT / "docs/convert.md").read_text()
+GUIDE = (ROOT / "docs/guides/convert.md").read_text()
 ITEMS = re.findall(r"(?m)^\d+\. \*\*", GUIDE)
 BLOCKS = [
     textwrap.dedent(block)

@@ -25,7 +25,7 @@ def test_the_port_differs_only_in_the_lines_that_the_guide_shows():
         "+    for _, (x, y) in manager.enumerate(loader):",
     ]
     assert len(changes) == 7 + 4
-    assert set(changes) <= set((ROOT / "docs/convert.md").read_text().splitlines())
+    assert set(changes) <= set((ROOT / "docs/guides/convert.md").read_text().splitlines())
 
 
 def test_the_port_trains_the_weights_that_the_plain_script_does_under_torchrun(

@@ -73,7 +73,7 @@ def scatter(rank, group):
 
 
 def by_the_manual(rank, _):
-    manual = (ROOT / "docs/reference/convert.md").read_text()
+    manual = (ROOT / "docs/reference/converted-scripts.md").read_text()
     names = {"torch": torch, "dist": dist}
     exec(re.search(r"```python\n(def gather_rows.*?)```", manual, re.DOTALL)[1], names)
     parts = names["gather_rows"](torch.tensor(value_of(rank)).unsqueeze(1))

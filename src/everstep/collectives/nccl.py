@@ -7,7 +7,7 @@ its abort.
 By default, torch ends the whole process when a peer has died. `check_nccl` explains how that is
 prevented.
 
-This has run on emulated GPUs only (docs/gpu.md).
+This has run on emulated GPUs only (docs/guides/gpu.md).
 """
 
 import logging

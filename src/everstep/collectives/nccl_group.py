@@ -15,7 +15,7 @@ not serve (torch 2.14 and 2.16):
   cannot add a member that returns.
 - The experimental `reconfigure` tears the communicator down and bootstraps a fresh one, as we do.
 
-This has run on emulated GPUs only (docs/gpu.md).
+This has run on emulated GPUs only (docs/guides/gpu.md).
 """
 
 import dataclasses

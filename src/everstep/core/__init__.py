@@ -3,7 +3,7 @@
 Time and identifiers come in as arguments; messages to send come out as return values.
 
 Begin with types.py for the protocol's nouns, and then messages.py. The words of the whole project
-are in docs/ARCHITECTURE.md.
+are in docs/internals/architecture.md.
 
 - An *effect* is an instruction that a state machine returns to its *shell*, the code that does I/O.
 - A *nonce* is the random id of a process.

@@ -2,7 +2,7 @@
 
 In a quorum's first collective, the *barrier*, each member sends all others a Claim that says which
 state it has. From these claims every member computes the same RecoveryPlan (rule T1 of
-docs/protocol.md). A member that fetches the state shows its progress in a RecoveryReport.
+docs/internals/protocol.md). A member that fetches the state shows its progress in a RecoveryReport.
 
 A joiner that runs along takes part in steps while it still fetches the state (member/learners.py).
 Otherwise the whole quorum waits until the transfer is done. In a plan, a rank is a member's

@@ -1,4 +1,4 @@
-"""Decides whose weights are right when the members' weights differ (rule T4c of docs/protocol.md).
+"""Decides whose weights are right when the members' weights differ (rule T4c of docs/internals/protocol.md).
 
 A *newcomer* has lately copied its weights from members that were there before it. All other members
 are *veterans*. A newcomer's script may lack state that the others' have, and several newcomers then

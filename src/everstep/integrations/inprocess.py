@@ -2,7 +2,7 @@
 
 `Wrapper` is implemented with `es.restartable`. A hook is any callable that takes the `State`.
 An `Attempt` describes one call of the wrapped function, which NVIDIA calls an iteration.
-docs/from-torchrun-and-nvidia.md says how each of NVIDIA's arguments is handled.
+docs/migrate/from-ft-launcher.md says how each of NVIDIA's arguments is handled.
 """
 
 import contextlib

@@ -3,7 +3,7 @@
     torchrun --rdzv-backend=everstep --rdzv-endpoint=HOST:PORT --rdzv-id=JOB --nnodes=1:4 script.py
 
 HOST:PORT is the lighthouse. torch finds this module through the entry-point group
-`torchrun.handlers`. docs/from-torchrun-and-nvidia.md says how the backend behaves, and how it
+`torchrun.handlers`. docs/migrate/from-ft-launcher.md says how the backend behaves, and how it
 differs from torch's c10d backend.
 
 In this file, a round is a rendezvous round, and an *agent* is torchrun's process on a node.

@@ -19,7 +19,7 @@ recorded traffic is useless on another connection, and a proof for one purpose o
 count for another.
 
 After the handshake the traffic is plain TCP, so anybody on the path can read or change it
-(docs/security.md). `seal` and `unseal` protect a single value against such a change.
+(docs/concepts/security.md). `seal` and `unseal` protect a single value against such a change.
 """
 
 import hashlib

@@ -2,7 +2,7 @@
 
 An argument wins over the environment, and the environment over the default. A wrong value raises a
 ConfigError that names the argument or variable, the value, and the remedy. The variables are
-explained in docs/command-line.md.
+explained in docs/reference/command-line.md.
 
 Apart from cli.py and a worker's start (worker_environment.py, launcher/script.py), only this module
 reads the environment. It writes only torch's NCCL variables (nccl_variables.py).

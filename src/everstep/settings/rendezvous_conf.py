@@ -48,7 +48,7 @@ KIND_BY_KEY: dict[str, spelling.Kind[Any]] = {
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class RendezvousConf:
-    """The keys of `--rdzv-conf`, which docs/command-line.md explains.
+    """The keys of `--rdzv-conf`, which docs/reference/command-line.md explains.
 
     Durations are in seconds. An empty text means that the key was not given.
     """

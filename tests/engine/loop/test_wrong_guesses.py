@@ -1,6 +1,6 @@
 """Scripts about which Everstep guesses wrongly. Each is told the explicit way, and that works.
 
-docs/testing.md lists all guesses, also those whose tests stand with their subjects.
+docs/internals/testing.md lists all guesses, also those whose tests stand with their subjects.
 """
 
 import random

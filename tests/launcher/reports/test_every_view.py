@@ -86,7 +86,7 @@ ROWS = {
 
 
 def test_every_failure_of_the_manual_is_tried_here_or_has_a_reason():
-    manual = (ROOT / "docs/failures.md").read_text()
+    manual = (ROOT / "docs/guides/troubleshooting.md").read_text()
     table = manual.partition("| failure | noticed after |")[2].partition("\n\n")[0]
     assert re.findall(r"^\| (.+?) \|", table, flags=re.MULTILINE) == list(ROWS)
     tried = {fault for faults in ROWS.values() if isinstance(faults, tuple) for fault in faults}

@@ -318,7 +318,7 @@ def batches():
 
 def documented(kind: str, number: int, changed: int = 0) -> str:
     """Return a block of the pages on hangs and on NVIDIA's tools, with its changes applied."""
-    pages = ("docs/reference/timeouts.md", "docs/from-torchrun-and-nvidia.md")
+    pages = ("docs/reference/timeouts.md", "docs/migrate/from-ft-launcher.md")
     text = "".join((ROOT / page).read_text() for page in pages)
     blocks = re.findall(rf"```{kind}\n(.*?)```", text, flags=re.DOTALL)
     lines = blocks[number].splitlines()

@@ -1,4 +1,4 @@
-"""Members that each lack one rule of running along (P1 to P6 of docs/protocol.md)."""
+"""Members that each lack one rule of running along (P1 to P6 of docs/internals/protocol.md)."""
 
 import msgspec
 

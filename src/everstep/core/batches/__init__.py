@@ -1,6 +1,6 @@
 """Which samples a job has trained on, and what becomes of a batch with which a group has failed.
 
-Begin with suspect_batches.py, which has the rules B1 to B7 of docs/protocol.md. A failed batch is
+Begin with suspect_batches.py, which has the rules B1 to B7 of docs/internals/protocol.md. A failed batch is
 tried on another group. A fault that moves with the batch is the data's, and one that stays is the
 machine's.
 

@@ -1,4 +1,4 @@
-"""Tells the agents of this job from those of other jobs (V11 of docs/protocol.md).
+"""Tells the agents of this job from those of other jobs (V11 of docs/internals/protocol.md).
 
 Two jobs may have the same token and id, and differ only in their endpoints.
 

@@ -1,4 +1,4 @@
-"""The addresses of all nodes of a job, living and lost (rule V12 of docs/protocol.md).
+"""The addresses of all nodes of a job, living and lost (rule V12 of docs/internals/protocol.md).
 
 The leader keeps the list in Raft's entry, so its successor knows whom to call. Every other agent
 has a copy, since the operator may force the lead on any of them.

@@ -1,6 +1,6 @@
 """Raft, by which a job's agents elect who runs the lighthouse, and replicate its journal record.
 
-These are rules V1 to V6 of docs/protocol.md.
+These are rules V1 to V6 of docs/internals/protocol.md.
 
 It follows Ongaro and Ousterhout's paper. From Ongaro's dissertation it takes the trial election
 ("pre-vote"), the change of one voter at a time, the handover, and the leader that resigns without a

@@ -1,7 +1,7 @@
 """The state machine by which a job's agents find each other, and elect who runs the lighthouse.
 
 Up to five of a cluster's agents are voters, and run Raft (raft.py). The others only ask who leads.
-The rules are V1 to V13 of docs/protocol.md. This file adds what Raft leaves to its user:
+The rules are V1 to V13 of docs/internals/protocol.md. This file adds what Raft leaves to its user:
 
     finding       A new agent asks every address that it knows, and joins the cluster that answers.
     founding      If none answers, the agent at the endpoint creates a cluster (search.py).

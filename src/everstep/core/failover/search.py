@@ -1,6 +1,6 @@
 """Decides when an agent whose search turned up no Raft cluster may create one.
 
-The file implements rule V7 of docs/protocol.md.
+The file implements rule V7 of docs/internals/protocol.md.
 """
 
 from collections.abc import Collection, Sequence

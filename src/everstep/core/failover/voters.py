@@ -1,4 +1,4 @@
-"""Decides which agents are to be voters (rule V5 of docs/protocol.md).
+"""Decides which agents are to be voters (rule V5 of docs/internals/protocol.md).
 
 The number of voters is odd, since four voters survive no more failures than three do. So in a job
 of two nodes only the leader votes. It then keeps its majority when the other node dies, which it

@@ -2,7 +2,7 @@
 
 The groups leave the job when the training ends, but their scripts go on: they test the model, or
 export it. Those are the *last lines*. Only the agents see how they end. So an agent does not exit
-when its workers have, but sends an EndReport and waits. This is rule G15 of docs/protocol.md:
+when its workers have, but sends an EndReport and waits. This is rule G15 of docs/internals/protocol.md:
 
 1. A report shows that the training is over, and no group is left that could train on. All agents
    are told so, and stop the workers that have come too late.

@@ -5,7 +5,7 @@ lighthouse.py passes it on. The member is then noted in JobState's `leaving`, an
 the members adopt a proposal without it (proposals.py).
 
 The job would end with its last members, so they may first wait for a successor (handover.py). This
-file sets how long they wait for one to connect (rule G5 of docs/protocol.md).
+file sets how long they wait for one to connect (rule G5 of docs/internals/protocol.md).
 """
 
 from everstep.core.events import EventKind, of_member

@@ -1,4 +1,4 @@
-"""Decides when a job's failures end it (rules G16 and G17 of docs/protocol.md).
+"""Decides when a job's failures end it (rules G16 and G17 of docs/internals/protocol.md).
 
 Agents restart their groups, and report each failed attempt. The *clock* counts those since the job
 last made progress, and alone decides for the whole job:

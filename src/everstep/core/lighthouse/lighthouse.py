@@ -1,4 +1,4 @@
-"""The lighthouse's state machine for one job (rules G1 to G17 of docs/protocol.md).
+"""The lighthouse's state machine for one job (rules G1 to G17 of docs/internals/protocol.md).
 
 It decides which groups train together, and takes no part in training steps. After a failure it
 opens a numbered round, collects the members' answers, and sends the survivors a Grant with their

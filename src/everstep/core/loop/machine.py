@@ -11,7 +11,7 @@ resume begins. phases.py has its transitions. An ordinary iteration reports thes
 A joiner's script starts at a boundary, so it must get the state that the members have at theirs.
 But joiners are let in by a vote, and at the vote in `optimizer.step()` nobody knows what the script
 does next. So that vote puts joiners off, and an *entry vote* at the next boundary lets them in
-(rule T4d of docs/protocol.md). It commits nothing, and is held only if all members have asked for
+(rule T4d of docs/internals/protocol.md). It commits nothing, and is held only if all members have asked for
 it in the step's header, or after an epoch.
 """
 

@@ -4,7 +4,7 @@ While a quorum has learners, each member sends a stage with its vote. Each membe
 (replica.py) keeps the learners' stages in a dict, by their ranks in the quorum.
 
 The stages are ordered: ENTERED < FETCHING < CHECKING < FULL. A learner becomes a full member
-when it sends FULL and the step commits. The rules are P1 and P3 in docs/protocol.md.
+when it sends FULL and the step commits. The rules are P1 and P3 in docs/internals/protocol.md.
 """
 
 from everstep.core.member.learners import CatchUpStage

@@ -4,7 +4,7 @@ Only the leader's state machine (leader.py) takes part in the protocol with othe
 (follower.py) reports its events to the leader, and keeps what the leader has sent last.
 
 Each follower has one ordered connection to the leader (engine/member/group_channel.py), which is
-never reopened: when it ends, the group ends. docs/protocol.md has the whole picture.
+never reopened: when it ends, the group ends. docs/internals/protocol.md has the whole picture.
 """
 
 import msgspec

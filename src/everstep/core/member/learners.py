@@ -2,7 +2,7 @@
 
 A learner takes part in every reduction and vote, but contributes nothing. Meanwhile it copies the
 state of one donor, piece by piece, until its copy is verified. The rules are P1 to P6 of
-docs/protocol.md.
+docs/internals/protocol.md.
 
     ENTERED --> FETCHING --> CHECKING --> FULL
 

@@ -24,7 +24,7 @@ class Transition(enum.Enum):
 
 
 # This table has every transition between the phases of a step. Any other one is our own bug: it
-# raises LocalProtocolError and changes nothing. docs/protocol.md shows the table too.
+# raises LocalProtocolError and changes nothing. docs/internals/protocol.md shows the table too.
 #
 # The freeze that a Notice causes is not a transition. The phase stays, so that Ready can report it.
 # It changes again only when the Grant is applied (L2), or when the member is evicted (L5).

@@ -1,4 +1,4 @@
-"""Tells whether a member still waits for a tree of transfers (rule T1b of docs/protocol.md).
+"""Tells whether a member still waits for a tree of transfers (rule T1b of docs/internals/protocol.md).
 
 A failure round normally leaves the joiners out, since the members may be in the middle of a step.
 That step then outdates all that the joiners have fetched. With a thousand nodes and transfers of

@@ -5,7 +5,7 @@ lighthouse. Each follower has its channel instead, with a thread of its own.
 
 At the start, the followers find the leader through a torch Store (leader_address.py).
 
-The group fails as a whole (docs/protocol.md). When a rank crashes or is killed, the others at once
+The group fails as a whole (docs/internals/protocol.md). When a rank crashes or is killed, the others at once
 abort their collectives and raise GroupFailed in the script. The leader closes its link, so that the
 lighthouse sees the group fail. If a script has not ended after EXIT_GRACE_S, its process exits.
 """

@@ -1,6 +1,6 @@
 """A step's part in joins for a process whose members wait for each joiner.
 
-A learner enters a quorum only if all its members allow that (rule P1 of docs/protocol.md). So such
+A learner enters a quorum only if all its members allow that (rule P1 of docs/internals/protocol.md). So such
 a process never meets one. running_along.py overrides these methods for any other.
 """
 

@@ -1,4 +1,4 @@
-"""Writes, reads and deletes a Checkpointer's files. docs/reference/checkpoints.md lists them.
+"""Writes, reads and deletes a Checkpointer's files. docs/reference/checkpointer.md lists them.
 
 Begin with files.py, and then saving.py. A *part* is the bytes of one value or shard in a data file.
 

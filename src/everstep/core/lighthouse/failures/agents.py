@@ -1,4 +1,4 @@
-"""Acts on what agents report about members' processes (rule G1a of docs/protocol.md).
+"""Acts on what agents report about members' processes (rule G1a of docs/internals/protocol.md).
 
 An agent starts the workers of its node, and helps the lighthouse to tell who has failed:
 

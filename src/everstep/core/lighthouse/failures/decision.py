@@ -6,7 +6,7 @@ In a failure round the lighthouse collects a report from every member but the su
 `resolve` then decides the step from the survivors' reports. If all survivors have voted on the
 latest attempt, their votes commit or abort it. Otherwise they finish that attempt, and then vote.
 This relies on two facts: a member votes only when its script has every result of the step, and it
-never changes its vote. The rules are in docs/protocol.md.
+never changes its vote. The rules are in docs/internals/protocol.md.
 """
 
 from collections.abc import Collection, Hashable, Mapping, Sequence
@@ -101,7 +101,7 @@ def _may_be_running(proposal: Quorum, survivors: Sequence[MemberId], view: Round
     Suppose that the quorum is A and B, and the proposal is A alone. Both vote for it. A sees the
     vote end, adopts the proposal and trains on, but its link to the lighthouse is down. B does not
     see the vote end, and is the only one to answer the round. A Grant to B would leave the job with
-    two quorums that train separately (rule G3 of docs/protocol.md).
+    two quorums that train separately (rule G3 of docs/internals/protocol.md).
 
     That cannot have happened in any of these cases:
 

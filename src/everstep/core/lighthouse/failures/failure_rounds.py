@@ -6,7 +6,7 @@
    (suspects.py).
 3. decision.py counts the answers, and grant.py sends Grant with the survivors' quorum.
 
-These are rules G1 to G3 of docs/protocol.md.
+These are rules G1 to G3 of docs/internals/protocol.md.
 """
 
 from collections.abc import Iterable

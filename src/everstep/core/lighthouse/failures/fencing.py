@@ -1,6 +1,6 @@
 """Has agents kill the processes of a member that the others have gone on without.
 
-That is called *fencing* (rule G7a of docs/protocol.md). It ends a silent or stuck member, which may
+That is called *fencing* (rule G7a of docs/internals/protocol.md). It ends a silent or stuck member, which may
 not end by itself. A stuck member first gets its reprieve. If it says Hello meanwhile, it keeps that
 time itself. One that cannot, because a call holds the GIL, is killed from here.
 

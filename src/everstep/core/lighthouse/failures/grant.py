@@ -1,4 +1,4 @@
-"""Closes a failure round that has been decided (rules G3 and G7 of docs/protocol.md).
+"""Closes a failure round that has been decided (rules G3 and G7 of docs/internals/protocol.md).
 
 failure_rounds.py calls these functions once decision.py has counted the members' answers. Usually
 there are *survivors*, the members that go on. They become the next quorum, and get a Grant that

@@ -1,6 +1,6 @@
 """Picks a donor, from which a group can fetch the state before it joins the quorum.
 
-The answer is only advice, and the journal does not store it (rule P7 of docs/protocol.md). Such a
+The answer is only advice, and the journal does not store it (rule P7 of docs/internals/protocol.md). Such a
 group is a *reader*. It keeps asking during the transfer, and gives the transfer up if the answer
 changes. So it does not wait for a donor that has stopped training.
 

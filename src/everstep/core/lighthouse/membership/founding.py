@@ -2,7 +2,7 @@
 
 No history is founded while some group may still hold the job's state in memory. So this file also
 decides when the old history is given up: when all its holders are dead, or when the operator says
-so. This is rule G8 of docs/protocol.md.
+so. This is rule G8 of docs/internals/protocol.md.
 
 All members of a new history copy the state of one, the *founder*. No history begins unless that
 state is known to be the right one (rule G8a).

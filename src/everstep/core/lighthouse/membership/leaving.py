@@ -7,7 +7,7 @@ The new group may compile for minutes, or hang. It can delay leavers in two ways
 - It is a member already. The leavers leave at a step boundary, and cannot reach the next one until
   the new group has finished its step.
 
-Neither wait lasts longer than the leavers' `drain_grace_s` (rule G5 of docs/protocol.md). The
+Neither wait lasts longer than the leavers' `drain_grace_s` (rule G5 of docs/internals/protocol.md). The
 exceptions are longer steps, and a member that is still fetching: see `judge_delay_of_leavers`.
 """
 

@@ -7,7 +7,7 @@
 
 The other parts of the lighthouse call `propose` whenever the joiners or leavers may have changed.
 A failure is handled by a round instead (failure_rounds.py). These are rules G4 and G5 of
-docs/protocol.md.
+docs/internals/protocol.md.
 """
 
 import msgspec

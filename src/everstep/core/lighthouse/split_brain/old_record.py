@@ -1,4 +1,4 @@
-"""Corrects the lighthouse's record when a Hello knows more (rule G11 of docs/protocol.md).
+"""Corrects the lighthouse's record when a Hello knows more (rule G11 of docs/internals/protocol.md).
 
 When the lighthouse restarts, the record may be an old copy, or lost. A process may then say Hello
 with a quorum that the record lacks. strangers.py calls these functions for each Hello that it

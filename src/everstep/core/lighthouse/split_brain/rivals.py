@@ -1,4 +1,4 @@
-"""Lets the operator choose when a job has several training states (rule G12 of docs/protocol.md).
+"""Lets the operator choose when a job has several training states (rule G12 of docs/internals/protocol.md).
 
 If a stranger's state is the served state or an ancestor of it, there is nothing to choose.
 Otherwise the two states are rivals, provided that a connected member holds the served state. Both

@@ -1,6 +1,6 @@
 """Decides when a quorum that strangers report becomes the current one, and makes that change.
 
-This is rule G11 of docs/protocol.md. strangers.py tries to adopt that quorum after each stranger's
+This is rule G11 of docs/internals/protocol.md. strangers.py tries to adopt that quorum after each stranger's
 Hello, and rivals.py does it when the operator keeps a stranger's state.
 """
 

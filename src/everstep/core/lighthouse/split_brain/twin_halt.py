@@ -1,4 +1,4 @@
-"""Halts a job while a second one trains under its name (rule V13 of docs/protocol.md).
+"""Halts a job while a second one trains under its name (rule V13 of docs/internals/protocol.md).
 
 The second job, its twin, has a lighthouse of its own. The agents find it, and decide which of the
 two goes on (core/failover/twins.py). This file tells them how far our job has come, and whether the
