@@ -1,4 +1,4 @@
-"""docs/reference/timeouts.md says of every timeout in the source what it scales with."""
+"""docs/internals/time-limits.md lists every timeout in the source, and what it scales with."""
 
 import re
 
@@ -10,7 +10,7 @@ LIMIT = re.compile(r"^(_?[A-Z_]+_S| +\w+_s: float( \| None)?) = [1-9](?!\d*e-)",
 
 
 def test_every_file_with_a_limit_in_seconds_is_on_the_page():
-    page = (ROOT / "docs/reference/timeouts.md").read_text()
+    page = (ROOT / "docs/internals/time-limits.md").read_text()
     listed = tuple(re.findall(r"`([\w/]+(?:/|\.py))`", page))
     files = [
         str(it.relative_to(SOURCE)) for it in SOURCE.rglob("*.py") if LIMIT.search(it.read_text())
