@@ -47,7 +47,7 @@ HEADINGS = {
 }
 # The help texts of the commands that have their own parser.
 LAUNCHER_COMMAND_HELP = {
-    "run": "Run a script as torchrun does, and watch it. It takes torchrun's options.",
+    "run": "Launch and monitor a script. It accepts torchrun's options.",
     "config": "`config show`: print every option of `run`, and where its value is from.",
 }
 
@@ -150,18 +150,18 @@ def _explain(arguments: list[str]) -> int:
         kind=spelling.COUNT,
         default=0,
         metavar="K",
-        help="Leave out the data that the next K steps would draw.",
+        help="Skip the data of the next K steps.",
     ),
     option(
         "--folder",
         kind=spelling.BARE,
         metavar="PATH",
-        help="The Checkpointer's directory or URL. Default: the one that the job has named.",
+        help="The Checkpointer's directory or URL. Default: the one that the job uses.",
     ),
     *JOB_OPTIONS,
 )
 def rollback(args: Namespace) -> None:
-    """Take a job back to a checkpoint. Later checkpoints are moved, not deleted."""
+    """Roll a job back to a checkpoint. Later checkpoints are moved, not deleted."""
     from everstep.commands.rollback import roll_back
     from everstep.train.checkpoints.rollback import CheckpointFolder
 
@@ -185,7 +185,8 @@ def lighthouse(args: Namespace) -> None:
     option(
         "--node",
         action="store_true",
-        help="Print only faults, and need no lighthouse. This suits --health-check.",
+        help="Print only problems of this node, and ignore the lighthouse. Use it with "
+        "--health-check.",
     ),
     LIGHTHOUSE,
     TOKEN_FILE,
@@ -226,10 +227,12 @@ def _without_foreign_variables() -> dict[str, str]:
 
 @command(
     option("--json", action="store_true", help="Print the result as one line of JSON."),
-    option("--seed", kind=spelling.COUNT, help="Fix the moment of the kill. Default: random."),
+    option(
+        "--seed", kind=spelling.COUNT, help="The seed for the time of the kill. Default: random."
+    ),
 )
 def demo(args: Namespace) -> None:
-    """Train a small GPT in 3 replica groups here, kill one, and see it come back."""
+    """Train a small GPT in 3 local replica groups, kill one, and watch it rejoin."""
     import tempfile
 
     environ = _without_foreign_variables()
@@ -247,15 +250,31 @@ def demo(args: Namespace) -> None:
 
 
 @command(
-    option("--failures", kind=spelling.COUNT, metavar="N", help="How many. Default: 20."),
-    option("--seed", kind=spelling.COUNT, help="Fixes their kinds, places and times. Default: 0."),
+    option(
+        "--failures",
+        kind=spelling.COUNT,
+        metavar="N",
+        help="The number of failures to inject. Default: 20.",
+    ),
+    option("--seed", kind=spelling.COUNT, help="The seed for the failure schedule. Default: 0."),
     option(
         "--kinds",
         kind=spelling.ITEMS,
-        help="Such as `node,hang`, or `all`. Default: all but `bad-sample` and `bad-gpu`.",
+        help="The kinds of failures, such as `node,hang` or `all`. Default: all except "
+        "`bad-sample` and `bad-gpu`.",
     ),
-    option("--nodes", kind=spelling.COUNT, metavar="N", help="The emulated nodes. Default: 3."),
-    option("--nproc-per-node", kind=spelling.COUNT, metavar="N", help="Default: 1."),
+    option(
+        "--nodes",
+        kind=spelling.COUNT,
+        metavar="N",
+        help="The number of emulated nodes. Default: 3.",
+    ),
+    option(
+        "--nproc-per-node",
+        kind=spelling.COUNT,
+        metavar="N",
+        help="The number of workers on each node. Default: 1.",
+    ),
     option(
         "--run-options",
         metavar="TEXT",
@@ -278,11 +297,16 @@ def demo(args: Namespace) -> None:
         "--replay",
         type=nonempty_path,
         metavar="PATH",
-        help="A Python file that does the script's training in plain PyTorch. This command "
-        "compares its weights with the job's (`everstep help reference/campaign`).",
+        help="A Python file that runs the same training in plain PyTorch. Its weights are "
+        "compared with the job's (`everstep help fault-injection`).",
     ),
     seconds_option("--patience", "How long the job may take to recover. Default: 400."),
-    option("--results", type=nonempty_path, metavar="PATH", help="Default: campaign-results."),
+    option(
+        "--results",
+        type=nonempty_path,
+        metavar="PATH",
+        help="The output directory. Default: campaign-results.",
+    ),
     option(
         "script",
         nargs=argparse.REMAINDER,
@@ -383,7 +407,7 @@ def _refuse_unknown(command_name: str, unknown: list[str]) -> NoReturn:
 
 
 def _parser() -> argparse.ArgumentParser:
-    about = "Keeps PyTorch training jobs stepping while machines under them fail."
+    about = "Keeps PyTorch training jobs running when machines fail."
     parser = AbbreviatingParser(
         prog="everstep",
         description=f"{about}\n\n{_commands_in_groups()}",
@@ -401,7 +425,7 @@ def _parser() -> argparse.ArgumentParser:
     config_commands.add_parser(
         "show", help="Take the arguments of `everstep run`; print each option and its source."
     )
-    config_commands.add_parser("explain", help="Say what one option of `everstep run` does.")
+    config_commands.add_parser("explain", help="Describe one option of `everstep run`.")
     for name, (function, options) in COMMANDS.items():
         subparser = commands.add_parser(name, description=function.__doc__)
         subparser.set_defaults(command=function)

@@ -20,9 +20,9 @@ _FIRST_LINE_CHARS_MAX = 200
 
 
 class EverstepError(Exception):
-    """The base of the errors that Everstep raises on purpose.
+    """The base class of Everstep's errors.
 
-    If such an error ends a command, the command exits with the error's `exit_code`.
+    A command that fails with such an error exits with its `exit_code`.
     """
 
     exit_code = ExitCode.USER_CODE
@@ -35,14 +35,14 @@ class ConfigError(EverstepError):
 
 
 class StateMismatch(ConfigError):
-    """The state received from another replica group has other names, shapes or dtypes than ours.
+    """The state received from another replica group has different names, shapes or dtypes.
 
     None of it was loaded.
     """
 
 
 class LighthouseRefused(EverstepError):
-    """The lighthouse refused this process for good."""
+    """The lighthouse has permanently refused this process."""
 
     exit_code = ExitCode.CONFIGURATION
 
@@ -58,24 +58,24 @@ class LighthouseUnreachable(EverstepError):
 
 
 class GroupFailed(EverstepError):
-    """Another rank of this replica group ended, so the whole group has failed.
+    """Another rank of this replica group has exited, so the whole group has failed.
 
-    Its agent starts it again.
+    The launcher restarts the group.
     """
 
 
 class SuspectMachine(EverstepError):
     """This replica group keeps failing where the others do not, so they continue without it.
 
-    Its agent starts it again, as after any failure of a worker.
+    The launcher restarts it, as after any failure of a worker.
     """
 
 
 class NotRestarted(EverstepError):
-    """A restartable function failed, and is not called again.
+    """A restartable function failed, and will not be called again.
 
-    Either no restart is left, or too few ranks are. Raise it in the function yourself to take this
-    rank out.
+    Either the restarts are used up, or too few ranks remain. Raise it inside the function to remove
+    this rank from the job.
     """
 
 
@@ -146,17 +146,17 @@ class OperationsDiffer(StepInterrupted):
 
 
 class RecoveryFailed(EverstepError):
-    """This try at getting the job's state, from another replica group or a checkpoint, has failed.
+    """An attempt to load the job's state, from another replica group or a checkpoint, has failed.
 
     A fetch straight into the tensors of this process may have overwritten some of them.
     """
 
 
 class ReplicasDiffer(EverstepError, SystemExit):
-    """The groups' weights differ. A group that has just returned ends alone, or else all groups do.
+    """The weights of the replica groups differ.
 
-    If it is not caught, the process ends with an exit code that tells its agent not to start it
-    again.
+    It is raised in the groups that have just rejoined, or else in all groups. If it is not caught,
+    the process exits with code 93 and is not restarted.
     """
 
     def __init__(self, message: str) -> None:
@@ -165,10 +165,10 @@ class ReplicasDiffer(EverstepError, SystemExit):
 
 
 class CannotTrain(EverstepError, SystemExit):
-    """The job may skip no further batch, or too many attempts in a row have aborted.
+    """The job has exceeded `max_skips`, or too many consecutive steps have aborted.
 
-    All groups end, and the last committed step is saved. If this is not caught, the process ends
-    with an exit code that tells its agent not to start it again.
+    It is raised in all groups, and the last committed step is saved. If it is not caught, the
+    process exits with code 93 and is not restarted.
     """
 
     def __init__(self, message: str) -> None:

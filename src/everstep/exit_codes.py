@@ -9,19 +9,20 @@ class ExitCode(enum.IntEnum):
     As in a shell, 128+n means that signal n ended the process.
     """
 
-    # The job is done, or the group has left on request.
+    # The job finished, or the group left on request.
     OK = 0
-    # The script failed, or the command could not do what was asked.
+    # The script or the command failed.
     USER_CODE = 1
-    # An option does not exist, or lacks its value.
+    # An option is unknown, or its value is missing.
     USAGE = 2
-    # An argument, a variable or the machine's setup is wrong. Correct it before you start again.
+    # An argument, an environment variable or the machine's setup is invalid. Fix it before
+    # retrying.
     CONFIGURATION = 90
-    # Nothing answered at the lighthouse's address in time.
+    # The lighthouse did not answer in time.
     LIGHTHOUSE_UNREACHABLE = 91
-    # This node has left after a signal or an exclusion. The training is not finished.
+    # This node left because of a signal or an exclusion. Training is not finished.
     DRAINED = 92
-    # A restart would fail again. Fix the cause that the last line of the log names.
+    # A restart would fail again. The last line of the log gives the cause.
     DO_NOT_RESTART = 93
     # This code is reserved, and no process exits with it.
     EVICTED = 94

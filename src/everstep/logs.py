@@ -157,9 +157,9 @@ class JsonFormatter(logging.Formatter):
 
 
 def configure_logging(log_format: LogFormat = "text", level: int | str = logging.INFO) -> None:
-    """Show Everstep's log lines on stderr.
+    """Write Everstep's log to stderr. `log_format` is "text" or "json".
 
-    A second call replaces what the first one set. Other loggers stay as they are.
+    A second call replaces the earlier configuration. Other loggers are not affected.
     """
     if log_format not in ("text", "json"):
         raise ConfigError(f"log format {log_format!r} is unknown; use text or json")

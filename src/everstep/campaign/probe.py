@@ -58,7 +58,7 @@ _probe: "Probe | None" = None
 
 
 def note_batch(indices: Iterable[Any], dataset_size: int) -> None:
-    """Tell a campaign which samples this worker trains on next. Outside of one it does nothing.
+    """Report the next batch's samples to `everstep campaign`. It has no effect elsewhere.
 
     Call it for each batch, before `backward()`. The indices go from 0 to `dataset_size - 1`.
     """

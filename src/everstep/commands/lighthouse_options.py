@@ -42,16 +42,19 @@ LIGHTHOUSE_OPTIONS = (
     option(
         "--bind",
         metavar="ADDRESS",
-        help="The HOST or HOST:PORT to listen on. Any but loopback needs a token. Default: 127.0.0.1.",
+        help="The HOST or HOST:PORT to listen on. A non-loopback address requires a token. "
+        "Default: 127.0.0.1.",
     ),
     option(
         "--min-replicas",
         kind=spelling.COUNT,
         metavar="N",
-        help="Commit no step with fewer replica groups. Default: 1.",
+        help="The minimum number of replica groups for a step. Default: 1.",
     ),
     seconds_option("--join-timeout", "How long a new job waits for missing groups. Default: 10."),
-    seconds_option("--heartbeat-timeout", "How long a group may be silent. Default: 2."),
+    seconds_option(
+        "--heartbeat-timeout", "How long a group may go without a heartbeat. Default: 2."
+    ),
     option(
         "--state-dir",
         type=nonempty_path,
@@ -70,9 +73,11 @@ LIGHTHOUSE_OPTIONS = (
     ),
     seconds_option(
         "--stuck-kill-timeout",
-        "When such a group is killed. Default: after six times as long, and at least 60.",
+        "When a stuck group is killed. Default: six times --stuck-timeout, and at least 60.",
     ),
-    seconds_option("--node-timeout", "How long a node's agent may be silent. Default: 6."),
+    seconds_option(
+        "--node-timeout", "How long a node's agent may go without a heartbeat. Default: 6."
+    ),
     option("--tls-cert", type=nonempty_path, metavar="PATH", help="The TLS certificate, as PEM."),
     option("--tls-key", type=nonempty_path, metavar="PATH", help="The certificate's key, as PEM."),
     option(
@@ -85,7 +90,8 @@ LIGHTHOUSE_OPTIONS = (
     option(
         "--notify",
         metavar="URL|COMMAND",
-        help="Notify of all jobs, as `everstep run` does of one. Default: EVERSTEP_NOTIFY.",
+        help="A webhook or a shell command that receives alerts for all jobs. Default: "
+        "EVERSTEP_NOTIFY.",
     ),
     option(
         "--notify-goodput",

@@ -23,7 +23,7 @@ OPTIONAL_GROUP = option(
     help="The replica group's id. A job without replica groups needs none.",
 )
 FORCE = option(
-    "--force", action="store_true", help="Do it even if no other group has the job's state."
+    "--force", action="store_true", help="Proceed even if no other group has the job's state."
 )
 
 
@@ -60,7 +60,7 @@ def restart(args: Namespace) -> None:
 
 @command(OPTIONAL_GROUP, FORCE, *JOB_OPTIONS)
 def kill(args: Namespace) -> None:
-    """Kill a worker of a group, to see how the job survives that."""
+    """Kill a worker of a group, to test recovery."""
     _send_request(args, "kill", group=args.group or "", force=str(int(args.force)))
 
 
@@ -72,7 +72,7 @@ def keep(args: Namespace) -> None:
 
 @command(*JOB_OPTIONS)
 def force_lead(args: Namespace) -> None:
-    """Let one node run the lighthouse though most voting nodes are off for good."""
+    """Force a node to run the lighthouse after most voting nodes are permanently lost."""
     _send_request(args, "force-lead")
 
 
@@ -86,7 +86,9 @@ def new_history(args: Namespace) -> None:
     option(
         "order", nargs="?", kind=spelling.WORD, choices=("admit",), help="Let a node join again."
     ),
-    option("node", nargs="?", kind=spelling.NAME, help="Which one, as `everstep nodes` shows it."),
+    option(
+        "node", nargs="?", kind=spelling.NAME, help="The node's name, as `everstep nodes` shows it."
+    ),
     *JOB_OPTIONS,
 )
 def nodes(args: Namespace) -> None:

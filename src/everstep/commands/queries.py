@@ -43,7 +43,7 @@ JSON = option("--json", action="store_true", help="Print all details as JSON.")
     option(
         "--sentences",
         action="store_true",
-        help="Print sentences also into a pipe or a file, in place of fields.",
+        help="Print sentences instead of fields, even to a pipe or a file.",
     ),
     JSON,
     *JOB_OPTIONS,
@@ -143,7 +143,7 @@ def top(args: Namespace) -> None:
     *JOB_OPTIONS,
 )
 def why(args: Namespace) -> None:
-    """Explain how a job or one of its groups does, and what to do."""
+    """Explain the state of a job or a group, and what to do about it."""
     from everstep.commands import status as status_view
     from everstep.link import local_jobs
     from everstep.link.operate import job_status

@@ -83,14 +83,22 @@ PureDistributedDataParallel = DistributedDataParallel
 
 
 class WorldSizeMode(enum.Enum):
+    """Only `DYNAMIC` is supported. With `FIXED_WITH_SPARES`, the Manager raises ConfigError."""
+
     DYNAMIC = 0
     FIXED_WITH_SPARES = 1
 
 
 class Manager(everstep.train.manager.Manager):
-    """An `everstep.Manager` that joins the job when it is made, and leaves as the script ends.
+    """An `es.Manager` with torchft's arguments. It connects when created, and leaves at exit.
 
-    `replica_id` names the replica group, unless `everstep run` has named it already.
+    - `pg`: `ProcessGroupGloo()`, `ProcessGroupNCCL()`, `ProcessGroupBabyGloo()` or
+      `ProcessGroupBabyNCCL()`. These only select the backend.
+    - `checkpoint_transport`: `HTTPTransport()` or `PGTransport()`. These only select the transport.
+    - `replica_id`: the name of the replica group, unless `everstep run` has already named it.
+
+    torchft's other timeouts, stores and ports are accepted and ignored. Any other unsupported
+    argument raises ConfigError.
     """
 
     def __init__(
@@ -145,14 +153,17 @@ class Manager(everstep.train.manager.Manager):
         load_state_dict: Callable[[Any], object],
         state_dict: Callable[[], Mapping[str, object]],
     ) -> None:
+        """Register the functions that load and return the script's state."""
         self.register_state_dict_fn("default", load_state_dict, state_dict)
 
     def start_quorum(self, *_: object, **__: object) -> None:
+        """Begin a new step. Call this on every rank. All arguments are ignored."""
         # If the script has reduced tensors but never voted on that step, abort the step first.
         self._api.end_open_step()
         self.start_step()
 
     def wait_quorum(self) -> None:
+        """Begin a step, unless one is already in progress."""
         self.start_step()
 
     def allreduce(  # type: ignore[override]
@@ -169,9 +180,11 @@ class Manager(everstep.train.manager.Manager):
         return super().allreduce(tensor, op or reduce_op.name.lower())
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:  # noqa: ARG002
+        """Vote on the step, and return whether it committed. `timeout` is ignored."""
         return super().should_commit()
 
     def shutdown(self, wait: bool = True) -> None:  # noqa: ARG002
+        """Leave the job. `wait` is ignored."""
         super().shutdown()
 
 

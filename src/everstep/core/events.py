@@ -34,74 +34,76 @@ _CURSOR = re.compile(r"(?P<stream>[0-9a-zA-Z_.-]{1,80})-(?P<number>\d{1,18})")
 
 
 class EventKind(str, enum.Enum):
-    """What an event says."""
+    """The type of a JobEvent. `everstep help event kinds` describes each value."""
 
-    # The log cannot continue the reader's cursor. `evidence` says why, and `snapshot` has the
-    # current state.
+    # The subscription cannot continue from its cursor. `evidence` has the reason, and `snapshot`
+    # has the current state.
     RESYNC = "resync"
     # A lighthouse has begun to serve this job.
     LIGHTHOUSE_STARTED = "lighthouse-started"
-    # A group has connected, and waits to be let in.
+    # A group has connected, and is waiting to join.
     MEMBER_WAITING = "member-waiting"
-    # The first quorum of a new history was formed.
+    # The first quorum has formed, after the job started or resumed from a checkpoint.
     JOB_FOUNDED = "job-founded"
-    # The event says who comes and who goes at the next step boundary.
+    # Groups will join or leave at the next step boundary.
     QUORUM_PROPOSED = "quorum-proposed"
-    # A new quorum trains from here on.
+    # A new quorum has taken effect.
     QUORUM_CHANGED = "quorum-changed"
-    # A failure round has begun: the members pause their step, and report how far they are.
+    # Failure handling has begun: the groups pause their step and report their progress.
     ROUND_OPENED = "round-opened"
-    # There is evidence against a member. A later QUORUM_CHANGED without the member makes it final.
+    # A group appears to have failed. A later `quorum-changed` without the group confirms it.
     MEMBER_FAILED = "member-failed"
-    # A suspected member has answered after all.
+    # A group that appeared to have failed has responded.
     MEMBER_CLEARED = "member-cleared"
-    # This incarnation of the group is left out for good.
+    # This incarnation of the group has been permanently removed from the quorum.
     MEMBER_EVICTED = "member-evicted"
-    # The members' weights differ. `evidence` says where, since when and why.
+    # The groups' weights differ. `evidence` says where, since when and why.
     REPLICAS_DIFFER = "replicas-differ"
-    # A group computes for longer than the others, which wait for it in every step.
+    # A group is a straggler: the others wait for it in every step.
     GROUP_SLOW = "group-slow"
-    # A member is going to leave at a step boundary.
+    # A group will leave at a step boundary.
     DRAIN_ASKED = "drain-asked"
-    # A group has failed. The event says why, and in `action` what is done about that. With
-    # `is_node_lost`, the cause is the loss of a node.
+    # A group has failed. `action` is what the launcher does next. `is_node_lost` is true if a node
+    # was lost.
     GROUP_FAILED = "group-failed"
-    # A member has left on purpose, and no step is aborted for it.
+    # A group has left gracefully, without aborting a step.
     MEMBER_LEFT = "member-left"
-    # Nobody holds the state any more.
+    # No group holds the training state any more.
     HISTORY_LOST = "history-lost"
-    # Every member has left.
+    # All groups have left.
     JOB_ENDED = "job-ended"
     # The nodes of `group` have agreed on their ranks. `members` lists them in rank order.
     RENDEZVOUS_COMPLETED = "rendezvous-completed"
-    # A rendezvous round is over, and the event says why.
+    # A rendezvous round has ended. The event includes the reason.
     RENDEZVOUS_DISSOLVED = "rendezvous-dissolved"
-    # Too few nodes came in time.
+    # Too few nodes joined before the timeout.
     RENDEZVOUS_FAILED = "rendezvous-failed"
     # A node has closed the rendezvous for all nodes.
     RENDEZVOUS_CLOSED = "rendezvous-closed"
-    # `node` fell silent after its rendezvous round was complete, and is treated as dead. It learns
-    # of its eviction when it reconnects.
+    # `node` stopped responding after the rendezvous, and counts as lost. It is notified when it
+    # reconnects.
     NODE_EVICTED = "node-evicted"
     # `node` has asked to be excluded, or has failed too often. It stays out until it is admitted.
     NODE_EXCLUDED = "node-excluded"
     # The operator has admitted an excluded node.
     NODE_ADMITTED = "node-admitted"
 
-    # A member fetches the live state of `step` from `donors`.
+    # A group has started to fetch the state of `step` from `donors`.
     RECOVERY_STARTED = "recovery-started"
     # A recovery's connection failed. This is sent the first time, and whenever `retries` doubles.
     RECOVERY_RETRIED = "recovery-retried"
-    # A part arrived damaged, and is fetched again. The event repeats when `digest_errors` doubles.
+    # A chunk failed its checksum, and is fetched again. The event repeats when `digest_errors`
+    # doubles.
     RECOVERY_DIGEST_ERROR = "recovery-digest-error"
-    # A recovery has ended, and `outcome` is done, failed or cut-short. The event has its totals.
+    # A recovery has ended. `outcome` is `done`, `failed` or `cut-short`.
     RECOVERY_ENDED = "recovery-ended"
 
-    # `rank` of `node` may hang: it is past its soft deadline, which comes before the hard one.
+    # `rank` on `node` may be hung: it has used `--ft-suspect-share` of its timeout.
     RANK_SUSPECTED = "rank-suspected"
-    # A suspected rank has moved on.
+    # A suspected rank has made progress.
     RANK_CLEARED = "rank-cleared"
-    # A rank is past its hard deadline, and is being ended. The others wait for `culprit`.
+    # A rank has exceeded its timeout, and is being killed. `culprit` is the rank that the others
+    # wait for.
     RANK_HUNG = "rank-hung"
 
     # Only a lighthouse of release 0.1.0 sends these two. Programs may still ask for them.
@@ -113,7 +115,8 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One entry of a job's event log. A field that does not apply to the event keeps its default.
 
     `cursor` continues a subscription after this event. `at` is the Unix time on the lighthouse's
-    clock, and is meant for people. `cause` and `evidence` say why a member is held to have failed.
+    clock, and is meant for display. `member` identifies the group, as `replica_id#incarnation`.
+    `cause` and `evidence` explain a failure.
     """
 
     kind: EventKind

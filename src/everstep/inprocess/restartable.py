@@ -87,9 +87,9 @@ class Attempt:
     - `rank` and `world_size` are the values of RANK and WORLD_SIZE. A *spare*, a process that
       `rank_assignment` has left out, has rank -1 and does not call the function.
     - `first_rank` is the rank that this process was started with.
-    - `why` says what ended the previous attempt.
+    - `why` is the reason that the previous attempt ended.
     - `error` is what this rank's function has raised. It is set for `finalize` and `health_check`.
-    - `with attempt.atomic():` puts off any interruption until the block ends, so that a file is
+    - `with attempt.atomic():` defers any interruption until the block ends, so that a file is
       written completely, for example.
     """
 
@@ -116,31 +116,33 @@ class restartable:  # noqa: N801  # used like a function
     """`@restartable()` calls the function again on every rank when it fails on one.
 
     Each call is an *attempt*. It fails if the function raises or hangs, or if a rank is lost. The
-    processes live on, and keep their imports, compiled code and all objects from before the call.
+    processes keep running, and keep their imports, compiled code and all objects from before the
+    call.
 
     Call the function on every rank, on the main thread, and before any process group exists. The
-    function makes its own, with a plain `init_process_group`. If it has a parameter named
-    `attempt`, that gets the `Attempt`. Each rank gets its own result once the function has returned
-    on all ranks.
+    function creates its own, with a plain `init_process_group`. If it has a parameter named
+    `attempt`, the `Attempt` is passed to it. Each rank gets its own result once the function has
+    returned on all ranks.
 
     When no restart is left, the rank that failed raises what its function has raised, and the
     others raise NotRestarted. A rank whose function raises KeyboardInterrupt, SystemExit,
     ConfigError or NotRestarted does not try again: it leaves, and the others continue without it.
 
     - `max_restarts`: how many attempts may follow the first. None means any number.
-    - `min_ranks`: an attempt waits until at least this many ranks are there.
+    - `min_ranks`: an attempt waits until at least this many ranks are present.
     - `hang_timeout_s`: how long the function may go without a heartbeat (`everstep.heartbeat()`).
       If the function never sends one, this is how long it may be blocked in one operation, such as
       a collective or a `sleep`. None means no timeout. The default grows to five times the longest
       recent time before a heartbeat.
     - `end_timeout_s`: how long an interrupted function may take to end. The clean-up after it, with
-      `finalize` and `health_check`, gets as long again. If either takes longer, the process exits.
+      `finalize` and `health_check`, has the same timeout. If either takes longer, the process
+      exits.
     - `join_timeout_s`: how long ranks wait for each other.
     - `rank_assignment`: a function that chooses the ranks of an attempt. It gets the original
       numbers of the ranks that are present, and returns those that take part, in their new order.
-      The rest are *spares*, and wait. It must return the same on every rank.
+      The rest are *spares*, and wait. It must return the same result on every rank.
 
-    These hooks get the `Attempt`:
+    These hooks are called with the `Attempt`:
 
     - `initialize` runs before each call of the function.
     - `completion` runs once, when the function has returned on all ranks.

@@ -48,14 +48,14 @@ log = logging.getLogger("everstep")
 
 
 def prepare(accelerator: Any, *, skip_nonfinite: bool = False, **manager: Any) -> Manager:
-    """Let this `accelerate.Accelerator` train as one replica group of the job.
+    """Make an `accelerate.Accelerator` train as one replica group, and return its Manager.
 
-    Call this before `accelerator.prepare(...)`. The first loader that the accelerator prepares is
-    the training data. Each group reads all other loaders in full.
+    Call this on every rank, before `accelerator.prepare(...)`. The first loader that the
+    accelerator prepares is the training data: loop over its epochs with `loader.epochs(n)`. Each
+    group reads all other loaders in full.
 
-    `skip_nonfinite` is that of `es.Optimizer`, and `manager` holds arguments of `es.Manager`. The
-    Manager that is returned joins the job when `loader.epochs(n)` begins, and leaves it when the
-    script ends.
+    `skip_nonfinite` is passed to `es.Optimizer`, and other keyword arguments to `es.Manager`. The
+    group joins the job when `loader.epochs(n)` begins, and leaves when the script exits.
 
     Raises ConfigError for FSDP, DeepSpeed and `split_batches`.
     """

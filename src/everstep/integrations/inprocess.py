@@ -45,7 +45,7 @@ _IGNORED_ARGUMENTS = frozenset(
 
 
 class Mode(enum.Enum):
-    """Says whether a rank runs the function (ACTIVE), or waits as a spare (INACTIVE)."""
+    """Whether a rank runs the function (`ACTIVE`) or waits as a spare (`INACTIVE`)."""
 
     ACTIVE = enum.auto()
     INACTIVE = enum.auto()
@@ -53,7 +53,11 @@ class Mode(enum.Enum):
 
 @dataclasses.dataclass(frozen=True)
 class State:
-    """Describes this rank in the current call. Every hook gets it as its argument."""
+    """Describes this rank in the current call. Every hook receives it as its argument.
+
+    Its attributes are `rank`, `world_size`, `initial_rank`, `iteration`, `mode`, `fn_exception`,
+    `active_rank` (None for a spare) and `active_world_size`. `FrozenState` is an alias.
+    """
 
     rank: int
     world_size: int
@@ -78,7 +82,7 @@ class CallWrapper:
     """Gives the wrapped function access to its current call.
 
     It is passed for each argument that is annotated with this class, or with
-    `Optional[CallWrapper]`.
+    `Optional[CallWrapper]`. `iteration` counts the calls from 0.
     """
 
     def __init__(self, attempt: Attempt) -> None:
@@ -86,9 +90,11 @@ class CallWrapper:
         self._atomic = attempt.atomic
 
     def ping(self) -> None:
+        """Report progress, like `es.heartbeat()`."""
         heartbeat()
 
     def atomic(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context manager that defers any interruption until its block ends."""
         return self._atomic()
 
 
@@ -110,6 +116,11 @@ class Wrapper:
     A rank counts as hung after `soft_timeout` without progress. It then has
     `hard_timeout - soft_timeout` to end the function. Raises TypeError for an argument that neither
     this class nor NVIDIA's Wrapper has.
+
+    A hook is any callable that takes the `State`. The module also provides
+    `initialize.RetryController`, `finalize.ThreadedFinalize`, `health_check.FaultCounter`, and in
+    `rank_assignment` the policies `ActivateAllRanks`, `ShiftRanks`, `MaxActiveWorldSize` and
+    `ActiveWorldSizeDivisibleBy`.
     """
 
     def __init__(

@@ -20,11 +20,12 @@ _Callback: Any = import_lightning("callbacks").Callback
 
 
 class FaultToleranceCallback(_Callback):  # type: ignore[misc]  # untyped base
-    """Finds hangs in `fit`. Write `Trainer(callbacks=[FaultToleranceCallback()])`.
+    """Detects hangs in `fit`: `Trainer(callbacks=[FaultToleranceCallback()])`.
 
-    It divides `fit` into sections, and the agent learns how long each may take: `setup` until the
-    first batch, `step` around each batch, `validation` around each validation, and `checkpoint`
-    around each save. With `calculate_timeouts`, checkpoints keep what was learned.
+    It divides `fit` into sections, and the rank monitor learns how long each may take: `setup`
+    until the first batch, `step` around each batch, `validation` around each validation, and
+    `checkpoint` around each save. With `calculate_timeouts`, the learned timeouts are saved in
+    checkpoints.
 
     It can replace the callbacks of NVIDIA's resiliency extension, whose other arguments it accepts
     and ignores. Unlike them, it writes no file to mark that `fit` has ended: exit codes tell a

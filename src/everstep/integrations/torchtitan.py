@@ -54,8 +54,13 @@ def __getattr__(name: str) -> Callable[[], Any]:
 def over_groups(config: Any) -> Any:
     """Return a copy of this `Trainer.Config` that trains as a replica group.
 
-    The copy has a few more settings, which a recipe may set. torchtitan 0.3 also takes them as
-    options, and its `--help` shows their docstrings.
+    The copy has additional settings: `min_replicas`, and for DiLoCo and LocalSGD
+    `semi_sync_method`, `sync_steps`, `num_fragments`, `module_fqns_per_model_fragment`,
+    `fragment_sync_delay`, `fragment_update_alpha` and `should_quantize`. torchtitan 0.3 also takes
+    them as options, and its `--help` describes them.
+
+    To apply this to an existing configuration, start torchtitan with `--module
+    everstep.integrations.torchtitan --config MODULE.FUNCTION`.
     """
 
     @dataclasses.dataclass(kw_only=True, slots=True)

@@ -55,10 +55,12 @@ log = logging.getLogger("everstep.lighthouse")
 
 
 class Lighthouse:
-    """`async with Lighthouse(settings) as lighthouse:` serves until the block ends, at `address`.
+    """Runs a lighthouse in this process: `async with es.Lighthouse(settings) as lighthouse:`.
 
-    Raises ConfigError if the port is taken, the state directory is in use, or the certificate
-    is unusable.
+    It listens at `address`, a HOST:PORT string, until the block ends. `url` is its URL.
+
+    Raises ConfigError if the port is taken, the state directory is in use, or the certificate is
+    unusable.
     """
 
     def __init__(self, settings: LighthouseSettings) -> None:
@@ -116,7 +118,7 @@ class Lighthouse:
     @classmethod
     @contextlib.contextmanager
     def in_thread(cls, settings: LighthouseSettings) -> Iterator["Lighthouse"]:
-        """Serve on a thread of its own until the block ends."""
+        """Return a context manager that runs a Lighthouse on a background thread, and yields it."""
         lighthouse = cls(settings)
         ready: concurrent.futures.Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = (
             concurrent.futures.Future()

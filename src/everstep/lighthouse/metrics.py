@@ -16,18 +16,18 @@ UP_STATES = (GroupState.TRAINING, GroupState.RUNNING, GroupState.LEAVING)
 ENDED_STATES = (GroupState.FINISHED, GroupState.LEFT)
 
 METRICS = {
-    "groups_training": ("gauge", "Replica groups that train."),
+    "groups_training": ("gauge", "Replica groups that are training."),
     "groups_wanted": (
         "gauge",
-        "Replica groups that should train: all that are known and have not left on purpose.",
+        "Replica groups that should be training, excluding those that left gracefully.",
     ),
     "step": ("gauge", "Committed optimizer steps."),
-    "steps_per_second": ("gauge", "Committed steps a second, over the last 15 s."),
-    "seconds_since_step": ("gauge", "Time since the last committed step was heard of."),
+    "steps_per_second": ("gauge", "Committed steps per second, over the last 15 s."),
+    "seconds_since_step": ("gauge", "Seconds since the last committed step was reported."),
     "loss": ("gauge", "The latest loss that the script has reported."),
     "goodput": (
         "gauge",
-        "Part of the time since the job's first step that went into steps which count.",
+        "Fraction of the time since the first step spent on steps that the job kept.",
     ),
     "seconds_since_checkpoint": ("gauge", "Age of the newest checkpoint."),
     "seconds_since_memory_checkpoint": ("gauge", "Age of the newest in-memory checkpoint."),
@@ -36,17 +36,17 @@ METRICS = {
         "gauge",
         "Steps that were repeated after the latest resume from memory.",
     ),
-    "failures_total": ("counter", "Members that failed, since this lighthouse knows the job."),
-    "node_failures_total": ("counter", "Those of the failures in which nodes were lost."),
-    "spares": ("gauge", "Nodes that wait to replace a lost one."),
+    "failures_total": ("counter", "Group failures since this lighthouse began to serve the job."),
+    "node_failures_total": ("counter", "Failures in which a node was lost."),
+    "spares": ("gauge", "Spare nodes that are available."),
     # This falls when a job resumes from a checkpoint, so it is no counter, despite its name.
-    "seconds_total": ("gauge", "Where the job's time went since its first step, by account."),
+    "seconds_total": ("gauge", "Seconds since the job's first step, by account."),
     "voter_leads": (
         "gauge",
-        "Under failover, one for each voting node: 1 if it runs the lighthouse, else 0.",
+        "With failover, 1 for the voting node that runs the lighthouse, and 0 for the others.",
     ),
     "group_up": ("gauge", "1 while the group trains, else 0."),
-    "group_restarts": ("gauge", "How often the group has been restarted after a failure."),
+    "group_restarts": ("gauge", "Restarts of the group after failures."),
 }
 
 

@@ -56,20 +56,20 @@ log = logging.getLogger("everstep.rendezvous")
 
 
 class NodeClient:
-    """One node in the rendezvous of one (job, group).
+    """Connects a custom agent to the rendezvous of one job and replica group.
 
-    Call `start` first. After that any thread may call any method, but only one `next_round` may
-    run at a time.
+    Call `start` first. After that any thread may call any method, but only one `next_round` may run
+    at a time.
 
-    Four methods end something. `leave_round` ends the current round, and this node may join the
-    next. `leave` takes this node out for good, and `shutdown` also ends its link. `close` ends the
-    rendezvous for all nodes.
+    `leave_round` ends the current round, and this node may join the next. `leave` removes this node
+    permanently, and `shutdown` also closes its connection. `close` ends the rendezvous for all
+    nodes.
 
     An agent that has workers sets these callbacks before `start`:
 
-    - `on_fence(worker)` kills a worker that the job has gone on without. The agent then reports its
-      end with `worker_ended`, like any other.
-    - `on_cause(worker, why)` precedes `on_fence` if the worker is to die for another reason.
+    - `on_fence(worker)` kills a worker that the job has evicted. The agent then reports its end
+      with `worker_ended`, like any other.
+    - `on_cause(worker, why)` precedes `on_fence` if the worker must be killed for another reason.
     - `vouch(worker)` is called when the lighthouse hears nothing from a worker's group. It returns
       the state of the worker's process: a letter as in /proc, or "" if the process is gone.
     - `on_spare(worker, seconds)` asks not to kill a worker as hung yet: the lighthouse times it.
@@ -79,8 +79,8 @@ class NodeClient:
     - `on_hang_notice(notice)` asks for `tell_ranks`, if `spec.launched.reports_ranks` is set.
     - `show_logs()` returns the end of what the workers have written. It may block.
 
-    All callbacks but `show_logs` run on the link's thread, and must not block or raise. A callback
-    may get a `worker` that the agent no longer runs, and must tolerate that.
+    All callbacks but `show_logs` run on the connection's thread, and must not block or raise. A
+    callback may get a `worker` that the agent no longer runs, and must tolerate that.
     """
 
     def __init__(self, target: LinkTarget, group: str, spec: NodeSpec) -> None:
@@ -116,7 +116,7 @@ class NodeClient:
         self.shutdown()
 
     def start(self) -> None:
-        """Return at once. The link connects in the background, and again whenever it is lost."""
+        """Connect in the background, and reconnect whenever needed. This returns immediately."""
         self._client.start()
 
     def leave(self, reason: str = "") -> None:
@@ -131,7 +131,7 @@ class NodeClient:
             self._changed.notify_all()
 
     def shutdown(self, reason: str = "") -> None:
-        """Leave, and end the link and its thread."""
+        """Leave the rendezvous, close the connection, and stop its thread."""
         self.leave(reason)
         self._client.close(goodbye=None, timeout_s=LEAVE_TIMEOUT_S)
 
@@ -339,7 +339,7 @@ class NodeClient:
         means that it exited with 0, and `may_be_of_batch` that it hung, crashed or ran out of
         memory.
 
-        Call this as early as possible, since the other members go on without the worker from then
+        Call this as early as possible, since the other groups continue without the worker from then
         on. The report is repeated after every reconnect. Nothing is reported about a worker that
         was not started here.
         """

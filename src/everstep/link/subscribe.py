@@ -45,11 +45,11 @@ def subscribe_events(
 
     Open it with `with`. Then iterate it, use `async for`, or call `next(timeout_s)`.
 
-    `after` says where to begin: at a cursor, at "oldest" for all that the lighthouse keeps, or at
-    "" for the present state (one `resync` event) and what follows. With `follow=False` it ends
-    after the events that are kept. `kinds` selects which events are returned.
+    `after` is the starting point: a cursor, "oldest" for all events that the lighthouse has stored,
+    or "" for the current state (one `resync` event) and all later events. With `follow=False` it
+    ends after the stored events. `kinds` selects which events are returned.
 
-    Raises ConfigError. See Subscription for the errors that can come later.
+    Raises ConfigError for an invalid argument. See Subscription for connection errors.
     """
     where = target(
         lighthouse=lighthouse,
@@ -63,9 +63,9 @@ def subscribe_events(
 def subscribe_failures(**where: Any) -> Subscription:
     """Return a Subscription to this job's failures only.
 
-    It yields one `member-failed` event for each member with evidence of a failure, and the
-    `resync` events. A graceful leave is no failure. The arguments are those of `subscribe_events`,
-    except for `kinds`.
+    It yields one `member-failed` event for each group that appears to have failed, and the `resync`
+    events. A group that leaves gracefully is not reported. The arguments are those of
+    `subscribe_events`, except for `kinds`.
     """
     return subscribe_events(kinds={EventKind.MEMBER_FAILED, EventKind.RESYNC}, **where)
 

@@ -70,18 +70,18 @@ class MemoryCheckpointer:
     """Keeps a recent checkpoint in host memory, from which the script resumes after a restart.
 
     The script keeps torch's own process group, DDP or FSDP2, and runs under
-    `everstep run --max-restarts N`. Under any other launcher, the loops only count. Create one on
-    every rank, and write the training loop with `epochs()` and `enumerate()`, or with `steps()`.
-    The state is restored when that loop begins. Keep the script's checkpoints on disk: it resumes
-    from those if no checkpoint in memory is usable.
+    `everstep run --max-restarts N`. Under any other launcher, the loops run without saving or
+    restoring. Create one on every rank, and write the training loop with `epochs()` and
+    `enumerate()`, or with `steps()`. The state is restored when that loop begins. Keep the script's
+    checkpoints on disk: it resumes from those if no checkpoint in memory is usable.
 
     - `objects`: everything that training changes, by name. Each value has `state_dict()` and
       `load_state_dict()`, or is a random number generator, or is a dict of plain data and tensors,
-      which is restored in place. Ranks may pass different objects. The global generators of
-      Python, NumPy, torch and CUDA are always saved.
+      which is restored in place. Ranks may pass different objects. The global generators of Python,
+      NumPy, torch and CUDA are always saved.
     - `every_steps`: the number of optimizer steps between two saves. By default, the interval is
       chosen so that saving takes at most 1 % of the time.
-    - `name`: tells the training stages of one script apart. Each needs its own checkpointer.
+    - `name`: distinguishes the training stages of one script. Each needs its own checkpointer.
 
     Raises ConfigError for any other kind of object, and in a script that has an `es.Manager`.
     """

@@ -101,11 +101,11 @@ class Beats:
     # ---- what scripts call
 
     def heartbeat(self) -> None:
-        """Tell the agent of `everstep run` that this rank makes progress.
+        """Report to the rank monitor of `everstep run` that this rank is making progress.
 
-        Call it once in each iteration. The agent learns how long the pauses between two calls
-        usually are, and kills a rank that stays silent for much longer. Any thread may call it.
-        It takes less than a microsecond, and never blocks. Under another launcher it has no effect.
+        Call it once in each iteration. The monitor learns the usual interval between calls, and
+        kills a rank that stays silent for much longer. Any thread may call it. It takes less than a
+        microsecond, and never blocks. Under another launcher it has no effect.
         """
         now = clock()
         # The page is written first, since a signal handler may raise in the call to `_note_beat`.
@@ -121,10 +121,10 @@ class Beats:
     def section(self, name: str) -> SectionHandle:
         """Return a context manager that marks a part of the script: `with es.section("step"):`.
 
-        The agent of `everstep run` learns how long a section of this name usually takes, and kills
-        a rank that stays in it for much longer. Enter the section on the thread that has asked for
-        it. Sections may nest and overlap, but one that is open already on this thread raises
-        ConfigError. Use a few fixed names, since only a process's first 500 are watched.
+        The rank monitor of `everstep run` learns how long a section of this name usually takes, and
+        kills a rank that stays in it for much longer. Enter the section on the thread that created
+        it. Sections may nest and overlap, but entering one that is already open on this thread
+        raises ConfigError. Use a few fixed names, since only a process's first 500 are monitored.
         """
         try:
             found: SectionHandle = self._local.thread.sections[name]

@@ -80,10 +80,10 @@ class RankMonitorClient:
     A calculated timeout is `safety_factor` times the longest interval. By default the agent's
     safety factor is used.
 
-    A rank calculates its timeouts from its own intervals, unless you give the callback `maximum`.
-    It gets this rank's longest intervals, and must return their element-wise maximum over all
-    ranks, for example by an all-reduce. `maximum_timeout_s` has no effect, since the client itself
-    waits for no other rank.
+    A rank calculates its timeouts from its own intervals, unless you pass the callback `maximum`.
+    It receives this rank's longest intervals, and must return their element-wise maximum over all
+    ranks, for example by an all-reduce. `maximum_timeout_s` has no effect, because the client never
+    waits for other ranks. `beats` is for internal use.
     """
 
     def __init__(
@@ -105,10 +105,10 @@ class RankMonitorClient:
         self.is_initialized = False
 
     def init_workload_monitoring(self, num_warmup_iters: int | None = None) -> None:
-        """Ask the agent to watch this rank.
+        """Start monitoring this rank. Raises RankMonitorClientError if already initialized.
 
         `num_warmup_iters` has no effect. The warm-up is always the first 3 intervals of each kind,
-        which are not learned from.
+        which do not affect the learned timeouts.
         """
         del num_warmup_iters
         if self.is_initialized:
@@ -126,13 +126,14 @@ class RankMonitorClient:
             send_timeouts(self._timeouts)
 
     def shutdown_workload_monitoring(self) -> None:
-        """Close all open sections, and ask the agent to watch this rank no more."""
+        """Close all open sections, and stop monitoring this rank."""
         if self.is_initialized:
             self._beats.end_all()
             self._beats.turn_monitoring_off()
             self.is_initialized = False
 
     def send_heartbeat(self) -> None:
+        """Report progress, like `es.heartbeat()`."""
         self._beats.heartbeat()
 
     def start_section(self, section: str) -> None:
@@ -144,10 +145,12 @@ class RankMonitorClient:
         self._beats.end(section)
 
     def end_all_sections(self) -> None:
+        """Close all open sections."""
         self._beats.end_all()
 
     @property
     def hb_timeouts(self) -> HeartbeatTimeouts:
+        """The calculated heartbeat timeout: `subsequent` is in seconds, or None."""
         return HeartbeatTimeouts(
             initial=None,
             subsequent=self._timeouts.get(HEARTBEAT),
@@ -156,6 +159,7 @@ class RankMonitorClient:
 
     @property
     def section_timeouts(self) -> SectionTimeouts:
+        """The calculated timeouts in seconds: the mapping `section`, and `out_of_section`."""
         sections = {key: limit for key, limit in self._timeouts.items() if is_section(key)}
         return SectionTimeouts(
             section=sections,

@@ -18,9 +18,11 @@ REASON_CHARS_MAX = 1000
 
 
 class WorkloadAction(enum.Enum):
-    """What a script may ask of its launcher, from the mildest request to the most drastic one.
+    """An action that a script can request. The names and values match NVIDIA's launcher.
 
-    The names and values are the same as in NVIDIA's launcher.
+    - `Continue`: do nothing.
+    - `ExcludeThisNode`: remove this node from the job until `everstep nodes admit`.
+    - `ShutdownWorkload`: stop the whole job without restarting it.
     """
 
     # Everything goes on as usual.
@@ -32,7 +34,7 @@ class WorkloadAction(enum.Enum):
 
 
 class WorkloadControlRequest(msgspec.Struct, frozen=True):
-    """A script's request to its launcher. `description` gives the reason, for the log."""
+    """A request to the launcher: a WorkloadAction, and a `description` for the log."""
 
     action: WorkloadAction
     description: str = ""

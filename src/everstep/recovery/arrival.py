@@ -54,10 +54,11 @@ class FetchReport(msgspec.Struct):
 
 
 class Arrival:
-    """The place into which a transport writes a peer's state.
+    """The buffer into which a transport writes a peer's state.
 
-    A transport calls `begin` with one donor's manifest. For each chunk it writes the bytes into
-    `chunk(index)`, and calls `landed`. Then it takes the `state`.
+    A transport calls `begin` with one donor's manifest. For each of the `chunk_count` chunks it
+    writes the bytes into `chunk(index)`, and calls `landed`. Then it returns `state()`. `report`
+    holds the progress.
 
     The chunks may come from several donors. Their states differ in some bytes, since each donor has
     its own random number generators. So all digests must come from the donor of the manifest. Bytes
@@ -65,6 +66,8 @@ class Arrival:
 
     This class has no lock. Several threads may call `chunk`, `filled` and `own_digest` at once, for
     different chunks. All other calls must come from one thread at a time.
+
+    Internal details:
 
     `expected` is the joiner's own state, or None if there is nothing to compare with. With
     `in_place`, the peer's state is written straight into those of the joiner's CPU and GPU tensors

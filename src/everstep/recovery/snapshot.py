@@ -33,10 +33,14 @@ _CPU = torch.device("cpu")
 
 
 class Snapshot:
-    """Live state as it was at one step boundary.
+    """A donor's state at one step boundary, which a transport sends.
 
-    `lend` runs on the training thread, after the step's optimizer has finished. All else may run on
-    any thread. A chunk's digest is computed by the first call of `digest`, and is then kept.
+    It has `total_bytes` bytes in `chunk_count` chunks. `is_revoked` becomes True before the donor
+    changes the state.
+
+    `lend` runs on the training thread, after the step's optimizer has finished. All other methods
+    may run on any thread. A chunk's digest is computed by the first call of `digest`, and is then
+    kept.
     """
 
     def __init__(self, manifest: Manifest, regions: Sequence[torch.Tensor]) -> None:
@@ -97,7 +101,7 @@ class Snapshot:
 
     @cached_property
     def manifest_bytes(self) -> bytes:
-        """The encoded manifest, with a sample for each chunk."""
+        """The encoded manifest, which describes the state. Pass it to `Arrival.begin`."""
         # A head is the first SAMPLE_BYTES bytes of one chunk, as a list of tensors.
         heads = [self._parts(index, SAMPLE_BYTES) for index in range(self.chunk_count)]
         if self._gpu_copier is not None:

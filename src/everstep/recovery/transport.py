@@ -57,7 +57,7 @@ class Peer:
 
 @dataclass(frozen=True, kw_only=True)
 class Meeting:
-    """The place where members find each other if their transport has no addresses.
+    """The store through which groups find each other if their transport has no addresses.
 
     `store` is the `host:port` of the quorum's store. `prefix` is the namespace for their keys.
     """
@@ -87,7 +87,7 @@ class Transfer:
 
 
 class Fetching(Protocol):
-    """One try at fetching the state."""
+    """One attempt to fetch the state."""
 
     @property
     def report(self) -> FetchReport:
@@ -110,19 +110,19 @@ class Fetching(Protocol):
 
 @runtime_checkable
 class RecoveryTransport(Protocol):
-    """A way to move live state. A process has one such object, and the training thread calls it.
+    """The interface for sending state from a *donor* group to a joining group, the *joiner*.
 
-    That thread also runs what `fetch` returns. Other threads only call its `abort`, and read its
-    `report`.
+    Each process has one transport. The training thread calls its methods, and runs what `fetch`
+    returns. Other threads only call its `abort`, and read its `report`.
 
     This interface is for transfers during which the donor pauses. A joiner that catches up reads
-    from a donor that trains on, which only HttpTransport supports, with methods of its own.
+    from a donor that keeps training, which only the built-in HTTP transport supports.
 
-    A snapshot refers to the donor's live tensors (snapshot.py). The donor pauses until all joiners
-    have confirmed that they have the state, or until somebody has died. Then it revokes the
-    snapshot, withdraws it and trains on, even if the snapshot is still being read. So check
-    `snapshot.is_revoked` after you have read a chunk and its checksum. If it is True, the chunk may
-    have changed meanwhile, and you must not send the checksum.
+    A snapshot refers to the donor's live tensors. The donor pauses until all joiners have confirmed
+    that they have the state, or until a group fails. Then it revokes the snapshot, withdraws it and
+    resumes training, even if the snapshot is still being read. So check `snapshot.is_revoked` after
+    you have read a chunk and its checksum. If it is True, the chunk may have changed meanwhile, and
+    you must not send the checksum.
     """
 
     @property
@@ -130,11 +130,11 @@ class RecoveryTransport(Protocol):
         """The transport's name, which must be the same on all members of the job."""
 
     def open(self, place: Place) -> str:
-        """Get ready to serve, and return a short address at which others reach this transport.
+        """Prepare to serve, and return a short address at which others reach this transport.
 
         This is called once, before the process joins. Raise ConfigError if there is no address at
-        which the transport can be reached. Let in only callers that know the job token. If the job
-        has no token, let in only callers on this host.
+        which the transport can be reached. Accept only callers that know the job token. If the job
+        has no token, accept only callers on this host.
         """
 
     def offer(self, snapshot: Snapshot, transfers: Sequence[Transfer]) -> None:
@@ -151,4 +151,4 @@ class RecoveryTransport(Protocol):
         """Return a fetch that gets the state into `arrival`. It moves nothing before its `run`."""
 
     def close(self) -> None:
-        """End every thread and connection. This may be called twice, and without `open`."""
+        """Stop all threads and connections. This may be called twice, or without `open`."""

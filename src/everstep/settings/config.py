@@ -168,31 +168,33 @@ class ManagerSettings:
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class LighthouseSettings:
-    """The settings of a lighthouse that a program starts itself, by `es.Lighthouse`.
+    """The settings of an `es.Lighthouse`.
 
-    Durations are in seconds. A wrong value raises ConfigError at once.
+    Durations are in seconds. An invalid value raises ConfigError.
 
-    - `bind`, `port`: where it listens. Port 0 takes any free port. Any address but loopback needs
-      a `token`.
+    - `bind`, `port`: where it listens. Port 0 takes any free port. Any address but loopback needs a
+      `token`.
     - `min_replicas`: a job does not train with fewer groups.
     - `join_timeout_s`: how long a new job waits for expected groups before it begins without them.
-    - `heartbeat_timeout_s`: how long a member may be silent before it is suspected.
-    - `link_grace_s`: how long a member may take to reconnect after its link has closed.
-    - `node_timeout_s`: how long a node may be silent before it counts as dead.
+    - `heartbeat_timeout_s`: how long a group may go without a heartbeat before it is suspected to
+      have failed.
+    - `link_grace_s`: how long a group may take to reconnect after its connection has closed.
+    - `node_timeout_s`: how long a node may go without a heartbeat before it counts as lost.
     - `stuck_timeout_s`: how long one group may keep all others waiting. With None the timeout is
       learned from each job's steps. It is then at least `stuck_floor_s`. In the first steps of a
       process, the timeout is at least `stuck_initial_s`.
-    - `stuck_kill_timeout_s`: when such a group, which the others have left behind, is killed. With
-      None that is after six times its timeout, and at least a minute.
-    - `state_dir`: jobs are remembered in this directory. Without it or `state`, they end with the
-      process.
-    - `state`: with `etcd://HOST:PORT/PREFIX`, jobs are remembered there. This lighthouse then
-      stands by while another one serves them.
-    - `token`: the job token, which every client must prove to have.
+    - `stuck_kill_timeout_s`: when a group that was evicted for that reason is killed. With None
+      that is after six times its timeout, and at least a minute.
+    - `state_dir`: the directory that stores the jobs' state. Without it or `state`, that state is
+      lost when the process exits.
+    - `state`: with `etcd://HOST:PORT/PREFIX`, the jobs' state is stored in etcd. This lighthouse
+      then stands by while another one serves the jobs.
+    - `token`: the job token, with which every client must authenticate.
     - `shown_token_file`: the commands that the lighthouse suggests get this as `--token-file`.
     - `tls_cert`, `tls_key`: with these files it serves TLS.
-    - `jobs`: only these jobs are served. If there are none, any job is, up to `jobs_max` at once.
-    - `events_kept_max`: how many events of each job are kept for readers that come late.
+    - `jobs`: only these jobs are served. If it is empty, any job is served, up to `jobs_max` at
+      once.
+    - `events_kept_max`: how many events of each job are kept for late subscribers.
     - `own_user_reads`: this user's processes on this machine may read over HTTP without the token.
     - `crash_loop_limit` has no effect. It is accepted for compatibility.
     - `notify`, `notify_goodput`: as `--notify` and `--notify-goodput` of `everstep lighthouse`.

@@ -77,24 +77,25 @@ class Checkpointer(Checkpoints):
 
         es.Checkpointer(manager, "checkpoints", every_minutes=10, keep=3)
 
-    Make it before the first step, on every rank. No other call is needed. A checkpoint holds all
-    that is registered with the manager: model, optimizer, schedulers, sampler and the script's own
-    objects. One replica group copies that state between two steps, and writes the copy while it
-    trains on. A last checkpoint is written when the job ends, or is stopped by SIGTERM. A group
-    that cannot train for 30 s, or may be the last and is about to end, saves its last step too.
+    Create it before the first step, on every rank. No other call is needed. A checkpoint contains
+    everything that is registered with the manager: model, optimizer, schedulers, sampler and the
+    script's own objects. One replica group copies that state between two steps, and writes the copy
+    in the background. A final checkpoint is written when the job ends, or is stopped by SIGTERM. A
+    group also saves if it has been unable to train for 30 s, or if it is about to exit and may be
+    the last one.
 
-    `folder` is a path, or a URL that fsspec knows (`s3://...`). All groups need the same one.
-    `every_steps` and `every_minutes` may both be given; the default is every 10 minutes. The
-    newest `keep` checkpoints are kept, and the last good one if those have NaN or wrong weights.
-    With `keep_every=N`, every Nth step is saved too, and is kept for good.
+    `folder` is a path, or a URL that fsspec supports (`s3://...`). All groups need the same one.
+    `every_steps` and `every_minutes` may both be given; the default is every 10 minutes. The newest
+    `keep` checkpoints are kept, and the last good one if those have NaN or wrong weights. With
+    `keep_every=N`, every Nth step is saved too, and is kept permanently.
 
-    A save that makes no progress for `timeout_s` fails.
-    The default timeout is a minute, plus a second for each 10 MB of state. A call to the storage
-    that fails is tried up to eight times within `retry_s`.
+    A save that makes no progress for `timeout_s` fails. The default timeout is a minute, plus a
+    second for each 10 MB of state. A failing storage operation is attempted up to eight times
+    within `retry_s`.
 
     Raises ConfigError if the directory cannot be written at the start. A later error is logged, and
-    training continues. If the last checkpoint fails, the script runs to its end, and `failure` says
-    why.
+    training continues. If the final checkpoint fails, the script runs to its end, and `failure`
+    holds the reason.
     """
 
     def __init__(
@@ -154,7 +155,7 @@ class Checkpointer(Checkpoints):
 
     @property
     def failure(self) -> str | None:
-        """Why this process could not write the job's last checkpoint, or None.
+        """Why this process could not write the job's final checkpoint, or None.
 
         Read it after the manager's `with` block. After such a failure `everstep run` exits with 1.
         To get the same under another launcher, end with `sys.exit(checkpointer.failure)`.

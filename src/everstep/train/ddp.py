@@ -48,28 +48,30 @@ class DistributedDataParallel(TorchsWrapper):
     Gradients are reduced in buckets while the backward pass runs, and are final when it returns.
     Sparse gradients are reduced as dense ones. A parameter that no group has used keeps
     `.grad = None`. Before a forward pass, all groups get the first group's buffers, such as
-    BatchNorm's statistics. The module's state is registered with the manager as `name`, so that
-    joiners fetch it. The script may call the inner module, too, on the same thread. Further
-    modules with the default name become "model_2" and so on, if they are wrapped before the training.
+    BatchNorm's statistics. The module's state is registered with the manager as `name`, for live
+    recovery and checkpoints. The script may call the inner module, too, on the same thread.
+    Additional modules with the default name become "model_2" and so on, if they are wrapped before
+    training starts.
 
-    `ranks` matters in a replica group of several ranks. "copies" says that each rank holds the
+    `ranks` matters in a replica group of several ranks. "copies" means that each rank holds the
     whole module: all begin with the weights of rank 0, and gradients are averaged over all ranks.
-    "parts" says that they hold stages or shards: rank r averages only with rank r of the other
-    groups. `everstep help copies` says what is assumed without the argument.
+    "parts" means that they hold stages or shards: rank r averages only with rank r of the other
+    groups. `everstep help copies` describes the default.
 
-    With `reduce_dtype=torch.bfloat16` or `torch.float16`, the gradients travel between the groups
+    With `reduce_dtype=torch.bfloat16` or `torch.float16`, the gradients are sent between the groups
     in 16 bits. The default is the `reduce_dtype` of FSDP2's policy, or else their own dtype.
 
-    `options` are those of torch's class. `broadcast_buffers`, `forward_sync_buffers`, `init_sync`,
-    `bucket_cap_mb`, `device_ids` and `gradient_as_bucket_view` work as they do there. Options that
-    only tune torch's class, such as `find_unused_parameters`, are ignored. Any other option raises
-    ConfigError, and so does a module with nothing to train.
+    `options` are the arguments of torch's DistributedDataParallel. `broadcast_buffers`,
+    `forward_sync_buffers`, `init_sync`, `bucket_cap_mb`, `device_ids` and `gradient_as_bucket_view`
+    work as they do there. Options that only tune torch's class, such as `find_unused_parameters`,
+    are ignored. Any other option raises ConfigError, and so does a module without trainable
+    parameters.
 
-    This is a subclass of torch's class, so a script's `isinstance` finds it, and torch's
-    `get_state_dict()` leaves `module.` out of the keys. Both the wrapper and `module` load a state
-    with or without that prefix.
+    This is a subclass of torch's class, so `isinstance` checks pass, and torch's `get_state_dict()`
+    leaves `module.` out of the keys. Both the wrapper and `module` load a state with or without
+    that prefix.
 
-    Copying or pickling the wrapper gives an `Unmanaged` module, which takes no part in the job.
+    Copying or pickling the wrapper returns a module that does not take part in the job.
     """
 
     def __init__(
@@ -153,7 +155,7 @@ class DistributedDataParallel(TorchsWrapper):
 
     @property
     def broadcast_buffers(self) -> bool:
-        """Whether buffers are broadcast before each forward pass. Set it alike in all groups."""
+        """Whether buffers are broadcast before each forward pass. All groups must agree."""
         return self._reducer.buffers.are_shared
 
     @broadcast_buffers.setter
@@ -176,9 +178,9 @@ class DistributedDataParallel(TorchsWrapper):
         """Do nothing. Scripts call this on torch's class, but this class does not need it."""
 
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
-        """Take torch's `bf16_compress_hook` or `fp16_compress_hook` for a `reduce_dtype`.
+        """Set `reduce_dtype` from torch's `bf16_compress_hook` or `fp16_compress_hook`.
 
-        Its `allreduce_hook` changes nothing. Any other hook raises ConfigError.
+        torch's `allreduce_hook` is accepted and has no effect. Any other hook raises ConfigError.
         """
         dtype = dtype_of_hook(state, hook)
         if dtype is not None:

@@ -52,11 +52,11 @@ class DiLoCo:
     Besides its own weights, each group keeps the *agreed* weights, which are equal in all groups.
     An average updates the agreed weights, and every group then continues from them.
 
-    - `outer_optimizer`: a function that gets the agreed weights, and returns their optimizer. Their
-      gradient is the agreed weights minus a group's own, averaged over the groups.
+    - `outer_optimizer`: a function that takes the agreed weights, and returns their optimizer.
+      Their gradient is the agreed weights minus a group's own, averaged over the groups.
     - `fragments`: the number of parts that the model is split into, or a list of modules that are
       the parts. They are averaged in turn, one every `sync_every / fragments` steps.
-    - `delay`: how many steps a group trains on while a part is averaged in the background.
+    - `delay`: how many steps a group keeps training while a part is averaged in the background.
     - `alpha`: after an average, a group continues from `alpha * own + (1 - alpha) * agreed`.
     - `should_quantize`: send 8 bits for each weight, with a scale for each block of 256.
     - `ranks`: as for DistributedDataParallel. Ranks that hold copies average their gradients within
@@ -65,8 +65,8 @@ class DiLoCo:
     A group whose weights are not finite is left out of the average, and takes the others' weights.
 
     Pass torch's own module and optimizer, without Everstep's wrappers. Each group keeps its own
-    buffers. A joiner fetches everything from one group, also the schedulers of both optimizers.
-    Use it on the training thread only.
+    buffers. A joining group fetches all state from one group, including the schedulers of both
+    optimizers. Use it on the training thread only.
     """
 
     def __init__(

@@ -38,19 +38,20 @@ def init_process_group(
     device_id: torch.device | int | None = None,
     **options: Any,
 ) -> Manager:
-    """Start a Manager in the place of `dist.init_process_group()`, and return it.
+    """Start a Manager and return it. Call this on every rank, instead of torch's function.
 
-    RANK, WORLD_SIZE and torch's default group then cover the whole job, and stay fixed through
-    failures. So the script keeps its sampler, its rank 0 and its checkpoints. It wraps its model
-    and its optimizer, and loops over `manager.epochs()` or `manager.steps()`. No `with` block is
-    needed. A second call returns the same Manager. See `everstep help convert`.
+    RANK, WORLD_SIZE and the default process group cover the whole job, and do not change when a
+    replica group fails. The script therefore keeps its sampler, its rank 0 and its checkpoints.
+    Wrap the model and the optimizer, and loop over `manager.epochs()` or `manager.steps()`. No
+    `with` block is needed. A second call returns the same Manager. See `everstep help convert`.
 
     - `backend`: "nccl" or "gloo". The default is "nccl" if there is a GPU.
-    - `timeout`: how long one rank may keep the others waiting, as when rank 0 saves. After that
-      they continue without its group. The default is 10 minutes.
-    - `device_id`: this rank's GPU. The default is the current one, or else that of LOCAL_RANK.
-    - `rank` and `world_size` must be the job's, if they are given. `init_method` is ignored.
-    - `options` are those of `es.Manager`.
+    - `timeout`: how long one rank may keep the others waiting, for example while rank 0 saves.
+      After that, they continue without its group. The default is 10 minutes.
+    - `device_id`: this rank's GPU. The default is the current device, or else that of LOCAL_RANK.
+    - `rank`, `world_size`: if given, they must match the job's values.
+    - `init_method`: ignored.
+    - `options`: passed to `es.Manager`.
     """
     group = dist.group.WORLD
     if not isinstance(group, WorldGroup):

@@ -88,23 +88,25 @@ def _checked_range(name: str, first: int, stop: int | None) -> range:
 
 
 class Manager(FormerMethods):
-    """This process's part in the job: `with es.Manager() as manager:`.
+    """Connects this process to a job with replica groups: `with es.Manager() as manager:`.
 
-    The group joins the job at its first step, and leaves it where the `with` block ends.
-    A process has one Manager. Without a lighthouse the script trains alone, with no network.
-    Most scripts pass no arguments, and give the Manager to `es.DistributedDataParallel`,
-    `es.Optimizer`, `es.DistributedSampler` and `es.Checkpointer`. Of its own members they need
-    `steps`, `is_main`, and `register` for further state such as an EMA.
+    Create one Manager on every rank. The group joins the job at its first step, and leaves when the
+    `with` block ends. Without a lighthouse the script trains alone, with no network. Most scripts
+    pass no arguments, and pass the Manager to `es.DistributedDataParallel`, `es.Optimizer`,
+    `es.DistributedSampler` and `es.Checkpointer`. Use `steps()` for the loop, `is_main` for
+    logging, and `register()` for additional state such as an EMA.
 
-    An argument overrides the environment variable that is named beside it.
+    An argument overrides the environment variable in parentheses.
 
     - `lighthouse` (EVERSTEP_LIGHTHOUSE), `job_id` (EVERSTEP_JOB_ID), `token_file`
-      (EVERSTEP_TOKEN_FILE): where the job is. `everstep run` sets the variables.
+      (EVERSTEP_TOKEN_FILE): the lighthouse's address, the job's name, and the file with the job
+      token. `everstep run` sets the variables.
     - `replica_group_id` (REPLICA_GROUP_ID): the name of this group.
     - `replica_groups` (NUM_REPLICA_GROUPS): how many groups the first step waits for.
-    - `group_rank` (RANK), `group_size` (WORLD_SIZE): this process among the ranks of its group.
-      All ranks make the same steps.
-    - `min_replicas`: the fewest groups that may train. With fewer, the job waits and logs why.
+    - `group_rank` (RANK), `group_size` (WORLD_SIZE): this process's rank within its group, and the
+      group's size. All ranks must run the same steps.
+    - `min_replicas`: the minimum number of groups for a step. With fewer, the job waits and logs
+      why.
     - `init_sync`: before step 1, all groups fetch the initial weights of the first group.
     - `backend`: "gloo" reduces tensors on the CPU. "nccl" also reduces those on this process's
       current GPU.
@@ -117,21 +119,26 @@ class Manager(FormerMethods):
       reductions are aborted as soon as the lighthouse reports a peer's failure. If False, they run
       until they fail by themselves or reach `collective_timeout_s`.
     - `recovery_transport`: how the job's state is sent to a group that joins: "http",
-      "process_group", or an object of your own. All groups need the same.
-    - `join` (EVERSTEP_JOIN): how a group joins a running job. With "run_along" it follows the
-      steps, and fetches the state while the others train. With "wait" the others pause until it has
-      the state. The default is "run_along" in a script that calls `steps()`, in the trainers, and
-      in groups that `everstep run` has chosen. Elsewhere it is "wait".
+      "process_group", or a custom `everstep.recovery.RecoveryTransport`. All groups must use the
+      same one.
+    - `join` (EVERSTEP_JOIN): how a group joins a running job. With "run_along" it runs the loop
+      without contributing gradients, and fetches the state while the others keep training. With
+      "wait" the others pause until it has the state. The default is "run_along" in a script that
+      calls `steps()`, with the trainer adapters, and when `everstep run` forms the groups
+      automatically. Elsewhere it is "wait".
     - `compare_within`: the groups compare a part of their weights in each step, and cover all of
       them within this many steps. 0 turns the comparison off.
-    - `on_difference`: what happens if the weights differ, and no copy from a majority repairs that.
-      "stop" raises ReplicasDiffer in the groups that have just returned, or else in all. "level"
-      logs it, and all take the weights of a group that has trained for longest.
-    - `max_skips` (EVERSTEP_MAX_SKIPS): how often the job may skip a batch that has failed twice, by
-      default 100 times. Beyond that it saves, and all groups raise CannotTrain. 0 skips nothing.
-    - `drain_on_sigterm`: SIGTERM calls `drain()`, and another one ends the process, unless it is
-      the agent's or comes within a second. It works only if the Manager starts on the main thread,
-      and the script has no handler of its own. False also silences the warning about such a one.
+    - `on_difference`: what happens if the weights differ, and copying them from a majority does not
+      fix that. "stop" raises ReplicasDiffer in the groups that have just rejoined, or else in all
+      groups. "level" logs the difference, and all groups copy the weights of the one that has
+      trained longest.
+    - `max_skips` (EVERSTEP_MAX_SKIPS): how many times the job may skip a batch that has failed
+      twice. The default is 100, and 0 disables skipping. When the limit is exceeded, the job saves
+      and all groups raise CannotTrain.
+    - `drain_on_sigterm`: if True, SIGTERM calls `drain()`. A second SIGTERM terminates the process,
+      unless the agent sent it or it arrives within a second. This works only if the Manager starts
+      on the main thread, and the script has no handler of its own. False also silences the warning
+      about such a handler.
     - `drain_grace_s`: how long a group that is asked to leave waits for a step boundary, and for
       another group to fetch state that only it holds.
 
@@ -213,9 +220,10 @@ class Manager(FormerMethods):
         engine_of(self).end_block(error)
 
     def start(self) -> "Manager":
-        """Connect to the lighthouse, as `with` does, and wait until it accepts this process.
+        """Connect to the lighthouse, wait until it accepts this process, and return the Manager.
 
-        The group joins the job only at its first step, so the lighthouse may still refuse it then.
+        Entering the `with` block calls this. The group joins the job only at its first step, so the
+        lighthouse may still refuse it then.
         """
         engine_of(self).start()
         say_if_unprotected(engine_of(self).settings(), "--replica-groups auto")
@@ -223,42 +231,45 @@ class Manager(FormerMethods):
         return self
 
     def shutdown(self) -> None:
-        """Leave the job on purpose. The other groups train on, and see no failure."""
+        """Leave the job. The other groups keep training, and do not treat this as a failure."""
         engine_of(self).end(None)
 
     def leave_with_script(self) -> None:
-        """Leave the job when the script exits. Use this after `start()`, in place of `with`.
+        """Leave the job when the script exits. Call this after `start()`, instead of using `with`.
 
-        Under `everstep run`, the group has finished the training if the script reaches its end or
-        calls `sys.exit(0)`, so groups that have returned end too. After an exception, another exit
-        code, a drain or a signal, the other groups train on. They also do under other launchers,
-        where the exit code is not known.
+        Under `everstep run`, training counts as finished if the script reaches its end or calls
+        `sys.exit(0)`, so groups that have rejoined stop too. After an exception, another exit code,
+        a drain or a signal, the other groups keep training. Under other launchers they always do,
+        because the exit code is unknown.
         """
         engine_of(self).leave_with_script()
 
     def drain(self) -> None:
-        """Ask to leave the job at a step boundary. Any thread may call this.
+        """Request that this group leaves the job at a step boundary. Any thread may call this.
 
         No step fails. Once this group has left, its next step raises GroupDrained, a SystemExit(0).
-        If only this group holds the state and another waits to join, it first hands the state over.
+        If only this group holds the state and another is waiting to join, it transfers the state
+        first.
         """
         engine_of(self).drain()
 
     # ---- the loop
 
     def steps(self, count: int, stop: int | None = None, *, name: str = "") -> Steps | Iterations:
-        """Iterate until the job has made `count` steps: `for step in manager.steps(1000):`.
+        """Iterate until the job has run `count` steps: `for step in manager.steps(1000):`.
 
         `step` is the number of steps that the job has committed, so an undisturbed job counts as
-        `range(count)` does. In a group that is restarted or joins again, the loop begins at the
-        job's current step. It ends in all groups after the same step. If a step does not commit,
-        its number is yielded again.
+        `range(count)` does. In a group that restarts or rejoins, the loop begins at the job's
+        current step. It ends in all groups after the same step. If a step does not commit, its
+        number is yielded again.
 
-        Every optimizer's `step()` counts as one. `len()` is the number of steps left, for tqdm.
+        Every optimizer's `step()` counts as one step. `len()` is the number of steps left, for
+        tqdm.
 
         As with `range`, two arguments are a start and a stop. A script that has loaded a checkpoint
         of its own passes that step as the start. After `es.init_process_group()` the loop counts
-        its iterations, as `epochs` does, whether their steps commit or not. `name` is as there.
+        its iterations, as `epochs` does, whether their steps commit or not. See `epochs` for
+        `name`.
         """
         numbers = _checked_range("steps", count, stop)
         engine = engine_of(self)
@@ -275,27 +286,29 @@ class Manager(FormerMethods):
         return Steps(numbers.stop, engine)
 
     def epochs(self, start: int, stop: int | None = None, *, name: str = "") -> Iterations:
-        """Iterate over epochs as `range` does: `for epoch in manager.epochs(start_epoch, 90):`.
+        """Iterate over epochs like `range`: `for epoch in manager.epochs(start_epoch, 90):`.
 
-        This is for a script with a sampler of its own. An epoch keeps its length through a failure,
-        and the absent group's share of the data is skipped. A group that returns begins with the
-        job's epoch: at the next step with `enumerate`, and else at the top of the next epoch.
+        Use this on every rank of a script that keeps its own sampler. A failure does not change the
+        length of an epoch: a group's share of the data is skipped while it is down. A group that
+        rejoins continues at the next step if the inner loop uses `manager.enumerate()`, and
+        otherwise at the start of the next epoch.
 
-        If the script has several such loops that end at the same number, give each a `name`.
+        If the script has several such loops with the same `stop`, give each a `name`.
         """
         numbers = _checked_range("epochs", start, stop)
         return Iterations(engine_of(self), numbers, Unit.EPOCH, name)
 
     def enumerate(self, loader: Iterable[T], start: int = 0) -> Batches[T]:
-        """Iterate as `enumerate` does: `for i, batch in manager.enumerate(loader):`.
+        """Iterate like `enumerate`: `for i, batch in manager.enumerate(loader):`.
 
-        Write this within `epochs`, or as the script's only loop. A group that returns, and a job
-        that resumes from an `es.Checkpointer`, begin at the first batch of a step, with its true `i`.
+        Use this on every rank, inside `epochs()` or as the script's only loop. When a group
+        rejoins, or the job resumes from an `es.Checkpointer`, the loop starts at the first batch of
+        the current step, with the correct `i`.
 
-        To get there, a DataLoader's sampler is advanced without reading a sample. A loader with
-        `state_dict()` is loaded. Any other iterable is read forward. So the loader must give the
-        same batches in the same epoch, as a DistributedSampler does after `set_epoch`. `len()` is
-        the loader's.
+        To reach that batch, Everstep advances a DataLoader's sampler without loading samples,
+        restores a loader that has `state_dict()`, and reads any other iterable forward. The loader
+        must therefore yield the same batches whenever it repeats an epoch, as it does with a
+        DistributedSampler after `set_epoch()`. `len()` returns the loader's length.
         """
         if not hasattr(loader, "__iter__") and not hasattr(loader, "__getitem__"):
             raise ConfigError(
@@ -306,20 +319,21 @@ class Manager(FormerMethods):
     def start_step(self) -> None:
         """Begin a step: join the job, fetch its state and wait for other groups, as needed.
 
-        Our loops, the sampler and the forward pass do this, too. If a step has begun already,
-        it returns at once. Called at the top of the loop, it marks where joining groups enter.
+        Everstep's loops, its sampler and the forward pass call this for you. It returns immediately
+        if a step is already in progress. In a custom loop, call it at the start of each iteration
+        to mark where groups may join.
         """
         engine_of(self).start_step()
 
     def allreduce(self, tensor: torch.Tensor, op: str = "avg") -> AllReduce:
-        """Reduce a tensor of the script's own over the replica groups, in place, within the step.
+        """Reduce a tensor in place across the replica groups, and return a handle with `wait()`.
 
-        `op` is "avg", "sum", "min" or "max". The tensor holds the result after `wait()` on the
-        returned handle, or at the latest after the vote on the step. The result is final, and the
-        same in every group, whatever fails.
+        Call this on every rank, in the same order within a step. `op` is "avg", "sum", "min" or
+        "max". The tensor holds the result after `wait()` on the handle, or at the latest after the
+        vote on the step. The result is final, and the same in every group, even if a group fails.
 
         If the ranks of a group hold copies of the model, all ranks of all groups take part. If they
-        hold parts, rank r reduces only with rank r of the other groups.
+        hold shards or stages, rank r reduces only with rank r of the other groups.
         """
         # `copies` is set if every rank of this group holds a copy of every module, and else None.
         copies = engine_of(self).copies_of()
@@ -334,18 +348,24 @@ class Manager(FormerMethods):
         return self._process_group
 
     def report_error(self, error: Exception) -> None:
-        """Vote no on the current step, which aborts it in every group. Any thread may call this.
+        """Abort the current step in every group. Any thread may call this.
 
-        Another group then tries this rank's batch, which is skipped if it is reported there too.
+        Another group then retries this rank's batch. If it reports an error too, the job skips the
+        batch.
         """
         engine_of(self).report_error(error, Objection.REPORTED)
 
     def errored(self) -> Exception | None:
-        """Return the first error that `report_error` was given in the current step, or None."""
+        """Return the first error passed to `report_error()` in the current step, or None."""
         return engine_of(self).step_so_far.error
 
     def should_commit(self) -> bool:
-        """Vote on the step, in a loop without `es.Optimizer`. Update the weights only on True."""
+        """Vote on the current step, and return whether it committed.
+
+        In a loop without `es.Optimizer`, call this once per step on every rank, after the backward
+        pass. It blocks until the step is decided. Update the weights only if it returns True. The
+        failure of another group does not raise an exception.
+        """
         return engine_of(self).decide().committed
 
     def evaluate(self, batches: Iterable[Any], measure: Callable[[Any], Any]) -> torch.Tensor:
@@ -354,38 +374,40 @@ class Manager(FormerMethods):
             loss, correct = manager.evaluate(validation_loader, measure) / len(validation_set)
 
         `batches` is a DataLoader without shuffling, or a list. `measure` runs without gradients. It
-        returns a number, or a tensor of always the same shape, such as the batch's summed loss and
-        its number of correct answers.
+        returns a number, or a tensor with a fixed shape, such as the batch's summed loss and its
+        number of correct answers.
 
         All ranks must call this between the same two steps, and all get exactly the same result. If
-        a group dies meanwhile, the others evaluate its share as well. Within a group, ranks that
-        hold copies of the model split the group's share among themselves. Ranks that hold parts of
-        the model all evaluate the same batches.
+        a group fails during the call, the others evaluate its share as well. Within a group, ranks
+        that hold copies of the model split the group's share among themselves. Ranks that hold
+        shards or stages all evaluate the same batches.
         """
         return engine_of(self).evaluate(batches, measure)
 
     def section(self, name: str) -> AbstractContextManager[None]:
-        """Return a `with` block for slow work, in which this group may keep the others waiting.
+        """Return a context manager for slow work that may keep the other groups waiting.
 
-        Use it to write a file, for example. Outside of such a block, a group that keeps all others
-        waiting is evicted after a timeout, which is learned from the job's steps. Under
-        `everstep run` the block has a learned timeout of its own, of at least 300 s.
+        Use it to write a file, for example. Outside a section, a group that keeps all others
+        waiting is evicted after a timeout that is learned from the job's step times. Under
+        `everstep run`, each section has its own learned timeout of at least 300 s.
         """
         return engine_of(self).section(name)
 
     # ---- state
 
     def register(self, name: str, stateful: Stateful | dict[str, Any]) -> None:
-        """Make this object's `state_dict()` a part of what joiners fetch and checkpoints hold.
+        """Include an object's state in live recovery and in checkpoints.
 
-        Every group registers the same names. The parameters of a module or an optimizer are
-        compared between the groups from then on. Once training has begun, registering a name again
-        replaces the earlier object. An optimizer's learning-rate schedulers are included.
+        `stateful` has `state_dict()` and `load_state_dict()`, or is a dict, which is restored in
+        place. An optimizer's learning-rate schedulers are included. The parameters of a module or
+        an optimizer are also compared between the groups.
 
-        A dict, as of counters, is its own state: the job's entries replace those in it.
+        Register the same names in every group. Once training has begun, registering a name again
+        replaces the earlier object.
 
-        In a converted script, what only some ranks register or change stays with them. A rank that
-        returns keeps that as its script has made it (`everstep help rank 0's state`).
+        In a converted script, state that only some ranks register or change is not copied between
+        ranks. A rank that rejoins keeps the value that its script initialized or loaded
+        (`everstep help rank 0's state`).
         """
         if isinstance(stateful, DataLoader | IterableDataset):
             raise ConfigError(
@@ -439,7 +461,7 @@ class Manager(FormerMethods):
         engine_of(self).register(part, loads_at_once=True)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the job's step and counts, for a checkpoint that the script writes by itself.
+        """Return the job's step and counters, to be saved in the script's own checkpoint.
 
         It also holds the position of each `es.DistributedSampler` and `es.ShardedLoader`.
 
@@ -451,7 +473,7 @@ class Manager(FormerMethods):
         return formats.MANAGER.write(state)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Resume from a checkpoint that the script has written. Call it before the `with` block."""
+        """Restore the result of `state_dict()`. Call this before entering the `with` block."""
         engine = engine_of(self)
         if engine.is_running:
             raise ConfigError(
@@ -473,7 +495,7 @@ class Manager(FormerMethods):
         changes. A group that replaces another gets that group's ranks.
 
         If the groups are not named 0, 1, 2 and so on, the first read waits until the lighthouse has
-        numbered them. Raises ConfigError if other living groups hold all ranks of the job.
+        numbered them. Raises ConfigError if all ranks of the job belong to other running groups.
         """
         return engine_of(self).rank()
 
@@ -481,7 +503,7 @@ class Manager(FormerMethods):
     def world_size(self) -> int:
         """The number of ranks in the whole job, as `dist.get_world_size()` is under torchrun.
 
-        It is known before the first step, and never changes, so it includes groups that are away.
+        It is known before the first step, and never changes, so it includes groups that are down.
         In a job that may grow, it is the largest size: that of `--nnodes MIN:MAX`, or of
         EVERSTEP_MAX_REPLICA_GROUPS. Raises ConfigError if no group was told the job's size.
         """
@@ -491,9 +513,9 @@ class Manager(FormerMethods):
     def is_main(self) -> IsMain:
         """True on one rank of the whole job: the one that logs, shows progress and saves.
 
-        Before the first step that is where `rank` is 0. From then on it is rank 0 of the first
-        group that trains. If that group dies, the next one takes the role, and keeps it when the
-        dead group comes back.
+        Before the first step, this is the process whose `rank` is 0. Afterwards, it is rank 0 of
+        the first group that is training. If that group fails, the next group takes over the role,
+        and keeps it when the failed group rejoins.
 
         The value is a live object, not a bool: after `is_main = manager.is_main`, the variable
         follows such changes too. It changes only when a step begins or ends, or `evaluate` returns,
@@ -505,12 +527,13 @@ class Manager(FormerMethods):
     def current_step(self) -> int:
         """Return how many steps the job has committed, as far as this group knows.
 
-        Once the script has made an `es.Optimizer`, this call joins the job, so a restarted group
+        Once the script has created an `es.Optimizer`, this call joins the job, so a restarted group
         gets the step of the others. In the condition of the training loop, as in
         `while manager.current_step() < n:`, it also marks where joining groups enter.
 
-        If the script has resumed by itself with `manager.epochs(start, stop)`, each earlier epoch
-        counts as one step. The result is then not the number of updates, and the call warns once.
+        If the script has resumed from its own checkpoint with `manager.epochs(start, stop)`, each
+        earlier epoch counts as one step. The result is then not the number of updates, and the call
+        warns once.
         """
         return engine_of(self).current_step(is_asked_by_script=True)
 
@@ -520,10 +543,10 @@ class Manager(FormerMethods):
         return engine_of(self).counts.batches_committed
 
     def num_participants(self) -> int:
-        """Return how many replica groups train now.
+        """Return the number of replica groups that are currently training.
 
-        A group that is still catching up does not count. Before this group's
-        first step the result is 0, with a warning: the job's size is `world_size`.
+        A group that is still catching up does not count. Before this group's first step, this logs
+        a warning and returns 0. Use `world_size` for the size of the job.
         """
         engine = engine_of(self)
         groups = engine.num_participants()
@@ -532,12 +555,12 @@ class Manager(FormerMethods):
         return groups
 
     def participating_rank(self) -> int | None:
-        """Return this group's rank among the training groups that made the last step.
+        """Return this group's rank among the groups that took part in the last step.
 
-        The rank is None if this group has not joined the job yet, or did not make the last step.
-        Before the job's first step, every group that has joined has a rank.
+        The rank is None if this group has not joined the job yet, or did not take part in the last
+        step. Before the job's first step, every group that has joined has a rank.
 
-        Groups that have returned after a failure come last. To log or to save on one rank, use
+        Groups that have rejoined after a failure come last. To log or to save on one rank, use
         `is_main`.
         """
         return engine_of(self).participating_rank()
@@ -547,12 +570,12 @@ class Manager(FormerMethods):
         return self.participating_rank() is not None
 
     def metrics(self, *, loss: float | torch.Tensor | None = None) -> dict[str, float]:
-        """Return the job's metrics, such as for `wandb.log(manager.metrics(loss=loss))`.
+        """Return the job's metrics as a dict: `wandb.log(manager.metrics(loss=loss))`.
 
-        They are the number of groups that train, the steps per second over the last 50 steps, this
-        process's seconds in each activity, and the goodput. That is the share of time, over all
-        restarts, that went into steps which the job kept. `loss` is returned with them, and the
-        job's dashboard and `everstep top` show it.
+        It contains the number of training groups, the steps per second over the last 50 steps, the
+        seconds that this process spent in each activity, and the goodput. Goodput is the fraction
+        of time, across all restarts, spent on steps that the job kept. If you pass `loss`, it is
+        included, and the dashboard and `everstep top` show it.
         """
         engine = engine_of(self)
         metrics = {"everstep/participants": float(engine.num_participants())}

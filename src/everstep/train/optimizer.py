@@ -58,12 +58,13 @@ class Optimizer(torch.optim.Optimizer):
     float32 copies of bfloat16 weights, if the script sets their gradients.
 
     - `schedulers`: `step()` advances these, but only if the step commits. Do not pass a scheduler
-      that the script steps itself. Joiners fetch a scheduler's state in either case.
-    - `skip_nonfinite`: abort the step on every member if an averaged gradient is infinite or NaN.
-      Another group then tries the batch, which is skipped if it fails there too.
-    - `before_step` is called in `step()`, before the vote. It is kept for compatibility.
-    - `name` is the key of its state in checkpoints. The default is "optimizer", and "optimizer_2"
-      and so on for further ones that the script wraps before it trains.
+      that the script steps itself. Live recovery copies a scheduler's state in either case.
+    - `skip_nonfinite`: abort the step in every group if an averaged gradient is infinite or NaN.
+      Another group then retries the batch, which is skipped if it fails there too.
+    - `before_step`: a function that is called in `step()`, before the vote. It is kept for
+      compatibility.
+    - `name`: the key of its state in checkpoints. The default is "optimizer", and "optimizer_2" and
+      so on for additional optimizers that are wrapped before training starts.
 
     If a GradScaler skips `step()`, the next `zero_grad()` aborts the skipped step.
     """
@@ -135,10 +136,13 @@ class Optimizer(torch.optim.Optimizer):
 
     @untraced
     def step(self, closure: Callable[[], Any] | None = None) -> StepResult:  # type: ignore[override]
-        """Vote on the step, and update the parameters if every member votes for it.
+        """Vote on the step, update the parameters if it commits, and return a StepResult.
 
-        `closure` is called once, before the vote. Another group's failure raises nothing here. What
-        can be raised is ConfigError, LighthouseRefused, ReplicasDiffer, or the script's own error.
+        Call this on every rank. It blocks until the step is decided. `closure` is called once,
+        before the vote.
+
+        The failure of another group does not raise an exception. This may raise ConfigError,
+        LighthouseRefused, ReplicasDiffer, or an exception from the script's own code.
         """
         loss = None
         if closure is not None:

@@ -12,12 +12,12 @@ from everstep.train.manager import Manager, engine_of
 
 
 class RngState:
-    """`es.RngState(manager)` makes the random number generators a part of the job's state.
+    """Includes the global random number generators in live recovery and in checkpoints.
 
-    It covers the generators of torch (including the current GPU's), Python and NumPy. A job that
-    resumes from a checkpoint draws the numbers that it would have drawn without the interruption.
-    Each replica group draws different numbers: a group that fetches another's state derives a
-    new seed from that state and its own name.
+    Call `es.RngState(manager)` on every rank. It covers the generators of torch (including the
+    current GPU's), Python and NumPy. A job that resumes from a checkpoint draws the numbers that it
+    would have drawn without the interruption. Each replica group draws different numbers: a group
+    that fetches another's state derives a new seed from that state and its own name.
 
     Without a manager, the script must register it. In that case a group that joins draws the same
     numbers as the group whose state it fetches.

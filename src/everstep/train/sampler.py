@@ -107,19 +107,19 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                 ...
 
     The batches depend on `seed`, and on which samples the job has trained on. If a step aborts or a
-    group dies, the samples that were lost are drawn again. A step may have several batches, for
-    gradient accumulation. An epoch ends in all groups after the same step, which is filled up with
-    the first samples of the next epoch if needed. A group that joins gets the others' position.
+    group fails, the samples that were lost are drawn again. A step may have several batches, for
+    gradient accumulation. An epoch ends in all groups after the same step, which is padded with the
+    first samples of the next epoch if needed. A group that joins gets the others' position.
 
     In a replica group of several ranks, each rank draws different samples. If the wrapped model is
-    purely tensor parallel, they all draw the same. To choose yourself, pass `shard=(i, n)`: this
-    rank then draws the i-th of n shares of its group's samples. With `(0, 1)` all draw the same.
+    purely tensor parallel, they all draw the same. To override this, pass `shard=(i, n)`: this rank
+    then draws the i-th of n shares of its group's samples. With `(0, 1)` all draw the same.
 
     `global_batch_size` fixes the number of samples in a step, however many groups there are. Each
     group takes its share in batches of `batch_size`, and the gradients are averaged over all
-    samples. If a group dies, that one step is smaller, and afterwards the others take more batches
+    samples. If a group fails, that one step is smaller, and afterwards the others take more batches
     each. To make up for the small step, the epoch's last steps are a little larger. So the job has
-    `ceil(epochs * len(dataset) / global_batch_size)` steps, whatever fails.
+    `ceil(epochs * len(dataset) / global_batch_size)` steps, regardless of failures.
 
         sampler = es.DistributedSampler(manager, dataset, batch_size=32, global_batch_size=512)
         for batches in sampler.steps(loader):
@@ -131,10 +131,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     With `exact=True` as well, the weights do not depend on failures, stops, or the number of groups
     and ranks, beyond rounding. A step that lacks a batch is repeated. And the global generators of
     torch, Python and NumPy are seeded for each batch, both while it is read and while it is
-    computed. `everstep help exact` says what that does not cover.
+    computed. `everstep help exact` lists the limits.
 
     A script may have several samplers, and use them in the same step or one after the other. Each
-    saves its position under its `name`. By default they are numbered in the order they are made.
+    saves its position under its `name`. By default they are numbered in order of creation.
 
     Every group needs the same `batch_size`, `seed` and length of the dataset. Use the sampler on
     the training thread only.
@@ -215,9 +215,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     # ---- for the script
 
     def epochs(self, count: int) -> Iterator[int]:
-        """Iterate like `range(count)`, but begin with the epoch that the job is in.
+        """Iterate like `range(count)`, but start at the job's current epoch.
 
-        This joins the job. A group that comes back skips the finished epochs, so it does not repeat
+        This joins the job. A group that rejoins skips the finished epochs, so it does not repeat
         the script's end-of-epoch code for them. A `break` out of the loop over batches skips the
         rest of that epoch's samples. Every group must then break after the same step.
         """
@@ -273,7 +273,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         """For each step, yield an iterator over this rank's batches, until the epoch ends.
 
         Call `backward()` once for each batch, and do not divide the loss. The last call averages
-        the gradients over the step's batches in all groups. `endless` is as for `batches`.
+        the gradients over the step's batches in all groups. See `batches` for `endless`.
         """
         self._check_global_batch_size()
         batches = self._endless_batches(loader) if endless else self._batches_of_epoch(loader)
@@ -299,10 +299,10 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
                     exactness.lose("the script has skipped an update, as a GradScaler does")
 
     def seeded(self, number: int) -> contextlib.AbstractContextManager[None]:
-        """Seed the generators within this block for one batch of the step, if the sampler is exact.
+        """Return a context manager that seeds the generators for one batch, if `exact=True`.
 
-        A loop over a step's batches does that by itself. Use this only if you first collect them in
-        a list. `number` is the index in that list.
+        Iterating over a step's batches does this automatically. Use it only if you first collect
+        them in a list. `number` is the batch's index in that list.
         """
         return contextlib.nullcontext() if self._exactness is None else self._seeds.seeded(number)
 
@@ -329,7 +329,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     @property
     def is_exact(self) -> bool:
-        """Whether the job has had `exact=True` throughout, and the log has not said otherwise."""
+        """True if the job has always used `exact=True`, and has logged no loss of exactness."""
         return self._exactness is not None and not self._exactness.record.why_inexact
 
     def set_epoch(self, epoch: int) -> None:
@@ -564,7 +564,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     @property
     def is_at_end(self) -> bool:
-        """Whether the epoch's last batch is drawn."""
+        """Whether the last batch of the epoch has been drawn."""
         return self._blocks.is_at_end(self._loop_epoch)
 
     @property

@@ -54,32 +54,32 @@ log = logging.getLogger("everstep")
 
 
 class ShardedLoader(Generic[Shard]):
-    """Yields the batches of a list of shards. Each is trained on once, even as groups join or die.
+    """Yields the batches of a list of shards. Each is trained on once, even if groups fail.
 
         loader = es.ShardedLoader(manager, files, open_shard)
         for batch in loader:
             ...
 
     `open_shard(shard)` returns a loader: an iterable over the shard's batches, such as a
-    DataLoader. It must always give the same batches in the same order. Each group takes one shard
+    DataLoader. It must always yield the same batches in the same order. Each group takes one shard
     at a time, in the order of the list.
 
-    If a group dies, the next group that needs a shard takes the unfinished one, and continues after
-    its last committed batch. A plain DataLoader over a map-style dataset skips straight there. A
-    loader with `state_dict` and `load_state_dict` reads on from a recent state. Any other loader
-    reads the shard again from its beginning, and drops the batches that are already trained on.
-    That happens on another thread, while the other groups train on.
+    If a group fails, the next group that needs a shard takes the unfinished one, and continues
+    after its last committed batch. A plain DataLoader over a map-style dataset skips straight
+    there. A loader with `state_dict` and `load_state_dict` continues from a recent state. Any other
+    loader reads the shard again from its beginning, and drops the batches that were already trained
+    on. That happens on another thread, while the other groups keep training.
 
-    A read that raises is tried again, and the script does not get the error. The job skips only
-    what keeps failing while other data can be read: a batch, or else the rest of its shard. If
-    nothing can be read for `outage_timeout_s`, the script gets the error.
+    A failed read is retried without raising an exception. The job skips only what keeps failing
+    while other data can be read: a batch, or else the rest of its shard. If nothing can be read for
+    `outage_timeout_s`, the loader raises the error.
 
     The loop ends in all groups after the same step. Until then, a group that has no shard left gets
     a repeated batch, whose gradients are ignored.
 
     `batches_per_step` fixes the number of batches in a step, however many groups there are. With
-    it, iterate over `steps()`. Joiners and checkpoints get the position in the data under `name`,
-    as for a DistributedSampler. Use a ShardedLoader on the training thread only.
+    it, iterate over `steps()`. The position in the data is registered under `name`, as for a
+    DistributedSampler. Use a ShardedLoader on the training thread only.
 
     The ranks of one group read the same shard, and take its batches in turn. If a shard ends with
     fewer batches than there are ranks, those are repeated so that every rank gets one. Tensor

@@ -15,11 +15,14 @@ from everstep.engine.reductions.header import Contributions
 
 @dataclasses.dataclass(frozen=True)
 class StepResult:
-    """The result of `step()`. It is true if the step committed. All members get the same verdict.
+    """The result of `optimizer.step()`. It is truthy if the step committed.
 
-    `step` counts the committed steps. `participants` is the number of groups that contributed
-    gradients. `why` says why the step did not commit. `loss` is what a closure has returned.
-    `ran_along` says that this group was still fetching the state, so its batch did not count.
+    - `committed`: whether the step committed. All groups in the quorum get the same value.
+    - `step`: the number of committed steps.
+    - `participants`: the number of groups that contributed gradients.
+    - `why`: the reason, if the step did not commit.
+    - `loss`: the return value of the closure.
+    - `ran_along`: True if this group was still fetching the state, so its batch did not count.
     """
 
     committed: bool

@@ -78,17 +78,19 @@ def prepare(
     global_batch_size: int | None = None,
     **manager: Any,
 ) -> None:
-    """Let this `transformers.Trainer`, or a subclass, train as one replica group of the job.
+    """Make a `transformers.Trainer`, or a subclass, train as one replica group of the job.
 
-    Call this before `trainer.train()`. `skip_nonfinite` is that of `es.Optimizer`, and `manager`
-    holds arguments of `es.Manager`. The default backend is the one that the trainer's device needs.
+    Call this on every rank, before `trainer.train()`. `skip_nonfinite` is passed to `es.Optimizer`,
+    and other keyword arguments to `es.Manager`. The default backend is the one that the trainer's
+    device needs.
 
     With `exact=True` the weights do not depend on failures, as with `es.DistributedSampler`. Each
-    step then has `global_batch_size` samples, which by default is what all workers take together.
+    step then has `global_batch_size` samples, which by default is the combined batch size of all
+    workers.
 
-    Raises ConfigError for several GPUs in one process, FSDP1, DeepSpeed, `auto_find_batch_size`, and
-    a transformers older than 4.57.
-    Later, `trainer.train()` raises it for a sampler whose batches cannot be divided.
+    Raises ConfigError for several GPUs in one process, FSDP1, DeepSpeed, `auto_find_batch_size`,
+    and a transformers older than 4.57. Later, `trainer.train()` raises it for a sampler whose
+    batches cannot be divided.
     """
     check_version("transformers")
     check_version("accelerate")

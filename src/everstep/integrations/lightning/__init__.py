@@ -77,13 +77,15 @@ _SingleDeviceStrategy: Any = import_lightning("strategies").SingleDeviceStrategy
 
 
 class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc]  # untyped base
-    """Makes this process a rank of a replica group. Only `fit` joins the job, and only once.
+    """A Lightning strategy for replica groups: `Trainer(strategy=EverstepStrategy())`.
 
-    `skip_nonfinite` is that of `es.Optimizer`, and `manager` holds arguments of `es.Manager`.
+    Only `fit` joins the job, and it can do so only once.
+
+    `skip_nonfinite` is passed to `es.Optimizer`, and other keyword arguments to `es.Manager`.
     `seed` shuffles the training data, and must be the same in every group.
 
     `fit` raises ConfigError for several devices in one process, for several training loaders, and
-    for a dataset without a length. It also names a callback that cannot work.
+    for a dataset without a length. It also reports unsupported callbacks by name.
     """
 
     optimizers: list[torch.optim.Optimizer]

@@ -55,8 +55,7 @@ class EverstepOptions:
         "With auto, each node is a replica group, or each worker if there is one node. With N, "
         "this node runs N groups, which split its GPUs.",
         metavar="auto|N",
-        # "One world" means a job without replica groups, as under torchrun.
-        default_in_words="auto if the script trains copies of one model, else one world",
+        default_in_words="auto if the script trains copies of one model, else no replica groups",
     )
     replica_group_id: str | None = option(
         NAME,
@@ -90,8 +89,8 @@ class EverstepOptions:
     )
     no_progress_timeout: float | None = option(
         LIMIT,
-        "End a job whose failures have kept it from making progress for this long; null means "
-        "never. All nodes then exit with 1, so that a scheduler may try again.",
+        "Stop the job if failures prevent progress for this long; null means never. All nodes "
+        "then exit with 1, so that a scheduler can retry.",
         metavar="SECONDS",
         default="1800",
     )
@@ -106,9 +105,9 @@ class EverstepOptions:
     )
     max_node_failures: int = option(
         COUNT,
-        "Exclude this node after N failures within an hour; 0 means never. "
-        "This includes failures of its workers and crashes of the node, but no exception that has "
-        "followed its rank here from another node.",
+        "Exclude this node after N failures within an hour; 0 means never. Worker failures and "
+        "node crashes count. An exception that the same rank already raised on another node does "
+        "not.",
         metavar="N",
         default="0",
     )
@@ -138,10 +137,10 @@ class EverstepOptions:
     # `default="0"` is here only because a FLAG without a default would need a value after it.
     failover: bool = option(
         FLAG,
-        "If the lighthouse's node is lost, another of three or more nodes takes over. "
-        "`everstep help failover` says how.",
+        "Move the lighthouse to another node if its node is lost. This needs at least three "
+        "nodes. See `everstep help failover`.",
         default="0",
-        default_in_words="on for --replica-groups auto from three nodes on",
+        default_in_words="on with --replica-groups auto and three or more nodes",
     )
     no_failover: bool = option(
         FLAG,
@@ -150,20 +149,20 @@ class EverstepOptions:
     )
     discovery_dir: str | None = option(
         kinds.FOLDER_OR_URL,
-        "A shared directory or URL where the job lists its nodes, so that new machines find it. "
-        "It turns failover on. Give every node the same.",
+        "A shared directory or URL where the job lists its nodes, so that new machines can find "
+        "it. It enables failover. Use the same value on every node.",
         metavar="DIR",
     )
     # The next five are the LIGHTHOUSE_LIMITS.
     heartbeat_timeout: float | None = option(
         SECONDS,
-        "How long a group may be silent.",
+        "How long a group may go without a heartbeat.",
         metavar="SECONDS",
         default_in_words="2",
     )
     node_timeout: float | None = option(
         SECONDS,
-        "How long a node's agent may be silent.",
+        "How long a node's agent may go without a heartbeat.",
         metavar="SECONDS",
         default_in_words="6, or --heartbeat-timeout if that is longer",
     )
@@ -199,9 +198,9 @@ class EverstepOptions:
     )
     notify: str | None = option(
         VERBATIM,
-        "A webhook or a shell command that is told when the job needs a person, or has ended. "
-        "The command reads the text from its standard input. Other users of a machine "
-        "can read a command line, so give a URL in the variable.",
+        "A webhook or a shell command to notify when the job needs attention or ends. The "
+        "command receives the message on stdin. Put a secret URL in EVERSTEP_NOTIFY, because "
+        "other users can read a command line.",
         metavar="URL|COMMAND",
         default_in_words="none",
         is_secret=True,
@@ -231,25 +230,23 @@ class EverstepOptions:
     )
     no_step_watch: bool = option(
         FLAG,
-        "Do not count the optimizer steps of a script without a Manager, and report no stalls.",
+        "Disable step counting and stall reports for a script without a Manager.",
         default="0",
     )
-    # A "spare interpreter" is a standby (starter.py).
     no_standby: bool = option(
-        FLAG, "Keep no spare interpreters, which makes restarts slower.", default="0"
+        FLAG, "Do not start standby Python processes. Restarts will be slower.", default="0"
     )
     preload: tuple[str, ...] = option(
         ITEMS,
-        "Modules that the spare interpreters import in advance.",
+        "Modules that the standby processes import in advance.",
         metavar="A,B",
         default="",
         default_in_words="none",
     )
     log_level: str = option(
         choice("debug", "info", "warning", "error"),
-        "debug, info, warning or error. "
-        "It applies to the agent. debug adds the messages between groups, nodes and the "
-        "lighthouse.",
+        "The agent's log level: debug, info, warning or error. debug includes the messages "
+        "between groups, nodes and the lighthouse.",
         metavar="LEVEL",
         default="info",
     )
@@ -278,13 +275,13 @@ class TorchrunOptions:
     )
     rdzv_backend: str = option(
         WORD,
-        "static, c10d or everstep. With each of them, the nodes meet at a lighthouse.",
+        "static, c10d or everstep. All three use a lighthouse for the rendezvous.",
         default="static",
     )
     rdzv_endpoint: str = option(
         BARE,
-        "The HOST:PORT where nodes meet. That node's agent runs the lighthouse, unless one is "
-        "already running there. With failover, it may name several nodes, as A,B,C:PORT.",
+        "The HOST:PORT of the rendezvous. That node's agent runs the lighthouse, unless one is "
+        "already running there. With failover, you can list several nodes, as A,B,C:PORT.",
         default="",
     )
     rdzv_id: str = option(
@@ -300,7 +297,7 @@ class TorchrunOptions:
         "More settings, as KEY=VALUE,KEY=VALUE. `everstep help rdzv-conf` lists the keys.",
         default="",
     )
-    standalone: bool = switch("Meet on this node alone, or at --lighthouse if that is given.")
+    standalone: bool = switch("Use a local rendezvous, or --lighthouse if that is given.")
     node_rank: int = option(
         COUNT,
         "This node's rank, with any backend. With the static backend, node 0 runs the lighthouse.",
@@ -323,13 +320,12 @@ class TorchrunOptions:
     )
     max_restarts: int | Literal["auto"] = option(
         kinds.COUNT_OR_AUTO,
-        "How often failed workers are restarted. All groups of a node share this budget. auto "
-        "restarts them as long as the job makes progress, and is the default for automatic "
-        "replica groups.",
+        "The maximum number of restarts, shared by all groups of a node. auto restarts workers "
+        "as long as the job makes progress, and is the default for automatic replica groups.",
         default="0",
     )
     monitor_interval: float = option(
-        SECONDS, "Deaths are noticed as they happen.", default="0.1", has_effect=False
+        SECONDS, "Worker exits are detected immediately.", default="0.1", has_effect=False
     )
     start_method: str = option(
         choice("spawn", "fork", "forkserver"),
@@ -370,7 +366,7 @@ class TorchrunOptions:
     )
     log_line_prefix_template: str = option(
         VERBATIM,
-        "What stands before each line of --tee. It may use ${hostname}, ${rank}, ${local_rank} and "
+        "The prefix of each line of --tee. It may use ${hostname}, ${rank}, ${local_rank} and "
         "${role_name}. Default: TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE.",
         default="",
     )
@@ -393,14 +389,14 @@ class TorchrunOptions:
         has_effect=False,
     )
     event_log_handler: str = option(
-        VERBATIM, "`everstep events` tells what happens.", default="null", has_effect=False
+        VERBATIM, "Use `everstep events` instead.", default="null", has_effect=False
     )
     exit_barrier_timeout: float | None = option(
         SECONDS, "A node that has finished waits for the others while they work.", has_effect=False
     )
     print_completion: str | None = option(
         choice("bash", "zsh", "tcsh"),
-        "Print a script with which bash, zsh or tcsh completes these options, and exit.",
+        "Print a completion script for bash, zsh or tcsh, and exit.",
     )
 
 
@@ -417,7 +413,7 @@ class FtLauncherOptions:
         PATH, "A YAML file with a section `fault_tolerance`, at any depth."
     )
     ignore_missing_fault_tol_cfg: bool = switch(
-        "The file of --ft-cfg-path need not have that section."
+        "Accept a --ft-cfg-path file without a `fault_tolerance` section."
     )
     # A rank that exceeds one of the limits below counts as hung. core/hangs/ explains them.
     ft_initial_rank_heartbeat_timeout: float | None = option(
@@ -468,15 +464,17 @@ class FtLauncherOptions:
         LIMIT, "The timeout for a process that is blocked on a disk or a driver.", default="600"
     )
     ft_suspect_share: float = option(
-        NUMBER, "The share of its timeout after which a rank is reported as suspect.", default="0.5"
+        NUMBER,
+        "The fraction of its timeout after which a rank is reported as possibly hung.",
+        default="0.5",
     )
     ft_kill_after: float = option(
         SECONDS, "Seconds from --ft-rank-termination-signal to SIGKILL.", default="10"
     )
     ft_max_no_progress_cycles: int = option(
         COUNT,
-        "Stop restarting a group after this many attempts in a row without progress; 0 means "
-        "never. This holds only if it is given, and then replaces --no-progress-timeout.",
+        "Stop restarting a group after this many consecutive attempts without progress; 0 means "
+        "never. It applies only if you set it, and then replaces --no-progress-timeout.",
         default="3",
     )
     ft_restart_policy: str | None = option(RESTART_POLICY, "Another name for --restart-policy.")
@@ -565,7 +563,11 @@ def _declared_in(declarations: type, tool: str) -> Iterator[Option]:
 
 def _ignored_ft_option(key: str) -> Option:
     return Option(
-        name=f"ft_{key}", tool="ft_launcher", kind=VERBATIM, help="Needless here.", has_effect=False
+        name=f"ft_{key}",
+        tool="ft_launcher",
+        kind=VERBATIM,
+        help="Everstep does not need this option.",
+        has_effect=False,
     )
 
 

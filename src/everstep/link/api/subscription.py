@@ -58,8 +58,8 @@ class Subscription:
 
     Iterate it from one thread or one event loop. Any thread may call `close`.
 
-    Asking for the first event may raise LighthouseRefused, or LighthouseUnreachable if there is no
-    answer within the target's connect timeout. After that it reconnects for as long as it takes.
+    Reading the first event may raise LighthouseRefused, or LighthouseUnreachable if there is no
+    answer within `connect_timeout_s`. After that it reconnects indefinitely.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class Subscription:
         return self
 
     def close(self) -> None:
-        """End the iteration, also one that is waiting. Events that have arrived are dropped."""
+        """Stop the iteration, even if it is blocked. Unread events are dropped."""
         self._closed.set()
         with contextlib.suppress(queue.Empty):
             while True:
