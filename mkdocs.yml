@@ -21,79 +21,85 @@ plugins:
   - search
 validation: { links: { anchors: warn } }
 nav:
-  - Start:
+  - Home:
       - README.md
+      - docs/index.md
+  - Getting started:
       - docs/getting-started/install.md
       - docs/getting-started/tutorial.md
-      - docs/concepts/how-it-works.md
       - docs/getting-started/choose-a-mode.md
       - examples/README.md
-      - docs/index.md
-  - "Guides: your script":
-      - docs/guides/convert.md
-      - docs/guides/training-loop.md
-      - docs/guides/sharded.md
-      - docs/guides/data.md
-      - docs/guides/checkpoints.md
-      - docs/guides/log-and-validate.md
-      - docs/guides/bad-data.md
+  - Guides:
+      - Protect a script:
+          - docs/guides/restart-on-spares.md
+          - docs/guides/memory-checkpoints.md
+          - docs/guides/convert.md
+          - docs/guides/training-loop.md
+          - docs/guides/restart-in-process.md
+      - Train with replica groups:
+          - docs/guides/sharded.md
+          - docs/guides/data.md
+          - docs/guides/checkpoints.md
+          - docs/guides/log-and-validate.md
+          - docs/guides/bad-data.md
+          - docs/guides/diloco.md
+      - Run a job:
+          - docs/guides/run.md
+          - docs/guides/gpu.md
+          - docs/guides/spot.md
+          - docs/guides/lighthouse.md
+          - docs/guides/campaign.md
+          - docs/guides/monitoring.md
+          - docs/guides/hangs.md
+          - docs/guides/troubleshooting.md
+  - Integrations:
+      - docs/integrations/slurm.md
+      - docs/integrations/kubernetes.md
       - docs/integrations/huggingface.md
       - docs/integrations/accelerate.md
       - docs/integrations/lightning.md
       - docs/integrations/torchtitan.md
-      - docs/guides/diloco.md
-      - docs/guides/restart-in-process.md
-  - "Guides: your job":
-      - docs/guides/run.md
-      - docs/guides/restart-on-spares.md
-      - docs/guides/memory-checkpoints.md
-      - docs/guides/gpu.md
-      - docs/integrations/slurm.md
-      - docs/integrations/kubernetes.md
-      - docs/guides/spot.md
-      - docs/guides/monitoring.md
-      - docs/guides/hangs.md
-      - docs/guides/campaign.md
-      - docs/guides/lighthouse.md
-      - docs/guides/upgrade.md
+  - Migrate:
+      - docs/migrate/from-torchrun.md
+      - docs/migrate/from-torchft.md
+      - docs/migrate/from-ft-launcher.md
   - Concepts:
-      - docs/concepts/replica-groups.md
+      - docs/concepts/how-it-works.md
       - docs/concepts/batch-and-loss.md
       - docs/concepts/failover.md
       - docs/concepts/security.md
   - Reference:
-      - Your script:
+      - Scripts:
           - docs/reference/api.md
           - docs/reference/converted-scripts.md
           - docs/reference/loops.md
           - docs/reference/samplers.md
-          - docs/reference/exact.md
           - docs/reference/checkpointer.md
           - docs/reference/process-groups.md
           - docs/reference/trainers.md
           - docs/reference/memory-and-traffic.md
-      - Your job:
+          - docs/reference/torchft-names.md
+      - Jobs:
           - docs/reference/command-line.md
-          - docs/guides/troubleshooting.md
-          - docs/reference/timeouts.md
           - docs/reference/launcher.md
-          - docs/reference/gpu.md
-          - docs/reference/failover.md
-          - docs/reference/monitoring.md
+          - docs/reference/failures.md
+          - docs/reference/timeouts.md
           - docs/reference/metrics.md
-          - docs/internals/fault-injection.md
-      - General:
-          - docs/reference/glossary.md
+          - docs/reference/nccl.md
+          - docs/reference/high-availability.md
+          - docs/reference/clusters.md
+      - Project:
           - docs/reference/benchmarks.md
           - docs/reference/compatibility.md
-          - docs/migrate/from-torchft.md
-          - docs/migrate/from-ft-launcher.md
+          - docs/reference/glossary.md
           - CHANGELOG.md
-          - docs/reference/upgrade.md
           - SECURITY.md
   - Internals:
-      - CONTRIBUTING.md
       - docs/internals/architecture.md
       - docs/internals/protocol.md
       - docs/internals/recovery.md
+      - docs/internals/checkpoint-format.md
+      - docs/internals/time-limits.md
       - docs/internals/testing.md
+      - docs/internals/fault-injection.md
+      - CONTRIBUTING.md

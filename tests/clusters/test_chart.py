@@ -180,7 +180,7 @@ def test_an_excluded_node_is_tainted_and_its_group_moves_to_another(cluster: Kub
     assert list(job_status(job)["excluded_nodes"]) == ["n1"]
 
     (undo,) = re.findall(r"`(kubectl taint .*)`", "".join(pod.log for pod in cluster.pods("")))
-    manual = (EXAMPLES.parent / "docs/integrations/kubernetes.md").read_text()
+    manual = (EXAMPLES.parent / "docs/reference/clusters.md").read_text()
     (unset,) = re.findall(r"^kubectl patch node .*", manual, flags=re.MULTILINE)
     cluster.plane.run("sh", "-c", f"{undo} && {unset.replace('NODE', 'n1')}")
     node = cluster.plane.request("GET", "/api/v1/nodes/n1")

@@ -105,7 +105,7 @@ def test_the_manuals_taint_brings_back_the_group_of_a_dead_node(cluster: Kuberne
     node = cluster.living("one-0").node
     cluster.kubelet.cut_power(node)
     step = cluster.wait_for_training(job, 1, step)
-    manual = (EXAMPLES.parent / "docs/integrations/kubernetes.md").read_text()
+    manual = (EXAMPLES.parent / "docs/reference/clusters.md").read_text()
     (taint,) = re.findall(r"^kubectl (taint nodes NODE \S*out-of-service\S*)$", manual, re.M)
     cluster.kubectl(*taint.replace("NODE", node).split())
     cluster.wait_for_training(job, 2, step)

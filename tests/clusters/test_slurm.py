@@ -15,7 +15,7 @@ pytestmark = pytest.mark.extra
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = ROOT / "examples/slurm/train.sbatch"
-REFERENCE = ROOT / "docs/integrations/slurm.md"
+REFERENCE = ROOT / "docs/reference/clusters.md"
 FUNCTION = re.compile(r"^train\(\) \{.*?^\}\n", re.MULTILINE | re.DOTALL)
 SMALL = (
     "--gpus-per-node=1",

@@ -71,13 +71,30 @@ def test_jobs_that_are_submitted_one_for_each_group_train_together(slurm: Slurm)
     assert "spare" not in with_srun.log + without_srun.log
 
 
+def documented_batch_script(words: str) -> str:
+    page = (ROOT / "docs/integrations/slurm.md").read_text()
+    (script,) = (it for it in re.findall(r"```bash\n(.*?)```", page, re.S) if words in it)
+    return script
+
+
+def test_the_manuals_batch_script_resumes_from_memory_on_its_spare(slurm: Slurm) -> None:
+    script = documented_batch_script("--max-restarts")
+    smaller = script.replace("--nnodes 4 --nproc-per-node 8", "--nnodes 2 --nproc-per-node 1")
+    (slurm.home / "job.sbatch").write_text(smaller)
+    size = ("--nodes=3", "--gpus-per-node=1", "--cpus-per-task=1")
+    train = (f"{ROOT}/examples/ddp/in_memory.py", "--epochs=100000")
+    job = submit(slurm, *SMALL, *size, "job.sbatch", *train)
+    job.expect("epoch 3: loss", START_S)
+    slurm.fail(next(node for node in ("n2", "n3") if slurm.processes(node, f"-u {train[0]}")))
+    job.expect("resuming from the in-memory checkpoint", START_S)
+    job.expect(r"epoch \d+: loss")
+    (options,) = re.findall(r"everstep status (--.*)", job.log)
+    assert "step" in slurm.run("sh", "-c", f"everstep status {options}")
+
+
 def test_the_manuals_batch_script_saves_before_its_time_is_over(slurm: Slurm) -> None:
-    found = re.search(
-        r"```bash\n(#!/bin/bash\n.*?)```", (ROOT / "docs/integrations/slurm.md").read_text(), re.S
-    )
-    assert found is not None
-    assert "#SBATCH --signal=USR1@120" in found[1]
-    script = found[1].replace("train.py", TRAIN).replace("-node gpu", "-node 2")
+    script = documented_batch_script("#SBATCH --signal=USR1@120")
+    script = script.replace("train.py", TRAIN).replace("-node gpu", "-node 2")
     (slurm.home / "own.sbatch").write_text(script)
     # Slurm sends the signal up to a minute early.
     shorter = ("--time=3", "--signal=USR1@80", "--gpus-per-node=2", "--cpus-per-task=2")

@@ -252,7 +252,7 @@ def test_the_page_knows_every_public_name_of_torchft_and_every_argument_of_those
     spec = importlib.util.find_spec("torchft")
     if spec is None or spec.origin is None:
         pytest.skip("torchft is not installed: `make test-extra` sees to it")
-    page = set(re.findall(r"\w+", (ROOT / "docs/migrate/from-torchft.md").read_text()))
+    page = set(re.findall(r"\w+", (ROOT / "docs/reference/torchft-names.md").read_text()))
     missing = []
     for file in Path(spec.origin).parent.rglob("[!_]*.py"):
         if re.search("_test|_bench|/examples/", str(file)):

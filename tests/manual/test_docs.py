@@ -28,9 +28,9 @@ IDS = [path.relative_to(ROOT).as_posix() for path in DOCS]
 # Their Python blocks run, each after the first block of the first page.
 PAGES_THAT_RUN = (
     "reference/loops",
-    "reference/data",
-    "reference/checkpoints",
-    "from-torchft",
+    "reference/samplers",
+    "reference/checkpointer",
+    "migrate/from-torchft",
 )
 STEPS = 20
 CORE = [ROOT / "src/everstep/core", *(ROOT / "src/everstep/core").glob("**/")]

@@ -1,9 +1,8 @@
-"""The tutorial and every guide of the site's menu run as they are written."""
+"""The tutorial and every guide run as they are written."""
 
 from pathlib import Path
 
 import pytest
-import yaml
 
 from tests.manual import guide
 from tests.manual.reader import ROOT, Reader
@@ -11,10 +10,13 @@ from tests.support.namespaces import why_not
 
 # `make test` runs these. The others are soak tests, or extra tests if they say so.
 ALWAYS = ("docs/getting-started/tutorial.md", "docs/guides/convert.md")
-MENU = yaml.load((ROOT / "mkdocs.yml").read_text(), yaml.BaseLoader)["nav"]
-GUIDES = [
-    page for part in MENU for title, pages in part.items() if "Guides" in title for page in pages
-]
+# The page on troubleshooting lists symptoms, and has no procedure to follow.
+GUIDES = sorted(
+    page.relative_to(ROOT).as_posix()
+    for directory in ("guides", "integrations")
+    for page in ROOT.glob(f"docs/{directory}/*.md")
+    if page.stem != "troubleshooting"
+)
 PAGES = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/README.md")]
 
 

@@ -13,12 +13,15 @@ ROOT = Path(__file__).parents[2]
 WIDTH = 80
 
 
-def test_every_page_is_listed_and_printed_under_its_name():
-    listed = [line.split()[0] for line in pages.contents().splitlines()[2:]]
-    files = {"readme": ROOT / "README.md"}
-    for file in ROOT.glob("docs/**/*.md"):
-        files[str(file.relative_to(ROOT / "docs")).lower().removesuffix(".md")] = file
-    assert sorted(listed) == sorted(files)
+def listed_topics():
+    return re.findall(r"^  (\S+)", pages.contents(), flags=re.MULTILINE)
+
+
+def test_every_page_is_listed_and_printed_under_a_name_of_its_own():
+    paths = [ROOT / "README.md", ROOT / "CHANGELOG.md", *ROOT.glob("docs/**/*.md")]
+    assert sorted(listed_topics()) == sorted(path.stem.lower() for path in paths)
+    files = {path.stem.lower(): path for path in paths}
+    files |= {str(path.relative_to(ROOT)): path for path in paths}
     for topic, file in files.items():
         title = file.read_text(encoding="utf-8").splitlines()[0]
         assert pages.look_up(topic, WIDTH).startswith(title)
@@ -36,15 +39,15 @@ def test_a_pages_title_has_the_words_of_its_name():
 )
 def test_words_of_a_heading_or_a_link_print_that_section_alone(topic):
     text = pages.look_up(topic, WIDTH)
-    assert text.startswith("From `everstep help reference/data`:\n\n## A constant batch")
+    assert text.startswith("From `everstep help samplers`:\n\n## A constant batch")
     assert "global_batch_size=32" in text
     assert text.count("\n## ") == 1
 
 
 def test_a_table_becomes_a_list_that_fits_the_terminal():
-    text = pages.look_up("reference/data", WIDTH)
+    text = pages.look_up("glossary", WIDTH)
     assert "\n|" not in text
-    assert "\n- a dataset with a length\n    " in text
+    assert "\n- agent\n    " in text
 
 
 @pytest.mark.parametrize("topic", ["dta", "data#nothing", "#", "../pyproject.toml"])
@@ -79,6 +82,9 @@ def test_a_moved_heading_leads_to_one_that_exists():
     ("topic", "answer"),
     [
         ("copies", 'ranks="copies"'),
+        ("proactive", "*proactive recovery*"),
+        ("rank monitor", "*rank monitor*"),
+        ("mp.spawn", "LOCAL_RANK"),
         ("debugger", "breakpoint()"),
         ("hydra", "hydra.run.dir"),
         ("token file", "umask 077"),
@@ -96,8 +102,10 @@ def test_a_topic_that_a_message_names_or_a_newcomer_tries_has_the_answer(topic, 
 @pytest.mark.parametrize(
     ("word", "page"),
     [
-        ("torchrun", "from-torchrun-and-nvidia"),
-        ("NCCL", "reference/gpu"),
+        ("torchrun", "from-torchrun"),
+        ("torchelastic", "from-torchrun"),
+        ("ft_launcher", "from-ft-launcher"),
+        ("reference/gpu", "nccl"),
         ("oom", "memory-and-traffic"),
         ("DeepSpeed", "restart-on-spares"),
     ],
@@ -123,10 +131,10 @@ def test_every_topic_that_a_message_names_is_a_page_or_a_heading_of_today():
                 text = " ".join(node.value.split())
                 topics |= set(re.findall(r"`everstep help ([a-z][^`]*)`", text))
     assert {"convert", "ema", "after the loop"} <= topics
-    listed = [line.split()[0] for line in pages.contents().splitlines()[2:]]
+    listed = listed_topics()
     for topic in topics:
         found = pages.look_up(topic, WIDTH)
-        if topic in listed or f"reference/{topic}" in listed:
+        if topic in listed:
             continue
         headings = re.findall(r"^From `everstep help .*`:\n\n#+ (.*)", found, flags=re.MULTILINE)
         word = re.findall(r"\w+", topic)[0]

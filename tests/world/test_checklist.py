@@ -7,6 +7,7 @@ import textwrap
 import pytest
 
 from tests.kit.agents import ROOT, script
+from tests.manual.guide import patched
 
 GUIDE = (ROOT / "docs/guides/convert.md").read_text()
 ITEMS = re.findall(r"(?m)^\d+\. \*\*", GUIDE)
@@ -115,3 +116,39 @@ def test_a_script_that_follows_the_guide_survives_a_kill_of_rank_0_and_of_all(
     assert json.loads((tmp_path / "result").read_text()) == [200, 400, 200], job.log
     assert "run the lines after the loop" not in job.log
     assert (tmp_path / "best").read_text() == "5"
+
+
+# Only its model, its optimizer and its loop are converted already.
+WITH_SPAWN = """
+import argparse, os, signal, time
+from pathlib import Path
+import torch, torch.distributed as dist, torch.multiprocessing as mp
+import everstep as es
+
+def worker(local_rank, args):
+    rank = args.node_rank * args.gpus + local_rank
+    dist.init_process_group(args.backend, args.url, rank=rank, world_size=args.nodes * args.gpus)
+    model = es.DistributedDataParallel(manager, torch.nn.Linear(1, 1, bias=False))
+    model.module.weight.data.zero_()
+    optimizer = es.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=1.0))
+    for step in manager.steps(200):
+        optimizer.zero_grad()
+        (-model(torch.ones(1))).backward()
+        optimizer.step()
+        if (step, rank) == (3, 1):
+            os.kill(os.getpid(), signal.SIGKILL)
+        if manager.num_participants() < 2:
+            time.sleep(0.5)
+    Path(f"result-{rank}-{local_rank}").write_text(str(model.module.weight.item()))
+
+if __name__ == "__main__":
+    args = argparse.Namespace(backend="gloo", url="env://", nodes=1, node_rank=0, gpus=2)
+    mp.spawn(worker, args=(args,), nprocs=args.gpus)
+"""
+
+
+def test_a_script_with_mp_spawn_survives_a_kill_after_the_guides_change(start, tmp_path):
+    (diff,) = re.findall(r"(?s)```diff\n(.*?)```", GUIDE.partition("## With mp.spawn")[2])
+    job = start(script(tmp_path, patched(WITH_SPAWN, diff))).wait()
+    results = {file.name: file.read_text() for file in tmp_path.glob("result-*")}
+    assert results == {"result-0-0": "200.0", "result-1-1": "200.0"}, job.log

@@ -1,7 +1,7 @@
 """Implements `everstep help`: finds a part of the manual, and lays it out for a terminal.
 
-The manual is README.md and the Markdown files under docs/. Each of those files is a *page*. Its
-topic is its path without `docs/` and `.md`, such as `data` or `reference/data`.
+The manual is README.md, CHANGELOG.md and the Markdown files under docs/. Each of those files is a
+*page*. Its topic is its file name without `.md`, which is unique.
 
 The pages and headings of earlier releases stay topics. If one has moved or was renamed, moved.txt
 has a line `old-page -> page` or `old-page#old-heading -> page#heading`.
@@ -22,10 +22,31 @@ from everstep.errors import ConfigError
 HEADING = re.compile(r"(#+) (.+)")
 # This matches the `|` between two cells of a table. An escaped `\|` is part of a cell's text.
 CELL_BORDER = re.compile(r"(?<!\\)\|")
+FRONT_PAGES = {"readme": "README.md", "changelog": "CHANGELOG.md", "index": "docs/index.md"}
+# The directories of docs/, in the order in which they are listed.
+DIRECTORIES = (
+    "getting-started",
+    "guides",
+    "integrations",
+    "migrate",
+    "concepts",
+    "reference",
+    "internals",
+)
 # People ask for these words, whose page has another name.
 PAGE_BY_WORD = {
-    "torchrun": "from-torchrun-and-nvidia",
-    "nccl": "reference/gpu",
+    "torchrun": "from-torchrun",
+    "torchelastic": "from-torchrun",
+    "torchft": "from-torchft",
+    "ft_launcher": "from-ft-launcher",
+    "ft-launcher": "from-ft-launcher",
+    "nvrx": "from-ft-launcher",
+    "hang": "hangs",
+    "rank-monitor": "hangs",
+    "rank-monitors": "hangs",
+    "proactive": "how-it-works",
+    "proactive-recovery": "how-it-works",
+    "fsdp": "choose-a-mode",
     "cuda": "gpu",
     "oom": "memory-and-traffic",
     "out-of-memory": "memory-and-traffic",
@@ -51,11 +72,18 @@ class _Heading(NamedTuple):
 
 def contents() -> str:
     """Return the list of all topics."""
-    titles = {name: _sections(name, path)[0].title for name, path in _pages().items()}
-    width = max(map(len, titles))
-    rows = [f"  {name:<{width}}  {title}" for name, title in titles.items()]
-    usage = "Print a page with `everstep help TOPIC`, or a section with a word of its heading."
-    return "\n".join([usage, "", *rows])
+    width = max(map(len, _pages()))
+    lines = [
+        "Print a page with `everstep help TOPIC`, or a section with a word of its heading.",
+        "",
+    ]
+    directory = None
+    for name, path in _pages().items():
+        if name not in FRONT_PAGES and path.parent.name != directory:
+            directory = path.parent.name
+            lines += ["", f"{directory.replace('-', ' ').capitalize()}:"]
+        lines.append(f"  {name:<{width}}  {_sections(name, path)[0].title}")
+    return "\n".join(lines)
 
 
 def look_up(topic: str, width: int) -> str:
@@ -124,7 +152,11 @@ def _moved(topic: str, only_page: str | None, pages: dict[str, Path]) -> list[Se
 
 
 def _page_name(file: str, pages: Container[str]) -> str:
-    """Return the topic that a path stands for. `reference/` may be left out if that is unique."""
+    """Return the topic that a path stands for.
+
+    Its directory matters only for the reference pages of earlier releases, such as
+    `reference/data`, which had the same file names as the guides.
+    """
     path = Path(file)
     name = "-".join(_words(path.name.removesuffix(".md")))
     reference = f"reference/{name}"
@@ -139,14 +171,14 @@ def _pages() -> dict[str, Path]:
     package = Path(__file__).resolve().parent
     # In a checkout this package is src/everstep/manual, three levels below the root.
     root = package if (package / "docs").is_dir() else package.parents[2]
-    docs = root / "docs"
     pages = {
-        path.relative_to(docs).with_suffix("").as_posix().lower(): path
-        for path in docs.rglob("*.md")
+        path.stem: path
+        for directory in DIRECTORIES
+        for path in sorted((root / "docs" / directory).glob("*.md"))
     }
     if not pages:
         raise ConfigError(f"the manual is missing from {package}: install Everstep again")
-    return {"readme": root / "README.md", **dict(sorted(pages.items()))}
+    return {name: root / file for name, file in FRONT_PAGES.items()} | pages
 
 
 @functools.cache

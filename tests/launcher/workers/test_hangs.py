@@ -314,6 +314,49 @@ def build_model():
 def batches():
     return [torch.ones(4, 8) for _ in range(40)]
 """
+FOR_NVIDIA = """
+import argparse
+import os
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+import nvidia_resiliency_ext.fault_tolerance as fault_tolerance
+from data import batches, build_model
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--checkpoint")
+path = parser.parse_args().checkpoint
+client = fault_tolerance.RankMonitorClient()
+client.init_workload_monitoring()
+client.start_section("setup")
+dist.init_process_group("gloo")
+model = DistributedDataParallel(build_model())
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+step = 0
+if os.path.exists(path):
+    saved = torch.load(path)
+    model.load_state_dict(saved["model"])
+    client.load_state_dict(saved["client"])
+    step = saved["step"]
+client.end_section("setup")
+for batch in batches()[step:]:
+    client.start_section("step")
+    optimizer.zero_grad()
+    model(batch).square().mean().backward()
+    optimizer.step()
+    client.end_section("step")
+    step += 1
+    if step % 10 == 0:
+        client.calculate_and_set_section_timeouts(["step"], calc_out_of_section=False, skip_if_not_ready=True)
+        client.start_section("checkpoint")
+        if dist.get_rank() == 0:
+            torch.save({"model": model.state_dict(), "client": client.state_dict(), "step": step}, path)
+        dist.barrier()
+        client.end_section("checkpoint")
+client.shutdown_workload_monitoring()
+print(f"rank {dist.get_rank()} is done", flush=True)
+dist.destroy_process_group()
+"""
 
 
 def documented(kind: str, number: int, changed: int = 0) -> str:
@@ -359,7 +402,8 @@ def test_an_ft_launcher_script_runs_after_renaming_the_command_and_the_import(
     spawn: Spawner, tmp_path: Path
 ) -> None:
     script(tmp_path, DATA, "data.py")
-    script(tmp_path, documented("diff", 2, changed=1), "train.py")
+    their_import = "import nvidia_resiliency_ext.fault_tolerance as fault_tolerance"
+    script(tmp_path, FOR_NVIDIA.replace(their_import, documented("diff", 2, changed=1)), "train.py")
     script(tmp_path, documented("yaml", 0), "cfg.yaml")
     command, *arguments = documented("diff", 1, changed=1).replace("\\\n", " ").split()
     assert (command, arguments.pop(0)) == ("everstep", "run")
