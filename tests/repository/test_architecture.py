@@ -75,7 +75,7 @@ def test_no_import_in_the_core_the_engine_or_the_launcher_hides_a_circle(src):
 def test_the_manual_has_the_same_map_of_rooms():
     page = (ROOT / "docs/internals/architecture.md").read_text()
     for package, rooms in rules.ROOMS.items():
-        table = page.split(f"| room of `{package.replace('.', '/')}/` |")[1].split("\n\n")[0]
+        table = page.split(f"| Subpackage of `{package.replace('.', '/')}/` |")[1].split("\n\n")[0]
         rows = re.findall(r"^\| `(\w+)/` \| .* \| (.*) \|$", table, flags=re.MULTILINE)
         assert dict(rows) == {room: ", ".join(others) or "none" for room, others in rooms.items()}
 
