@@ -138,7 +138,7 @@ def _explain(arguments: list[str]) -> int:
     from everstep.launcher.config.command_line import explanation
 
     if len(arguments) != 1 or arguments[0] in ("-h", "--help"):
-        raise ConfigError("say which option: everstep config explain max-restarts")
+        raise ConfigError("specify an option: everstep config explain max-restarts")
     print_line(explanation(arguments[0]))
     return 0
 

@@ -62,8 +62,8 @@ def test_the_judge_finds_each_mistake_of_a_sabotaged_script(spawn, tmp_path):
     assert claims(results, False) >= {*checks.RESULTS, checks.NO_LEAK}
     found = details(results)
     assert "at step 50" in found[checks.REPLAYS]
-    assert "had other weights after step 57" in found[checks.EQUAL_WEIGHTS]
-    assert found[checks.SAMPLES_ONCE].startswith("1 samples came again")
+    assert "had different weights after step 57" in found[checks.EQUAL_WEIGHTS]
+    assert found[checks.SAMPLES_ONCE].startswith("1 samples were repeated")
 
 
 def test_a_script_that_knows_nothing_of_it_is_judged_and_its_checkpoints_stay(spawn, tmp_path):
@@ -117,9 +117,9 @@ def meet_nan(spawn, tmp_path):
 )
 def test_a_bad_sample_costs_one_batch_and_a_bad_gpu_one_restart(meet_nan, source, ranks, skipped):
     found = details(meet_nan(source, code=0, ranks=ranks))
-    assert found[checks.SAMPLES_ONCE].endswith(f"and {skipped} named as skipped")
+    assert found[checks.SAMPLES_ONCE].endswith(f"and {skipped} reported as skipped")
     assert found[checks.SKIPS_BAD] == "1 skips for 1 bad samples"
-    assert found[checks.LEAVES_OUT_BAD] == "1 left out for 1 bad GPUs"
+    assert found[checks.LEAVES_OUT_BAD] == "1 excluded for 1 bad GPUs"
 
 
 def test_a_script_without_skip_nonfinite_fails_at_its_first_nan_with_the_remedy(meet_nan):
@@ -131,7 +131,7 @@ def test_a_script_without_skip_nonfinite_fails_at_its_first_nan_with_the_remedy(
 def test_a_script_with_its_own_loader_survives_and_is_told_what_it_lacks(meet_nan):
     found = details(meet_nan("own-loader", code=0))
     assert "es.DistributedSampler" in found[checks.SKIPS_BAD]
-    assert found[checks.LEAVES_OUT_BAD] == "1 left out for 1 bad GPUs"
+    assert found[checks.LEAVES_OUT_BAD] == "1 excluded for 1 bad GPUs"
 
 
 def test_the_judge_finds_a_batch_and_a_group_that_are_blamed_without_its_doing(meet_nan):

@@ -157,7 +157,7 @@ def test_the_worker_with_other_weights_is_named_whoever_steps_first(run, ahead_s
     run.step("w5", "w6", "ab", contributors=3)
     run.step("w5", "odd", "c", seconds=-ahead_s, contributors=3)
     run.train(7, 8)
-    assert run.broken == {checks.EQUAL_WEIGHTS: "c had other weights after step 6"}
+    assert run.broken == {checks.EQUAL_WEIGHTS: "c had different weights after step 6"}
     assert run.verdict.curve[-1].step == 8
 
 
@@ -172,7 +172,7 @@ def test_two_sides_of_a_partition_that_both_train_are_a_violation(run):
     run.step("w5", "x6", "c")
     run.train(6, 7, "ab")
     run.step("x6", "x7", "c")
-    assert run.broken[checks.EQUAL_WEIGHTS].count("c had other weights") == 2
+    assert run.broken[checks.EQUAL_WEIGHTS].count("c had different weights") == 2
 
 
 def test_a_script_may_change_its_weights_between_steps(run):
@@ -226,7 +226,7 @@ def train_on(run, samples, first=6, **more):
 @pytest.mark.parametrize(
     ("named", "holds"),
     [([0], True), ([], False), ([0, 9], False)],
-    ids=["named", "not named", "named and trained on"],
+    ids=["named", "not reported", "named and trained on"],
 )
 def test_a_sample_is_either_committed_or_named_as_skipped(run, named, holds):
     run.step("w5", "w6", skipped=named)
@@ -272,10 +272,10 @@ def test_a_bad_gpu_does_not_excuse_a_later_member_of_the_same_name(run):
     run.fail("everything", "abc")
     run.train(6, 7)
     run.write(LeftOut(run.now, "a", "a:1"))
-    assert run.broken == {checks.LEAVES_OUT_BAD: "a healthy group on a was left out"}
+    assert run.broken == {checks.LEAVES_OUT_BAD: "a healthy group on a was excluded"}
 
 
-@pytest.mark.parametrize(("sample", "said"), [("", "es.ShardedLoader"), ("data 7", "not named")])
+@pytest.mark.parametrize(("sample", "said"), [("", "es.ShardedLoader"), ("data 7", "not reported")])
 def test_a_bad_sample_that_was_not_skipped_is_not_said_to_be(run, sample, said):
     run.write(Spoilt(run.now, "a:1", is_bad_gpu=False, sample=sample))
     (finding,) = (it for it in run.verdict.findings if it.claim == checks.SKIPS_BAD)

@@ -45,7 +45,7 @@ def test_without_a_folder_nothing_happens_to_checkpoints(plan):
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        ({"script": ()}, "say which script"),
+        ({"script": ()}, "specify the script"),
         ({"script": ("trian.py",)}, "there is no file trian.py"),
         ({"replay": Path("plian.py")}, "there is no file plian.py"),
         ({"nodes": 2}, "3 or more"),

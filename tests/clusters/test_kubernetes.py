@@ -148,4 +148,4 @@ def test_jobs_whose_pods_all_have_index_0_train_together(cluster: Kubernetes) ->
         agent["args"] = ["--replica-groups=1", *agent["args"], "--steps=1000000"]
         cluster.apply(job)
     cluster.wait_for_training(target(cluster, "one"), 2)
-    assert sum("it goes to group 1" in pod.log for pod in cluster.pods("one")) == 1
+    assert sum("it moves to group 1" in pod.log for pod in cluster.pods("one")) == 1

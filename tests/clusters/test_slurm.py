@@ -109,7 +109,7 @@ def test_a_spare_node_takes_a_place_in_whichever_group_lost_one(slurm: Slurm) ->
     job = submit(slurm, "--partition=urgent", "--nodes=5", *SMALL, "spare.sbatch", *script)
     job.expect("groups 2$", START_S)
     slurm.fail("n4")
-    job.expect(r"^n\d .* it goes to group 1$")
+    job.expect(r"^n\d .* it moves to group 1$")
     job.expect("groups 2$", START_S)
 
 

@@ -59,7 +59,7 @@ def test_jobs_that_are_submitted_one_for_each_group_train_together(slurm: Slurm)
     command = f"everstep run {AT_N5} --replica-groups 1 --num-replica-groups 2 {TRAIN}"
     without_srun = wrap(slurm, command, "--nodelist=n1")
     with_srun = wrap(slurm, f"srun {command}", "--nodelist=n1")
-    without_srun.expect(r"no step of Slurm job \d+.*`srun everstep run")
+    without_srun.expect(r"not running in a step of Slurm job \d+.*`srun everstep run")
 
     def both_train() -> bool:
         status = slurm.run("sh", "-c", f"everstep status {AT_N5} || true")
@@ -67,7 +67,7 @@ def test_jobs_that_are_submitted_one_for_each_group_train_together(slurm: Slurm)
         return all(re.search(row, status, re.MULTILINE) for row in rows)
 
     with_srun.wait(both_train, START_S, "both groups train")
-    assert "no step" not in with_srun.log
+    assert "in a step of Slurm job" not in with_srun.log
     assert "spare" not in with_srun.log + without_srun.log
 
 

@@ -249,7 +249,7 @@ def _state_of(pid: int) -> str:
 def test_a_build_waits_no_longer_than_its_timeout_and_names_who_is_missing(store: str) -> None:
     with (
         GlooProcessGroup() as group,
-        pytest.raises(PeerLost, match=r"ranks \[1\] did not come") as lost,
+        pytest.raises(PeerLost, match=r"ranks \[1\] did not connect") as lost,
     ):
         group.configure(
             Membership(quorum_id=QuorumId(1, 1), rank=0, size=2, store=store, timeout_s=0.2)
@@ -259,7 +259,7 @@ def test_a_build_waits_no_longer_than_its_timeout_and_names_who_is_missing(store
 
 def test_a_store_that_is_gone_is_said_at_once() -> None:
     with reserved_port() as port, GlooProcessGroup() as group:
-        with pytest.raises(PeerLost, match="nothing listens at the store's address"):
+        with pytest.raises(PeerLost, match="nothing is listening at the store's address"):
             group.configure(
                 Membership(quorum_id=QuorumId(1, 1), rank=0, size=2, store=f"127.0.0.1:{port}")
             )

@@ -50,7 +50,7 @@ def store() -> Iterator[HostedStore]:
 
 
 def test_asking_for_nccl_where_it_cannot_work_says_what_to_do() -> None:
-    with pytest.raises(ConfigError, match=r"nccl was asked for, .* gloo$"):
+    with pytest.raises(ConfigError, match=r"nccl was requested, .* gloo$"):
         nccl.NcclProcessGroup(torch.device("cuda" if not HAS_NCCL else "cpu"), environ=QUIET)
 
 
@@ -82,7 +82,7 @@ def test_an_older_torch_with_nccl_gets_a_warning(
     caplog: pytest.LogCaptureFixture, version: str, is_untried: bool
 ) -> None:
     warn_of_untried_nccl(version)
-    assert (f"NCCL was never tried with torch {version}" in caplog.text) == is_untried
+    assert (f"NCCL has not been tested with torch {version}" in caplog.text) == is_untried
 
 
 # ---- a stand-in for torch's NCCL
@@ -360,7 +360,7 @@ def test_a_kernel_that_a_neighbours_abort_has_ended_is_not_believed(party, how):
     elif how == "the end of the script":
         members.groups[0].close()
     else:
-        with pytest.raises(PeerLost, match="did not end in time"):
+        with pytest.raises(PeerLost, match="a collective timed out"):
             aborted.wait()
     wait_until(lambda: tensor.tolist() == [-1.0, -1.0], what="the abort has left rubbish")
     with pytest.raises(PeerLost):
@@ -428,7 +428,7 @@ def test_an_error_of_nccl_is_the_loss_of_a_peer(party: Callable[..., Party]) -> 
     assert not work.is_completed()
     (mine,) = [stand_in for stand_in in members.stand_ins if stand_in.rank == 0]
     mine.has_error = True
-    with pytest.raises(PeerLost, match=r"quorum 1\.1: NCCL has met an error") as lost:
+    with pytest.raises(PeerLost, match=r"quorum 1\.1: NCCL reported an error") as lost:
         work.wait()
     assert lost.value.peer == 1
     with pytest.raises(PeerLost):
@@ -440,7 +440,7 @@ def test_a_collective_that_outlives_its_timeout_severs_the_group(
 ) -> None:
     members = party(2)
     members.configure(1, [0, 1], timeout_s=0.5)
-    with pytest.raises(PeerLost, match="did not end in time"):
+    with pytest.raises(PeerLost, match="a collective timed out"):
         members.do(0, reduced)
 
 

@@ -70,7 +70,7 @@ def test_a_hosted_store_listens_on_the_given_address_only_and_not_after_close() 
 def test_a_store_closes_while_a_loaders_worker_lives(hosted: HostedStore) -> None:
     for _ in DataLoader(range(1), num_workers=1, multiprocessing_context="fork"):
         hosted.close()
-        with pytest.raises(PeerLost, match="nothing listens"):
+        with pytest.raises(PeerLost, match="nothing is listening"):
             client_of(hosted).close()
 
 
@@ -162,7 +162,7 @@ def poll_missing(store: HostedStore, key: str, expected: list[int]) -> None:
 
 def test_a_wait_for_members_that_do_not_come_names_them(hosted: HostedStore) -> None:
     client = client_of(hosted)
-    with pytest.raises(PeerLost, match=r"ranks \[0, 2\] did not come within 0.05 s") as lost:
+    with pytest.raises(PeerLost, match=r"ranks \[0, 2\] did not connect within 0.05 s") as lost:
         client.gather("k", 1, 3, b"", 0.05)
     assert lost.value.peer == 0
     client.close()

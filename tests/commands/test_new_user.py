@@ -40,7 +40,7 @@ def test_a_mistyped_command_gets_a_suggestion(typed, meant, capsys):
 
 def test_status_without_a_job_says_first_that_none_runs_here(capsys):
     assert exit_code("status", "--job", "absent") == 90
-    assert capsys.readouterr().err.startswith("everstep: no job named absent runs here.")
+    assert capsys.readouterr().err.startswith("everstep: no job named absent is running here.")
 
 
 @pytest.mark.parametrize("given", [[], ["night.html"]])

@@ -69,7 +69,7 @@ def test_the_address_of_a_jobs_page_is_answered_with_what_to_give(key: str) -> N
             events.next()
         with pytest.raises(LighthouseRefused, match=advice):
             es.Manager(lighthouse=page, replica_group_id=0).__enter__()
-        with pytest.raises(ConfigError, match="is no lighthouse: check the port, and the path"):
+        with pytest.raises(ConfigError, match="is not a lighthouse: check the port, and the path"):
             job_status(target(lighthouse=f"{lighthouse.url}/metrics"))
 
 

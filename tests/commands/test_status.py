@@ -36,7 +36,7 @@ SUMMARY = {
     "slow": [
         {
             "group": "3",
-            "why": "it computes for 130 ms a step, the others for 100 ms, and wait for it",
+            "why": "it computes for 130 ms per step, while the others take 100 ms and wait for it",
         }
     ],
     "training": 39,
@@ -68,7 +68,7 @@ def test_top_shows_the_group_in_trouble_and_fits_into_the_terminal(size: tuple[i
     assert (
         lines[1] == "loss 2.346  checkpoint 6 min ago  goodput 98.7% (lost 1.3% to missing groups)"
     )
-    assert lines[2].startswith("group 3 is slow (a straggler): it computes for 130 ms a step")
+    assert lines[2].startswith("group 3 is slow (a straggler): it computes for 130 ms per step")
     assert lines[4].split() == [
         "group",
         "host",

@@ -49,13 +49,14 @@ def test_the_demo_kills_a_group_that_its_agent_brings_back(spawn: Spawner, tmp_p
     assert result["loss_last"] < result["loss_first"]
     assert sorted(result["ledger"]) == ["0", "1", "2"]
     told = demo.stderr_path.read_text()
-    assert "all 3 replicas hold the same bits" in told
+    assert "all 3 replicas are bitwise identical" in told
     assert re.search(r"SIGKILL to group 2 after step 1[23]\d\n", told)
     for survivor in (0, 1):
         assert re.search(rf"group {survivor} commits step 1[23]\d \d+ ms after the kill\n", told)
     assert re.search(r"group 2 is back \d+ ms after the kill, at step \d+\n", told)
     assert "has lost" not in told
-    assert "counts by itself" not in told
+    assert "keeps its own counter" not in told
+    assert "has its own step counter" not in told
     assert not [*tmp_path.glob("everstep-demo-*")]
 
 

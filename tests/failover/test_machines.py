@@ -166,7 +166,9 @@ def test_two_jobs_that_meet_halt_and_notify_until_one_is_kept(spawn, tmp_path):
 
         wait_until(lambda: step_of_node0() > behind + 40, DEADLINE_S, every_s=0.2)
         nodes.hosts.heal()
-        wait_until(lambda: told.read_text().count("wait for `everstep keep`") == 2, DEADLINE_S)
+        wait_until(
+            lambda: told.read_text().count("are waiting for `everstep keep`") == 2, DEADLINE_S
+        )
         nodes.go_on("node1")
         # A group saves when it has stood still for half a minute.
         for name in nodes.names:
@@ -189,7 +191,7 @@ def lose_the_majority(nodes):
     nodes.until_any_may_fail()
     wait_until(lambda: len(nodes.commits("node2")) > 50, DEADLINE_S)
     nodes.lose_power("node0", "node1")
-    nodes.until_logged("node2", "no lighthouse leads")
+    nodes.until_logged("node2", "the lighthouse has no leader")
     return max(commit.step for commit in nodes.commits("node2"))
 
 
@@ -285,7 +287,7 @@ def test_without_failover_the_first_node_goes_on_alone_and_a_line_says_that_it_i
         for rank, name in enumerate(nodes.names):
             nodes.start(name, f"--node-rank {rank}")
         nodes.until_all_train()
-        assert "give --failover" in nodes.log("node1")
+        assert "pass --failover" in nodes.log("node1")
         nodes.lose_power("node1", "node2")
         nodes.until_all_train()
         nodes.finish()

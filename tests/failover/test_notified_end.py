@@ -45,7 +45,9 @@ def test_a_successor_that_knows_no_job_does_not_make_every_agent_tell_of_the_end
                     notifier = Notifier(settings, target, hosted=lambda: None)
                     stack.enter_context(notifier.running())
                     notifier.group_ended(0, "", is_known=is_known)
-                wait_until(lambda: caplog.text.count("turn to tell") >= 2, DEADLINE_S)
+                wait_until(
+                    lambda: caplog.text.count("position in the notification order") >= 2, DEADLINE_S
+                )
             agents.end(first)
             wait_until(lambda: knows_no_job(target), DEADLINE_S)
         assert len(hook.texts("ended")) == told

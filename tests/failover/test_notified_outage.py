@@ -20,12 +20,12 @@ def test_the_node_that_came_last_tells_when_all_others_have_died(spawn, tmp_path
         agents = []
         for _ in range(nodes):
             agents.append(start_agent(spawn, tmp_path, *options.split(), path, as_typed=True))
-            wait_for(agents[-1], "this agent's turn")
+            wait_for(agents[-1], "this agent's position")
         *others, last = agents
         last.expect_line("up", PATIENCE_S)
         wait_for(last, "any node of this job may fail")
         if nodes == 4:
-            wait_for(last, "turn to tell is 0")
+            wait_for(last, "position in the notification order is 0")
         for agent in others:
             agent.kill()
             agent.wait(PATIENCE_S)

@@ -73,21 +73,21 @@ def test_the_endpoint_may_name_several_nodes(written, endpoints):
 @pytest.mark.parametrize(
     ("line", "remedy"),
     [
-        (f"--nnodes 3 {AUTO} --failover --no-failover", "contradict each other; give one"),
-        (f"--nnodes 3 {AUTO},second --no-failover", "give one address, or leave failover on"),
+        (f"--nnodes 3 {AUTO} --failover --no-failover", "conflict; specify only one"),
+        (f"--nnodes 3 {AUTO},second --no-failover", "give one address, or enable failover"),
         (
             f"--nnodes 3 {AUTO} --discovery-dir /shared --no-failover",
-            "needs failover: leave it out",
+            "needs failover: omit it",
         ),
         (f"--nnodes 3 {AUTO} --discovery-dir ''", "is empty: give it a value"),
         (f"--nnodes 3 {AUTO} --discovery-dir s3:/bucket", "two slashes"),
-        (f"--nnodes 3 {AUTO} --discovery-dir https://host/folder", "cannot write a file"),
+        (f"--nnodes 3 {AUTO} --discovery-dir https://host/folder", "cannot share files"),
         (f"--nnodes 3 {AUTO} --discovery-dir sftp://me:word@host/folder", "FSSPEC_SFTP_PASSWORD"),
         (f"--nnodes 3 {AUTO},29401", "write a host before each port"),
-        (f"--nnodes 3 {AUTO},localhost", "give its name in the network"),
-        (f"--nnodes 3 {AUTO},,third", "a host's name has"),
-        ("--nnodes 3 --rdzv-endpoint a,b", "give --rdzv-backend c10d too"),
-        ("--rdzv-backend c10d --rdzv-endpoint here,b", "give --nnodes, or one address"),
+        (f"--nnodes 3 {AUTO},localhost", "use its network hostname"),
+        (f"--nnodes 3 {AUTO},,third", "a hostname may contain only"),
+        ("--nnodes 3 --rdzv-endpoint a,b", "pass --rdzv-backend c10d too"),
+        ("--rdzv-backend c10d --rdzv-endpoint here,b", "pass --nnodes, or one address"),
     ],
 )
 def test_options_that_cannot_work_are_refused_with_the_remedy(line, remedy):
@@ -105,9 +105,9 @@ def test_without_a_token_no_node_listens_beyond_loopback():
 @pytest.mark.parametrize(
     ("line", "said"),
     [
-        (f"--nnodes 2 {AUTO}", "needs the node first: if that dies"),
+        (f"--nnodes 2 {AUTO}", "needs the node first: if it fails"),
         (f"--nnodes 2 {AUTO}", "use three or more nodes"),
-        (f"--replica-groups 1 {MEETING}", "give --failover on three or more nodes"),
+        (f"--replica-groups 1 {MEETING}", "pass --failover on three or more nodes"),
         ("--replica-groups 1 --lighthouse other:1 --failover", "failover is off"),
     ],
 )

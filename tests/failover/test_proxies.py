@@ -130,7 +130,7 @@ def test_a_lighthouse_of_its_own_at_the_endpoint_is_used_as_before(agents):
 
 def test_the_lead_is_not_forced_while_somebody_leads_or_without_the_token(agents):
     first = agents.start()
-    with pytest.raises(ConfigError, match="leads, so there is nothing to force"):
+    with pytest.raises(ConfigError, match="is the leader, so there is nothing to force"):
         ask(target_of(agents.settings(), first.url), "force-lead")
     stranger = agents.settings(environ={"EVERSTEP_TOKEN": "another token"})
     with pytest.raises(LighthouseRefused):

@@ -66,7 +66,7 @@ class SharedJob(Job):
         self.leader = self.start_lighthouse(self._ports[0])
         self.leader.expect_line("listening on")
         self.other = self.start_lighthouse(self._ports[1])
-        self.other.expect_line("stands by")
+        self.other.expect_line("on standby")
         return ",".join(f"127.0.0.1:{port}" for port in self._ports)
 
     def start_lighthouse(self, port: int) -> Spawned:
@@ -176,7 +176,7 @@ def test_a_worker_that_dies_after_the_leader_is_started_again_by_its_agent_throu
     leader = start_lighthouse(spawn, ports[0], state)
     leader.expect_line("listening on")
     other = start_lighthouse(spawn, ports[1], state)
-    other.expect_line("stands by")
+    other.expect_line("on standby")
     where = ("--lighthouse", ",".join(f"127.0.0.1:{port}" for port in ports), "--rdzv-id", "job")
     options = (
         *where,

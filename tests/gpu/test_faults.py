@@ -95,7 +95,7 @@ def test_a_group_whose_nccl_cannot_connect_stays_out_until_it_is_mended(
         else:
             job.order(group=2, rank=0, order="break")
             job.excuse(group=2)
-        wait_until(lambda: "let in again 20 s after" in job.why(), DEADLINE_S, every_s=1.0)
+        wait_until(lambda: "may rejoin 20 s after" in job.why(), DEADLINE_S, every_s=1.0)
         why = job.why()
         # torch 2.16 passes on only the kind of NCCL's error.
         assert re.search("No device found|unhandled system error", why)

@@ -199,7 +199,7 @@ def test_the_rank_monitor_has_the_function_called_again_instead_of_killing(
     assert agent.wait(60.0) == 0, agent.output()
     said = agent.stdout_path.read_text().splitlines()
     assert [line.partition("attempt")[2] for line in said] == [" 2", " 2"]
-    assert "as its agent says" in stderr_of(agent)
+    assert "according to its agent" in stderr_of(agent)
 
 
 RETURNS_WHEN_ASKED = """

@@ -166,7 +166,7 @@ def test_when_no_restart_is_left_the_culprit_raises_its_error_and_the_others_say
         world.until_all_end()
         assert "ValueError: bad record 1" in world.ranks[1].error, world.describe()
         assert (
-            "NotRestarted: no restart is left of 1; rank 1: ValueError: bad record 1"
+            "NotRestarted: the restart limit of 1 is reached; rank 1: ValueError: bad record 1"
             in world.ranks[0].error
         )
 

@@ -47,7 +47,7 @@ def test_an_old_transformers_is_refused_and_an_old_accelerate_is_named_with_the_
     process = spawn(["-c", "\n".join(lines)])
     assert process.wait() == 1
     log = process.stderr_path.read_text()
-    assert "needs accelerate 1.10 or newer, and this is 1.2.0. It tries anyway" in log
+    assert "needs accelerate 1.10 or newer, and this is 1.2.0. Continuing anyway" in log
     assert "ConfigError: Everstep needs transformers 4.57 or newer, and this is 4.56.2" in log
 
 
@@ -63,7 +63,7 @@ def test_nvidias_newer_arguments_are_taken() -> None:
     [
         ("initialize", "RetryControler", "Did you mean RetryController?"),
         ("health_check", "FaultCount", "Did you mean FaultCounter?"),
-        ("abort", "AbortTransformerEngine", "a function of your own"),
+        ("abort", "AbortTransformerEngine", "your own function"),
     ],
 )
 def test_a_hook_that_everstep_lacks_is_accepted_and_says_that_it_does_nothing(

@@ -126,9 +126,9 @@ def test_a_position_that_counts_samples_is_converted_to_batches():
 @pytest.mark.parametrize(
     ("sampler", "said"),
     [
-        (Counting(), "a Counting has drawn other batches for the same epoch.*set_epoch"),
+        (Counting(), "a Counting produced different batches for the same epoch.*set_epoch"),
         (Repeating(), "a Repeating repeats each batch"),
-        (DistributedSampler(DATA, 2, 0), "a DistributedSampler draws for one of several"),
+        (DistributedSampler(DATA, 2, 0), "a DistributedSampler already shards the data"),
     ],
 )
 def test_a_sampler_whose_batches_cannot_be_divided_is_refused(sampler, said):
@@ -140,5 +140,5 @@ def test_groups_whose_samplers_differ_are_told():
     def script(manager, group):
         return list(batches_of(manager, 1, batch_size=4, sampler=DATA[group:] + DATA[:group]))
 
-    with pytest.raises(ConfigError, match="draws other batches than the other groups'"):
+    with pytest.raises(ConfigError, match="yields different batches than the other groups'"):
         run_groups(2, script)

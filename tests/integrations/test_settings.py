@@ -95,7 +95,7 @@ def test_slurm_numbers_are_the_ranks_when_there_are_no_spares() -> None:
 
 def test_infrastructure_ranks_refuse_spares_and_say_why() -> None:
     with pytest.raises(
-        ConfigError, match="refuses spares: Slurm started 5 nodes, at most 4 take part"
+        ConfigError, match="does not support spares: Slurm started 5 nodes, at most 4 take part"
     ):
         settings({"ranks": "infrastructure"}, environ={"SLURM_PROCID": "3", "SLURM_NTASKS": "5"})
 

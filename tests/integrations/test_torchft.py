@@ -170,10 +170,10 @@ def test_groups_that_average_rarely_do_so_in_a_with_block(kind: str) -> None:
 def test_what_would_change_the_training_is_refused() -> None:
     with pytest.raises(ConfigError, match="trains with all groups"):
         make(world_size_mode=torchft.WorldSizeMode.FIXED_WITH_SPARES)
-    with pytest.raises(ConfigError, match="nothing like max_retries"):
+    with pytest.raises(ConfigError, match="does not support max_retries"):
         make(max_retries=3)
     manager = make()
-    with pytest.raises(ConfigError, match="leave out should_quantize"):
+    with pytest.raises(ConfigError, match="remove should_quantize"):
         manager.allreduce(torch.zeros(1), should_quantize=True)
     manager.shutdown()
 
@@ -203,7 +203,9 @@ def test_an_unsupported_class_fails_when_it_is_called_and_not_when_it_is_importe
 
 
 def test_a_name_that_torchft_lacks_too_cannot_be_imported() -> None:
-    with pytest.raises(ImportError, match="no Manger like torchft's: `everstep help from-torchft`"):
+    with pytest.raises(
+        ImportError, match="does not provide torchft's Manger: `everstep help from-torchft`"
+    ):
         from everstep.compat.torchft import Manger  # noqa: F401
 
 

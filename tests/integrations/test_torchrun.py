@@ -197,7 +197,7 @@ def test_who_joins_a_closed_rendezvous_is_told_so(agents: Agents) -> None:
 
 
 def test_too_few_nodes_time_out(agents: Agents) -> None:
-    with pytest.raises(RendezvousTimeoutError, match=r"1 of at least 2 nodes came within 0\.1 s"):
+    with pytest.raises(RendezvousTimeoutError, match=r"1 of at least 2 nodes joined within 0\.1 s"):
         agents.join(agents.start(least=2, join_timeout="0.1")).result(DEADLINE_S)
 
 

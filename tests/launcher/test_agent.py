@@ -587,8 +587,8 @@ def test_a_spare_that_was_never_needed_is_told_nothing_about_a_training(
         wait_until(lambda: "this one is its spare" in stderr_of(spare), TORCH_S)
         end.touch()
         assert (first.wait(), spare.wait()) == (0, 0)
-    assert "each has a model of its own" in stderr_of(first)
-    assert "each has a model of its own" not in stderr_of(spare)
+    assert "each has its own model" in stderr_of(first)
+    assert "each has its own model" not in stderr_of(spare)
 
 
 def test_agent_and_workers_go_on_without_the_lighthouse(spawn: Spawner, tmp_path: Path) -> None:
@@ -630,7 +630,7 @@ def test_a_port_that_is_taken_is_said_at_once(spawn: Spawner, tmp_path: Path) ->
             agent = start_agent(spawn, tmp_path, *common, *where, script(tmp_path, "pass"))
             assert agent.wait() == 90
             assert "in use" in stderr_of(agent)
-            assert "give another --master-port" in stderr_of(agent)
+            assert "use a different --master-port" in stderr_of(agent)
 
 
 FAILS_TOGETHER = """

@@ -117,7 +117,7 @@ def test_an_unconverted_script_is_pointed_to_the_conversion_and_does_not_hang(
         assert node.wait(PATIENCE_S) == 90
         last_line = stderr_of(node).splitlines()[-1]
         assert "everstep help convert" in last_line
-        assert "as for FSDP, write --replica-groups auto in place of --job-ranks" in last_line
+        assert "as for FSDP, write --replica-groups auto instead of --job-ranks" in last_line
 
 
 @pytest.mark.soak

@@ -79,7 +79,7 @@ def test_the_kill_names_the_line_of_the_rank_that_hangs(spawn, tmp_path):
     limits = "--stuck-timeout 4 --stuck-kill-timeout 6"
     arguments = script(tmp_path, UPLOADS, "train.py"), str(tmp_path / "never"), "300"
     agent = start_agent(spawn, tmp_path, *f"{options} {limits}".split(), *arguments, as_typed=True)
-    wait_for(agent, "This process ends")
+    wait_for(agent, "This process is exiting")
     assert "] train.py:7: no progress for " in stderr_of(agent)
     wait_for(agent, "this group is back")
     agent.kill(signal.SIGTERM)

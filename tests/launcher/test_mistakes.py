@@ -129,7 +129,7 @@ def test_the_last_line_says_what_is_wrong_and_what_to_do(spawn: Spawner, tmp_pat
             ),
             (
                 ("--nproc-per-node", "2", "--master-port", port, up),
-                "Address already in use; give another",
+                "Address already in use; use a different",
             ),
             (
                 ("--lighthouse", "127.0.0.1:1", up),
@@ -141,24 +141,24 @@ def test_the_last_line_says_what_is_wrong_and_what_to_do(spawn: Spawner, tmp_pat
                 "compare EVERSTEP_TOKEN_FILE with",
             ),
             ((*here, "--nnodes", "2", up), "this job needs 2; start it on each"),
-            (group, "a replica group of its own needs another --replica-group-id"),
+            (group, "a separate replica group needs a different --replica-group-id"),
             ((has_a_typo,), "SyntaxError: invalid syntax, typo.py:1"),
             ((takes_nothing, "--lr", "1"), "error: unrecognized arguments: --lr 1"),
             (
                 (takes_nothing, "--nproc-per-node", "2"),
                 "options of `everstep run` go before the script: --nproc-per",
             ),
-            (("package.train",), "say `-m package.train` if it is a module"),
+            (("package.train",), "use `-m package.train` if it is a module"),
             ((str(tmp_path / "folder"),), "give the path of the script in it"),
             (("--no-python", ends), "make it executable: chmod +x"),
             (
                 ("--replica-groups", "2", "--no-step-watch", ends),
-                "each has a model of its own. Convert a DDP script",
+                "each has its own model. Convert a DDP script",
             ),
             (("--token-file", token, *elsewhere, up), "Cannot connect to host no-such-host"),
             (
                 ("--lighthouse", f"127.0.0.1:{port_of_another}", up),
-                "what answers there is no lighthouse (HTTP 501)",
+                "the server there is not a lighthouse (HTTP 501)",
             ),
         ]
         for arguments, said in mistakes:

@@ -127,7 +127,7 @@ def test_a_shutdown_that_signals_every_process_saves_the_last_step(run, tmp_path
     trains(agent, groups=2)
     # A wrapper around the agent has passed its own signal on, too.
     agent.kill(signal.SIGTERM)
-    wait_for(agent, "this worker is asked to end")
+    wait_for(agent, "this worker was asked to exit")
     signal_all(agent, signal.SIGTERM)
     assert agent.wait(PATIENCE_S) == ExitCode.DRAINED, agent.output()
     assert max(saved_steps(tmp_path)) == last_step(agent)
@@ -269,6 +269,6 @@ def test_a_writer_that_is_killed_at_each_save_degrades_the_job_and_notifies(spaw
     arguments = script(tmp_path, TRAIN), str(tmp_path), "every=300", "kills=writer"
     agent = start_agent(spawn, tmp_path, *options, f"cat >>{told}", *arguments, as_typed=True)
     wait_until(lambda: told.exists() and "overdue" in told.read_text(), PATIENCE_S, every_s=0.5)
-    assert re.search("DEGRADED: .*checkpoints fail", told.read_text())
+    assert re.search("DEGRADED: .*checkpoints are failing", told.read_text())
     agent.kill(signal.SIGTERM)
     agent.wait(PATIENCE_S)

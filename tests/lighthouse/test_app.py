@@ -307,8 +307,8 @@ def test_a_jobs_status_and_events_come_over_tls_too(certificate: tuple[Path, Pat
 
 def test_files_that_are_no_certificate_are_named(tmp_path: Path) -> None:
     (tmp_path / "cert").write_text("no PEM")
-    with pytest.raises(ConfigError, match="no usable pair of PEM files"):
+    with pytest.raises(ConfigError, match="not a valid pair of PEM files"):
         with lighthouse(tls_cert=tmp_path / "cert", tls_key=tmp_path / "cert"):
             pass
     with Party("https://127.0.0.1:1", tls_ca=tmp_path / "cert") as party:
-        assert "no readable file of PEM" in str(party.events.expect("failed").value)
+        assert "not a readable file of PEM" in str(party.events.expect("failed").value)

@@ -164,7 +164,7 @@ def test_events_and_drain_show_and_ask_what_a_job_does(spawn: Spawner) -> None:
                 ["-m", "everstep.cli", "status", *where], env=CLEAN | {"COLUMNS": "160"}
             )
             assert "1 of 2 groups" in showing.expect_line("STARTING")
-            assert showing.expect_line("the groups copy the initial state")
+            assert showing.expect_line("the groups are copying the initial state")
             assert "recovering" in showing.expect_line("b ")
             assert "512 of 2000 MB, 430 MB/s, from group a, retries 1" in showing.expect_line(
                 "next:"
@@ -172,7 +172,7 @@ def test_events_and_drain_show_and_ask_what_a_job_does(spawn: Spawner) -> None:
             assert showing.wait() == 0
             why = spawn(["-m", "everstep.cli", "why", "b", *where], env=CLEAN)
             assert why.expect_line("group b on host: recovering for")
-            assert why.expect_line("why:  it copies the model's state")
+            assert why.expect_line("why:  it is copying the model's state")
             assert why.expect_line("next: 512 of 2000 MB")
             assert why.wait() == 0
             asking = spawn(["-m", "everstep.cli", "drain", "b", *where], env=CLEAN)

@@ -92,7 +92,7 @@ def test_an_etcd_with_users_is_refused(spawn: Spawner, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("url", ["etcd://root:secret@h/x", "etcd://h/x?user=root&password=secret"])
 def test_a_password_in_the_address_is_refused_and_not_repeated(url: str) -> None:
-    with pytest.raises(ConfigError, match="cannot log in as a user") as refused:
+    with pytest.raises(ConfigError, match="cannot log in as an etcd user") as refused:
         Etcd(url)
     assert "secret" not in str(refused.value)
 

@@ -130,7 +130,7 @@ def test_a_lighthouse_that_starts_again_is_a_resync_and_the_stream_goes_on(tmp_p
         with lighthouse(state_dir=tmp_path, port=port) as second:
             assert second.address == first.address
             resync = until(events, EventKind.RESYNC)[-1]
-            assert resync.evidence == "the log does not reach back so far"
+            assert resync.evidence == "the requested events are no longer in the log"
             with Member(second.url, "c"):
                 while until(events, EventKind.MEMBER_WAITING)[-1].replica_id != "c":
                     pass
@@ -226,7 +226,7 @@ def test_no_lighthouse_is_said_within_the_connect_timeout() -> None:
 
 
 def test_a_subscription_without_a_lighthouse_is_a_config_error() -> None:
-    with pytest.raises(ConfigError, match="no job of yours runs here"):
+    with pytest.raises(ConfigError, match="no job of yours is running here"):
         es.subscribe_events()
 
 

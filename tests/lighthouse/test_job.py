@@ -181,7 +181,7 @@ def test_a_full_disk_holds_the_job_back_until_there_is_room_and_is_said(
         (told,) = outbox.sent
         assert (
             told
-            == "the lighthouse cannot write its journal (No space left on device): free the disk"
+            == "the lighthouse cannot write its journal (No space left on device): free up disk space"
         )
         journal.gate.release()
         await wait_until_async(lambda: outbox.sent == [told, "after"])

@@ -52,7 +52,7 @@ def test_a_missed_group_is_named_everywhere_with_the_command_that_gives_it_up(ev
             _, status = everstep(f"everstep status {where(lighthouse)}")
             _, why_a = everstep(f"everstep why a {where(lighthouse)}")
             for text in (newcomer.replica.waiting_for, status, why_a, page_of(lighthouse)):
-                assert re.search(r"group b may hold .* missed since \d\d:\d\d:\d\d UTC", text)
+                assert re.search(r"group b may hold .* unreachable since \d\d:\d\d:\d\d UTC", text)
                 assert drain in commands_in(text)
             _, why_b = everstep(f"everstep why b {where(lighthouse)}")
             assert "the job waits for it" in why_b

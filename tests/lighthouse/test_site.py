@@ -74,7 +74,7 @@ def test_a_key_to_read_shows_the_page_and_operates_nothing() -> None:
         assert get(now, {"Authorization": f"Bearer {read}"})[0] == 401
         assert get(now, {"Authorization": f"Bearer {operate}"}) == (
             404,
-            "no agent of group 'a' is connected: look on its node\n",
+            "no agent of group 'a' is connected: check its node\n",
         )
         assert post(drain, Authorization=f"Bearer {operate}", Origin=running.url) == 200
 

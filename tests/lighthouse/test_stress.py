@@ -192,7 +192,7 @@ def test_half_a_handshake_and_a_link_without_hello_are_cut_after_a_deadline() ->
                 assert is_cut(stranger, DEADLINE_S)
         with linked(server.url, "silent") as silent:
             assert is_cut(silent, DEADLINE_S)
-            server.events.expect("closed", lambda seen: "not a word" in seen.value)
+            server.events.expect("closed", lambda seen: "no message received" in seen.value)
         party.client.send(beat(1))
         server.events.expect("message", lambda seen: seen.value == beat(1))
 
@@ -240,7 +240,7 @@ def test_a_member_that_never_reads_is_cut_at_a_bounded_queue_and_the_others_noti
         assert resident_bytes(process.pid) - memory < 8 * SEND_BYTES_MAX
         assert max(during) < LATENCY_MAX_S
         assert statistics.median(during) < usual + 0.05
-        assert "it does not read" in process.stderr_path.read_text()
+        assert "it is not reading" in process.stderr_path.read_text()
 
 
 def resident_bytes(pid: int) -> int:

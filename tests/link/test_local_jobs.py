@@ -35,7 +35,7 @@ def test_the_variable_chooses_among_the_jobs_that_run_here(monkeypatch):
         assert subscribe.target().url == urls["two"]
         assert subscribe.target(job_id="one").url == urls["one"]
         monkeypatch.setenv("EVERSTEP_JOB_ID", "three")
-        with pytest.raises(ConfigError, match="no job named three runs here"):
+        with pytest.raises(ConfigError, match="no job named three is running here"):
             subscribe.target()
 
 

@@ -173,7 +173,7 @@ def test_a_stopped_group_is_given_up_after_the_heartbeat_timeout(
     expect(
         text,
         "notice round=1/1 cause=silent",
-        "nothing heard for 2 s",
+        "no heartbeat received for 2 s",
         "step 8 committed by 1 groups",
     )
     assert 1.0 < pause_after_step_3(text) < 5.0
@@ -187,7 +187,7 @@ def test_without_proactive_recovery_it_takes_the_collectives_timeout(
     expect(
         text,
         "notice round=1/1 cause=silent",
-        "nothing heard for 2 s",
+        "no heartbeat received for 2 s",
         "step 8 committed by 1 groups",
     )
     assert 9.0 < pause_after_step_3(text) < 20.0

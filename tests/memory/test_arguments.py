@@ -20,7 +20,7 @@ MODEL = {"model": torch.nn.Linear(1, 1)}
         ({"progress": {"best": pathlib.Path()}}, {}, "progress.best is a PosixPath"),
         ([MODEL["model"]], {}, "needs a dict of the objects"),
         ({1: {}}, {}, "must be a nonempty string"),
-        (MODEL, {"every_steps": 0}, "every_steps=0 must be a whole number"),
+        (MODEL, {"every_steps": 0}, "every_steps=0 must be an integer"),
         (MODEL, {"name": "a\nb"}, "printable characters"),
     ],
 )

@@ -78,7 +78,7 @@ def test_an_exception_after_a_resume_drops_the_checkpoint_but_a_kill_does_not(sp
         job.wait()
 
         assert job.resumed_steps("node0") == ["9", "9"]
-        assert re.search("resumes by itself.*rank 2: OSError", job.log("node0"))
+        assert re.search("resumes from its own checkpoint.*rank 2: OSError", job.log("node0"))
         assert steps_run(job.agents["node0"]) == spans((1, 11), (10, 10), (10, 10), (9, STEPS))
 
 

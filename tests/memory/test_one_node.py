@@ -50,7 +50,9 @@ def test_a_checkpoint_that_makes_the_script_raise_is_dropped_at_no_cost_in_resta
     agent = jobs.run(spawn, tmp_path, "0:11:poison", ranks=1, restarts=1)
 
     assert steps_run(agent) == spans((1, 16), (16, 16), (9, STEPS))
-    assert re.search(r"resumes by itself.*ValueError: the loss is NaN", stderr_of(agent))
+    assert re.search(
+        r"resumes from its own checkpoint.*ValueError: the loss is NaN", stderr_of(agent)
+    )
 
 
 @SOAK
@@ -127,7 +129,7 @@ def test_a_damaged_checkpoint_is_not_used(spawn, tmp_path):
     os.kill(worker, signal.SIGKILL)
 
     assert agent.wait(DEADLINE_S) == 0, agent.output()
-    assert re.search("resumes by itself.*its checksum is wrong", stderr_of(agent))
+    assert re.search("resumes from its own checkpoint.*its checksum is wrong", stderr_of(agent))
     assert steps_run(agent) == spans((1, 11), (9, STEPS))
 
 

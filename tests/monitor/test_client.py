@@ -86,7 +86,7 @@ def test_what_is_calculated_again_is_merged_with_what_was_before() -> None:
 def test_a_section_that_is_open_cannot_be_opened_and_one_that_is_not_cannot_be_closed() -> None:
     client = RankMonitorClient(beats=Beats())
     client.start_section("step")
-    with pytest.raises(ConfigError, match="'step' is open already"):
+    with pytest.raises(ConfigError, match="'step' is already open"):
         client.start_section("step")
     client.end_section("step")
     with pytest.raises(ConfigError, match="'step' is not open"):
@@ -99,4 +99,4 @@ def test_a_state_that_another_client_saved_is_said_and_passed_over(
     client = RankMonitorClient(beats=Beats())
     client.load_state_dict({"current_timeouts": {"heartbeat": {"subsequent": 30.0}}})
     assert client.hb_timeouts.subsequent is None
-    assert "calculated anew" in caplog.text
+    assert "recalculated" in caplog.text

@@ -431,7 +431,7 @@ with es.section("a"):
 """
     for address in (None, "/proc/1/fd/77,/proc/1/fd/78", "nonsense"):
         child = spawn(["-c", source], env={"EVERSTEP_MONITOR": address})
-        assert "section 'a' is open already" in child.read_line()
+        assert "section 'a' is already open" in child.read_line()
         assert child.wait() == 0
 
 

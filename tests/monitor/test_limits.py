@@ -45,7 +45,7 @@ def test_time_in_a_section_beyond_the_limit_is_not_time_outside_of_sections() ->
 def test_a_section_beyond_the_limit_is_opened_and_closed_like_any_other() -> None:
     beats = full()
     beats.start("a")
-    with pytest.raises(ConfigError, match="open already"):
+    with pytest.raises(ConfigError, match="already open"):
         beats.start("a")
     beats.end("a")
     beats.start("b")

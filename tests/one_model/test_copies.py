@@ -80,7 +80,7 @@ def test_ranks_are_one_model_only_where_that_is_said_or_certain_and_a_guess_is_n
 
 def test_copies_of_different_shapes_are_refused_on_every_rank():
     for said in run_groups(0, holds, "copies", (8, 9), on=FAILING):
-        assert "other names or shapes on rank 1" in said
+        assert "different names or shapes on rank 1" in said
 
 
 def test_an_unknown_word_for_ranks_is_refused_with_the_known_ones():
@@ -309,5 +309,5 @@ def makes_a_backward_pass_on_rank_0_alone(manager, group):
 @pytest.mark.parametrize("script", [reduces_on_rank_0_alone, makes_a_backward_pass_on_rank_0_alone])
 def test_ranks_whose_scripts_differ_are_told_so_and_do_not_hang(script):
     said = run_groups(0, script, on=FAILING)
-    assert all("on all ranks alike" in each or "GroupFailed" in each for each in said)
-    assert any("on all ranks alike" in each for each in said)
+    assert all("in the same way on all ranks" in each or "GroupFailed" in each for each in said)
+    assert any("in the same way on all ranks" in each for each in said)

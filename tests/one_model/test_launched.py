@@ -225,7 +225,7 @@ def test_the_first_node_keeps_its_lighthouse_while_another_still_works(spawn, tm
         first = start_agent(spawn, tmp_path, *command)
         wait_until(lambda: "to see this job's status" in stderr_of(first), DEADLINE_S)
         second = start_agent(spawn, tmp_path, *command)
-        wait_until(lambda: "other nodes are still at work" in stderr_of(first), DEADLINE_S)
+        wait_until(lambda: "other nodes are still running" in stderr_of(first), DEADLINE_S)
         second.kill(signal.SIGTERM)
         assert second.wait() == ExitCode.DRAINED
         ends_well(first)

@@ -32,7 +32,7 @@ def test_a_job_that_is_started_again_makes_the_steps_that_are_left_and_tqdm_coun
 ):
     assert run_until(tmp_path, 40, stops_after=17) == (list(range(17)), 40)
     assert run_until(tmp_path, 40) == (list(range(17, 40)), 23)
-    assert "nothing is left" not in caplog.text
+    assert "no steps remain" not in caplog.text
     assert run_until(tmp_path, 40) == ([], 0)
     assert "the job is at step 40" in caplog.text
 
@@ -59,7 +59,7 @@ def test_a_loop_that_never_steps_is_told_so():
 
 @pytest.mark.parametrize("count", [-1, 1e3, None])
 def test_steps_takes_a_whole_number(count):
-    with pytest.raises(es.ConfigError, match="whole number"):
+    with pytest.raises(es.ConfigError, match="an integer"):
         es.Manager().steps(count)
 
 

@@ -64,6 +64,7 @@ def test_a_lighthouse_that_forbids_the_name_it_is_called_by_is_not_called_absent
     assert "HTTP 403" in str(error)
     assert "without a job token" in str(error)
     assert "no lighthouse" not in str(error)
+    assert "not a lighthouse" not in str(error)
 
 
 def failure_of(text: str, tmp_path: Path) -> Failure:

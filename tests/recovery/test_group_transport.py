@@ -115,7 +115,7 @@ def test_a_state_that_does_not_fit_is_refused() -> None:
 def test_a_joiner_with_another_token_gets_nothing() -> None:
     with pair(b"another one", TOKEN) as them:
         them.offer(state_of())
-        with pytest.raises(RecoveryFailed, match="another job token"):
+        with pytest.raises(RecoveryFailed, match="a different job token"):
             them.fetch().run()
 
 

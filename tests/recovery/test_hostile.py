@@ -87,7 +87,7 @@ def test_a_source_whose_every_chunk_is_damaged_is_given_up() -> None:
     snapshot = Snapshot.lend({"model": {"w": torch.zeros(1 << 16)}}, CHUNK_BYTES)
     with serving(snapshot) as (_, url):
         with Proxy(url, lambda _, data: data.replace(b"\0" * 512, b"\0" * 511 + b"\1")) as proxy:
-            with pytest.raises(RecoveryFailed, match=r"chunk \d+ from .* damaged, and so did"):
+            with pytest.raises(RecoveryFailed, match=r"chunk \d+ from .* corrupted, and so did"):
                 fetched(proxy.url)
 
 
@@ -214,14 +214,14 @@ def _ask(url: str, data: bytes) -> bytes:
 def test_another_token_is_refused_and_so_is_none() -> None:
     with serving(Snapshot.lend(state_of()), TOKEN) as (_, url):
         for token in (OTHER, b""):
-            with pytest.raises(RecoveryFailed, match="it has another job token"):
+            with pytest.raises(RecoveryFailed, match="it has a different job token"):
                 fetched(url, token=token)
 
 
 def test_a_source_that_does_not_know_the_token_is_not_believed() -> None:
     with (
         serving(Snapshot.lend(state_of())) as (_, url),
-        pytest.raises(RecoveryFailed, match="no member of this job"),
+        pytest.raises(RecoveryFailed, match="not appear to be a member of this job"),
     ):
         fetched(url, token=TOKEN)
 

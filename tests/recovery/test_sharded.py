@@ -71,7 +71,7 @@ def test_a_spread_tensor_that_has_no_like_at_the_joiner_is_refused(mesh: DeviceM
     with serving(
         Snapshot.lend({"model": {}, "optimizer": {"m": spread(torch.ones(2, 4), mesh)}})
     ) as (_, url):
-        with pytest.raises(StateMismatch, match="no tensor of this member's is spread like that"):
+        with pytest.raises(StateMismatch, match="no tensor on this member has that sharding"):
             fetched(url, expected={"model": {}, "optimizer": {}})
 
 

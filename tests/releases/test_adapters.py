@@ -228,7 +228,7 @@ def test_a_former_option_has_its_effect_and_says_what_to_write_now(
 
 
 def test_a_former_option_must_not_contradict_its_successor() -> None:
-    with pytest.raises(es.ConfigError, match="contradict each other"):
+    with pytest.raises(es.ConfigError, match="conflict; specify only one"):
         options.read(["--rank-assignment", "previous", "--rdzv-conf", "ranks=topology"], {})
 
 
@@ -258,7 +258,7 @@ def test_a_toml_file_with_all_its_tables_reaches_the_settings(tmp_path: Path) ->
 
 def test_a_file_that_is_no_toml_is_named_with_its_line(tmp_path: Path) -> None:
     (tmp_path / "job.toml").write_text("max-restarts = 2\nnnodes: 2\n")
-    with pytest.raises(es.ConfigError, match=r"job.toml is no TOML: .*line 2"):
+    with pytest.raises(es.ConfigError, match=r"job.toml is not valid TOML: .*line 2"):
         options.read(["--config", str(tmp_path / "job.toml")], {})
 
 

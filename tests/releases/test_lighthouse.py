@@ -84,7 +84,7 @@ def test_a_group_whose_ranks_run_two_releases_begins_nothing() -> None:
     mixed = job.come("a", OLD, NEW)
     job.wait(100.0)
     assert job.sent(mixed, Switch) == []
-    assert f"{OLD} and {NEW}: install one release" in job.row("a")["kept_out_for"]
+    assert f"{OLD} and {NEW}: install the same release" in job.row("a")["kept_out_for"]
 
 
 def test_a_job_begins_with_the_release_that_most_groups_run() -> None:

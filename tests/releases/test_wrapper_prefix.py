@@ -155,4 +155,4 @@ def test_a_job_resumes_from_the_final_state_of_0_6(tmp_path: Path) -> None:
 def test_a_job_starts_with_a_warning_beside_the_scripts_own_checkpoint(tmp_path, caplog) -> None:
     dcp.save({"pretrained": torch.ones(1)}, checkpoint_id=tmp_path)
     assert first_step_and_weights(tmp_path)[0] == 0
-    assert "no Checkpointer has saved" in caplog.text
+    assert "was not saved by a Checkpointer" in caplog.text

@@ -59,7 +59,7 @@ def test_a_folder_that_others_can_write_to_is_not_believed(spawn: Spawner, tmp_p
     folder.chmod(0o777)
     status = spawn(["-m", "everstep.cli", "status"], env={"TMPDIR": str(tmp_path)})
     assert status.wait() == 90
-    assert "yours alone" in status.output()
+    assert "only you can access" in status.output()
 
 
 @pytest.mark.parametrize(

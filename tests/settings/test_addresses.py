@@ -63,10 +63,10 @@ def test_an_address_means_what_its_writer_meant_also_when_it_is_read_again(
         ("node1:29520,29521", "write the host before 29521"),
         ("99999", "a port is a number up to 65535"),
         ("0", "not 0"),
-        ("http:/node1:1", "begins with http://"),
-        ("http//node1:1", "begins with http://"),
+        ("http:/node1:1", "must begin with http://"),
+        ("http//node1:1", "must begin with http://"),
         ("fd00::1:8080", "needs brackets"),
-        ("None", "leave it out"),
+        ("None", "omit it"),
     ],
 )
 def test_a_doubtful_address_is_refused_with_what_to_write(written: str, advice: str) -> None:
@@ -106,7 +106,7 @@ def test_a_number_alone_is_a_port_of_this_machine_wherever_an_address_is_asked_f
 
 def test_bind_may_name_the_port_too_but_not_another_one() -> None:
     assert lighthouse_options._where_to_listen("[::]:29510", None) == {"bind": "::", "port": 29510}
-    with pytest.raises(ConfigError, match="name two ports"):
+    with pytest.raises(ConfigError, match="specify different ports"):
         lighthouse_options._where_to_listen("localhost:1", 2)
 
 

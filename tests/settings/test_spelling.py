@@ -43,7 +43,10 @@ def test_a_time_is_read(written: str, seconds: float) -> None:
         ("1:30", "write 1m30s or 1h30m"),
         ("1,000", "write 1000 or 1.000"),
         ("1,000s", "write 1000 or 1.000"),
-        *((text, "write a time as") for text in ("1s30", "30s1m", "1 month", "-1s", "inf", "1 2")),
+        *(
+            (text, "write a duration as")
+            for text in ("1s30", "30s1m", "1 month", "-1s", "inf", "1 2")
+        ),
     ],
 )
 def test_a_doubtful_time_is_refused_with_what_to_write(written: str, advice: str) -> None:

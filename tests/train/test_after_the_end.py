@@ -31,5 +31,5 @@ def test_a_model_gives_outputs_and_gradients_after_the_block(wrapper, is_trainin
         return output, [weight.grad for weight in module.parameters()], module.state_dict()
 
     torch.testing.assert_close(results_of(copy.deepcopy(model)), results_of(model))
-    with pytest.raises(es.ConfigError, match="the Manager has ended"):
+    with pytest.raises(es.ConfigError, match="the Manager has been shut down"):
         optimizer.step()

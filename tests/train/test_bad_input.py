@@ -35,8 +35,8 @@ sgd = torch.optim.SGD(net.parameters(), lr=0.1)
         (lambda _: es.Manager(proactive_recovery="no"), "proactive_recovery='no'"),
         (lambda _: es.Manager(init_sync=0), "init_sync=0"),
         (lambda m: m.allreduce(torch.ones(2, dtype=torch.int64)), "use op='sum'"),
-        (lambda m: m.allreduce(torch.ones(2), "mean"), "op='mean' is no reduction"),
-        (lambda m: es.ShardedLoader(m, "data-{000..099}.tar", list), "one text.*give a list"),
+        (lambda m: m.allreduce(torch.ones(2), "mean"), "op='mean' is not a supported reduction"),
+        (lambda m: es.ShardedLoader(m, "data-{000..099}.tar", list), "a string.*give a list"),
         (lambda m: es.ShardedLoader(m, Path("data"), list), "Path: give a list"),
         (lambda m: es.ShardedLoader(m, {"a.tar"}, list), "set: give a list"),
     ],
@@ -64,7 +64,7 @@ def test_text_that_was_probably_meant_otherwise_is_warned_of(caplog, tmp_path) -
     es.ShardedLoader(es.Manager(), "abc", list)
     es.DistributedSampler(es.Manager(), "data/train.txt", batch_size=1)
     es.Checkpointer(es.Manager(), tmp_path / "$SCRATCH")
-    for warning in ("letters is a shard", "letter is a sample", "nothing has replaced $SCRATCH"):
+    for warning in ("character is a shard", "character is a sample", "$SCRATCH was not expanded"):
         assert warning in caplog.text
 
 

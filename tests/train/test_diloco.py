@@ -70,7 +70,7 @@ def test_what_cannot_be_averaged_so_is_refused() -> None:
     with es.Manager() as manager:
         net = make_net()
         sgd = torch.optim.SGD(net.parameters(), lr=0.1)
-        with pytest.raises(es.ConfigError, match="no multiple of fragments=2"):
+        with pytest.raises(es.ConfigError, match="not a multiple of fragments=2"):
             es.DiLoCo(manager, net, sgd, sync_every=3, fragments=2)
         with pytest.raises(es.ConfigError, match="use fewer"):
             es.DiLoCo(manager, net, sgd, sync_every=10, fragments=10)

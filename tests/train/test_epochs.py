@@ -235,7 +235,7 @@ def test_evaluate_sums_over_all_batches_of_a_loader_or_a_list() -> None:
         assert manager.evaluate(DataLoader(Stream(), batch_size=2), len) == 5
         with pytest.raises(ConfigError, match="shuffle=False"):
             manager.evaluate(DataLoader(dataset, shuffle=True), len)
-        with pytest.raises(ConfigError, match="no iterator"):
+        with pytest.raises(ConfigError, match="an iterator cannot"):
             manager.evaluate(iter([1]), float)
         with pytest.raises(ConfigError, match="no batch"):
             manager.evaluate([], float)

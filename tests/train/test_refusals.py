@@ -62,7 +62,7 @@ def test_an_optimizer_whose_name_another_has_taken() -> None:
         make_step(model, first, torch.ones(2, 4))
         second = es.Optimizer(manager, torch.optim.SGD([net.bias], lr=0.1))
         make_step(model, second, torch.ones(2, 4))
-        with pytest.raises(es.ConfigError, match="give the second object a name of its own"):
+        with pytest.raises(es.ConfigError, match="give the second object a different name"):
             make_step(model, first, torch.ones(2, 4))
 
 
@@ -171,7 +171,9 @@ def test_other_settings_in_one_group_give_way_to_those_of_the_first_and_that_is_
     one, other = run_groups(2, train)
     assert one == other
     said = [
-        record.getMessage() for record in caplog.records if "other settings" in record.getMessage()
+        record.getMessage()
+        for record in caplog.records
+        if "with different settings" in record.getMessage()
     ]
     assert len(said) == 2
     assert any("lr=" in text for text in said)
@@ -248,5 +250,5 @@ def test_methods_that_only_torchs_ddp_has_say_what_to_do() -> None:
         model = es.DistributedDataParallel(manager, torch.nn.Linear(4, 1))
         with pytest.raises(es.ConfigError, match=r"leave join\(\) out, and draw the batches by"):
             model.join()
-        with pytest.raises(es.ConfigError, match=r"leave register_comm_hook\(\) out"):
+        with pytest.raises(es.ConfigError, match=r"remove register_comm_hook\(\)"):
             model.register_comm_hook(None, print)

@@ -250,10 +250,10 @@ def test_allreduce_of_the_scripts_own_tensors(manager: es.Manager) -> None:
 def test_a_name_or_a_module_registered_twice_is_refused(manager: es.Manager) -> None:
     module = net()
     es.DistributedDataParallel(manager, module)
-    with pytest.raises(es.ConfigError, match="registered already"):
+    with pytest.raises(es.ConfigError, match="already registered"):
         es.DistributedDataParallel(manager, module)
     es.DistributedDataParallel(manager, net(), name="critic")
-    with pytest.raises(es.ConfigError, match="registered already"):
+    with pytest.raises(es.ConfigError, match="already registered"):
         es.DistributedDataParallel(manager, net(), name="critic")
 
 

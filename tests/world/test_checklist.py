@@ -114,7 +114,7 @@ def test_a_script_that_follows_the_guide_survives_a_kill_of_rank_0_and_of_all(
     job = start(script(tmp_path, with_blocks(SCRIPT.replace("LOOP", LOOPS[loop])))).wait()
     assert len(list(tmp_path.glob("* died*"))) == 3, job.log
     assert json.loads((tmp_path / "result").read_text()) == [200, 400, 200], job.log
-    assert "run the lines after the loop" not in job.log
+    assert "run the code after the training loop" not in job.log
     assert (tmp_path / "best").read_text() == "5"
 
 

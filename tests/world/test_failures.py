@@ -124,7 +124,7 @@ def test_a_job_that_ends_without_rank_0_fails_and_keeps_its_weights(start, tmp_p
 @soak
 def test_a_group_that_has_waited_for_a_job_that_died_starts_again(start, tmp_path):
     job = start(SCRIPT, tmp_path, "--batches=100000000", "--dies=1@0")
-    wait_until(lambda: "joins at the top of the next epoch" in job.log, DEADLINE_S)
+    wait_until(lambda: "joins at the start of the next epoch" in job.log, DEADLINE_S)
     os.kill(job.said("setup", rank=0)[0]["pid"], signal.SIGKILL)
     wait_until(lambda: len(job.said("setup")) == 5, DEADLINE_S)
     old, _, _, *new = (it["name"] for it in job.said("setup"))
@@ -151,8 +151,8 @@ def test_the_user_is_notified_when_rank_0_stays_away_and_nothing_saves(start, tm
     told = tmp_path / "told"
     options = ("--max-restarts=0", f"--notify=cat >> {told}")
     job = start(*options, SCRIPT, tmp_path, "--batches=1000", "--dies=0@0")
-    wait_until(lambda: told.exists() and "are not written" in told.read_text(), DEADLINE_S)
-    assert "rank 0 has been away for over a minute" in job.log
+    wait_until(lambda: told.exists() and "are not being written" in told.read_text(), DEADLINE_S)
+    assert "rank 0 has been down for over a minute" in job.log
     job.agents[0].kill(signal.SIGTERM)
     job.agents[0].wait(DEADLINE_S)
     assert list(tmp_path.glob("everstep-final-*/.metadata")), job.log

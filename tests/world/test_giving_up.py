@@ -206,4 +206,4 @@ for n in manager.steps(0, 10**9):
     codes = sorted(agent.wait(DEADLINE_S) for agent in agents)
     log = "".join(agent.stderr_path.read_text() for agent in agents)
     assert codes == [0, 0, 0, 92], log
-    assert log.count("so no machine is to blame") == 1
+    assert log.count("so the error is not specific to a machine") == 1

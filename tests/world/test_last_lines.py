@@ -169,7 +169,7 @@ if dist.get_rank() == 0:
     (lost,) = (it for it in job.agents if it.pid == int(agent.read_text()))
     lost.kill(signal.SIGKILL)
     job.agents.remove(lost)
-    wait_until(lambda: "waits for a node for rank 0" in job.log, DEADLINE_S)
+    wait_until(lambda: "is waiting for a node to run rank 0" in job.log, DEADLINE_S)
     job.agents += start(path, groups=3, on_nodes=True, only=1).agents
     job.wait()
     assert steps_in("model.pt") == {5.0}
@@ -228,7 +228,7 @@ if manager.is_main:
 dist.destroy_process_group()
 """
     job = start(script(tmp_path, FRAME + source), ranks=2, grouping="--replica-groups=auto").wait()
-    assert "run the lines after the loop" in job.log
+    assert "run the code after the training loop" in job.log
     assert steps_in("model.pt") == {5.0}
 
 

@@ -6,7 +6,7 @@ from tests.kit.agents import script
 from tests.world.jobs import DEADLINE_S
 
 soak = pytest.mark.soak
-WARNING = "has a SIGTERM handler of its own"
+WARNING = "has its own SIGTERM handler"
 
 # The last rank signals its agent in step 3, and waits until the agent has passed that on.
 SCRIPT = """

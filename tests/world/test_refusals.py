@@ -105,7 +105,7 @@ def test_loops_count_as_range_does_one_after_the_other_but_not_nested(manager):
     step = trainer(manager)
     assert [(step(), step(), it)[-1] for it in manager.steps(5, 8)] == [5, 6, 7]
     assert list(manager.epochs(torch.tensor(1), 3)) == [1, 2]
-    with pytest.raises(es.ConfigError, match="lies within another"):
+    with pytest.raises(es.ConfigError, match="is nested in another"):
         [step() for _ in manager.epochs(2) for _ in manager.steps(2)]
 
 

@@ -95,5 +95,5 @@ def test_a_late_group_is_told_of_collectives_that_the_start_did_not_have(group, 
     late = group(1)
     late.barrier()
     assert late.sum(5, 5) == [5, 5]
-    assert "did not make at the job's start" in caplog.text
+    assert "did not call at the job's start" in caplog.text
     assert late.sum(9) == [3]

@@ -37,7 +37,7 @@ WRITE_EVERY_S = 60.0
 # the worker has time to do so.
 FINAL_SAVE_STEPS = 3
 _RUINED = (
-    "one worker's NaN has reached the weights, so fault injection has ended. Skip such steps with "
+    "one worker's NaN reached the weights, so fault injection stopped. Skip such steps with "
     "skip_nonfinite=True, in es.Optimizer or the trainer's adapter (`everstep help bad-data`)"
 )
 
@@ -151,7 +151,7 @@ def _run_undisturbed(plan: Plan, folder: Path, environ: Mapping[str, str]) -> No
     # With real checkpoints these runs would resume, and overwrite them.
     if not steps or _real_folders(plan, folder):
         return
-    _print(f"The script is exact, so it makes its {len(steps)} steps twice more, undisturbed.")
+    _print(f"The script is exact, so it runs its {len(steps)} steps twice more without faults.")
     for nodes in (plan.nodes, plan.nodes - 1):
         calm = dataclasses.replace(plan, nodes=nodes, failures=0, replay=None)
         own_folder = folder / UNDISTURBED_FOLDERS.format(nodes=nodes)
@@ -161,7 +161,7 @@ def _run_undisturbed(plan: Plan, folder: Path, environ: Mapping[str, str]) -> No
             except Finished:
                 pass
             except Stalled as stalled:
-                _print(f"This run has stopped early: {stalled}")
+                _print(f"This run stopped early: {stalled}")
 
 
 def _strike_all(job: Job, strikes: Strikes, results: Results) -> None:
@@ -207,7 +207,7 @@ def _retrain(plan: Plan, contender: Contender, results: Results, *, is_baseline:
         return
     runs = 0 if is_baseline else UNDISTURBED_RUNS
     further_runs = f", and trains {runs} times undisturbed" if runs else ""
-    _print(f"The judge replays that run{further_runs}.")
+    _print(f"The checker replays that run{further_runs}.")
     folder = results.folder_of(contender.name)
     with _process_pool() as pool:
         results.retrainings[contender.name] = retrain(folder, _recipe_of(plan), pool, runs=runs)

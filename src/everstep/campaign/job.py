@@ -255,14 +255,14 @@ class Job:
             log = self.machines.log(node)
             if self.steps_seen == 0:
                 lines = log.read_text(errors="replace").splitlines()[-LOG_LINES_SHOWN:]
-                heading = f"the job ended with code {code} before its first step. {log} ends with:"
+                heading = f"the job exited with code {code} before its first step. {log} ends with:"
                 raise EverstepError("\n".join([heading, *lines]))
             if code == 0:
                 raise Finished
             # A contender with `restarts_all` handles a failure by ending and being started again,
             # as a Slurm job does. The launchers of other contenders should survive a failure.
             if not self.contender.restarts_all:
-                what = f"the launcher of {node} ended with code {code}"
+                what = f"the launcher of {node} exited with code {code}"
                 self.record(Trouble(time.monotonic(), what))
             self.start(node)
 

@@ -65,7 +65,7 @@ class Plan:
 
     def check(self) -> None:
         if not self.script:
-            raise ConfigError("say which script to try: everstep campaign train.py")
+            raise ConfigError("specify the script to test: everstep campaign train.py")
         for file in (Path(self.script[0]), self.replay):
             if file is not None and not file.is_file():
                 raise ConfigError(f"there is no file {file}")
@@ -77,7 +77,7 @@ class Plan:
         known = [*KINDS, ALL_KINDS]
         for kind in self.kinds:
             if kind not in known:
-                raise ConfigError(f"--kinds has no {kind!r}; it has {', '.join(known)}")
+                raise ConfigError(f"--kinds: unknown kind {kind!r}; choose from {', '.join(known)}")
             if kind in CHECKPOINT_KINDS and self.checkpoints is None:
                 raise ConfigError(
                     f"the failure kind {kind!r} needs --checkpoints before the script's name, "
@@ -104,7 +104,7 @@ class Plan:
         if self.checkpoints is None:
             return (
                 f"The script runs in {Path.cwd()}, and will resume from and write to its real "
-                "checkpoint directory. To protect that directory, press Ctrl-C and give "
+                "checkpoint directory. To protect that directory, press Ctrl-C and pass "
                 "--checkpoints PATH before the script's name."
             )
         return (

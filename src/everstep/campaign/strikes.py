@@ -174,7 +174,7 @@ class Strikes:
             return not order.exists() or job.worker_pid(node, planned.local_rank) != pid
 
         try:
-            job.until(has_life_ended, "the group that computes NaN to be left out")
+            job.until(has_life_ended, "the group that computes NaN to be excluded")
         finally:
             order.unlink(missing_ok=True)
 

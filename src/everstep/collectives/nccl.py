@@ -118,14 +118,14 @@ def check_nccl(device: torch.device, environ: Mapping[str, str]) -> None:
     """
     if not torch.distributed.is_nccl_available():
         raise ConfigError(
-            f"nccl was asked for, and this torch ({torch.__version__}) was built without it: "
+            f"nccl was requested, but this torch ({torch.__version__}) was built without it: "
             "install a CUDA build of torch, or use gloo"
         )
     if device.type != "cuda" or not torch.cuda.is_available():
         what = "no GPU can be used here" if device.type == "cuda" else f"{device} is not a GPU"
         raise ConfigError(
-            f"nccl was asked for, but {what}: "
-            "check nvidia-smi and CUDA_VISIBLE_DEVICES, or use gloo"
+            f"nccl was requested, but {what}: check nvidia-smi and CUDA_VISIBLE_DEVICES, or use "
+            "gloo"
         )
     check_environment(environ)
     warn_of_untried_nccl(torch.__version__)
@@ -137,8 +137,8 @@ def check_environment(environ: Mapping[str, str]) -> None:
     for name, values in _REFUSED_VALUES.items():
         if environ.get(name, "").lower() in values:
             raise ConfigError(
-                f"{name}={environ[name]} makes torch end this process or hang "
-                "when a peer dies: unset it"
+                f"{name}={environ[name]} makes torch terminate this process or hang when a peer "
+                "dies: unset it"
             )
 
 
@@ -156,6 +156,7 @@ def _warn_of_monitor(environ: Mapping[str, str]) -> None:
     )
     if is_on and has_group and release_of(torch.__version__) < (2, 15):
         _log.warning(
-            "torch's monitor may end this process 8 minutes after another replica group has died: "
-            "set TORCH_NCCL_ENABLE_MONITORING=0 before init_process_group(), as `everstep run` does"
+            "torch's monitor may terminate this process 8 minutes after another replica group has "
+            "died: set TORCH_NCCL_ENABLE_MONITORING=0 before init_process_group(), as `everstep "
+            "run` does"
         )

@@ -97,7 +97,7 @@ class NcclWork:
         if not group.confirmations.wait(self._number, group.membership.timeout_s, meanwhile):
             # If the group has failed already, it keeps that failure. The kernel may still be
             # running: the failure is reported first, and the next `configure` waits for the abort.
-            group.fail_with("a collective did not end in time")
+            group.fail_with("a collective timed out")
             raise group.failure()
         group.forget(self)
 
@@ -208,7 +208,7 @@ class NcclGroup(QuorumGroup[NcclWork]):
         if self.is_condemned or nccl is None or isinstance(nccl, Alone):
             return
         if backends.has_nccl_error(nccl):
-            self.fail_with("NCCL has met an error, which torch has written to its log")
+            self.fail_with("NCCL reported an error; see torch's log for details")
 
     def confirm_results(self) -> None:
         """From now on, confirm each operation with the other members."""

@@ -187,7 +187,7 @@ def open_and_identify(
             return result, found[0]
         # Drop the result before the next try, so that its socket is closed.
         del result
-    raise OSError(f"could not tell our own new socket from others, {OPEN_TRIES_MAX} times in a row")
+    raise OSError(f"could not identify the newly opened socket {OPEN_TRIES_MAX} times in a row")
 
 
 def close_on_exec(sockets: Iterable[OpenSocket]) -> None:

@@ -223,7 +223,7 @@ class _Gatherings:
         if not 0 <= request.rank < request.size <= MEMBERS_MAX:
             raise IllegalFrame("the rank or the size is out of range")
         if request.wanted and not _are_few_ranks(request.wanted, request.size):
-            raise IllegalFrame("the wanted ranks are too many, repeated or out of range")
+            raise IllegalFrame("the requested ranks are too many, repeated or out of range")
         if request.key in self._failed:
             self.server.send(member, frame(Left(self._failed[request.key])))
             return
@@ -306,11 +306,11 @@ class StoreClient:
             missing = self._ask_missing(key)
             if not missing:
                 raise PeerLost(
-                    f"the members did not meet within {timeout_s:g} s, "
-                    "and the store did not say which ranks are missing"
+                    f"the members did not all connect within {timeout_s:g} s, and the store did "
+                    "not report which ranks are missing"
                 ) from None
             raise PeerLost(
-                f"ranks {missing} did not come within {timeout_s:g} s", missing[0]
+                f"ranks {missing} did not connect within {timeout_s:g} s", missing[0]
             ) from None
 
     def gather_patiently(
@@ -492,5 +492,5 @@ def connect_store(
         ) from None
     except OSError as error:
         raise PeerLost(
-            f"nothing listens at the store's address {joined(address)}: {error.strerror or error}"
+            f"nothing is listening at the store's address {joined(address)}: {error.strerror or error}"
         ) from None

@@ -68,7 +68,7 @@ def nonempty_path(text: str) -> Path:
     """
     if not spelling.unquoted(text):
         raise ConfigError(
-            "an option for a file or directory is empty: give its path, or leave the option out"
+            "an option for a file or directory is empty: specify a path, or remove the option"
         )
     return Path(spelling.PATH.parse(text, "an option for a file or directory"))
 

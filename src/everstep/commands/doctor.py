@@ -74,10 +74,10 @@ def _check_lighthouse(target: LinkTarget) -> Iterator[Finding]:
     )
     if is_incompatible:
         remedy = (
-            "install the same release of everstep there and here: "
-            f"this one speaks version {PROTOCOL_VERSION}"
+            "install the same release of everstep on both machines: this one uses protocol "
+            f"version {PROTOCOL_VERSION}"
         )
-        description = f"{latency_text}, and speaks version {their_version}"
+        description = f"{latency_text}, and uses protocol version {their_version}"
         yield Finding("lighthouse", description, remedy, is_fatal=True, subject=Subject.LIGHTHOUSE)
     else:
         yield Finding("lighthouse", latency_text)
@@ -149,7 +149,7 @@ def _check_collective() -> Finding:
             command, capture_output=True, text=True, timeout=COLLECTIVE_TIMEOUT_S, check=False
         )
     except subprocess.TimeoutExpired:
-        description = f"it does not end within {COLLECTIVE_TIMEOUT_S:.0f} s"
+        description = f"it did not finish within {COLLECTIVE_TIMEOUT_S:.0f} s"
         has_passed = False
     else:
         has_passed = result.returncode == 0

@@ -172,5 +172,7 @@ def _where_to_listen(bind: str | None, port: int | None) -> dict[str, object]:
     if address.port is None:
         return {"bind": address.host}
     if port not in (None, address.port):
-        raise ConfigError(f"--bind {bind} and --port {port} name two ports; give one of them")
+        raise ConfigError(
+            f"--bind {bind} and --port {port} specify different ports; use only one of them"
+        )
     return {"bind": address.host, "port": address.port}

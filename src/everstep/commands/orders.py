@@ -98,7 +98,7 @@ def nodes(args: Namespace) -> None:
 
     if args.order:
         if not args.node:
-            raise ConfigError("which node? `everstep nodes` lists the excluded nodes")
+            raise ConfigError("specify a node. `everstep nodes` lists the excluded nodes")
         _send_request(args, "admit-node", node=args.node)
         return
     target = target_of(args)
@@ -109,4 +109,4 @@ def nodes(args: Namespace) -> None:
         print_line("no node is excluded")
         return
     admit = target.command("nodes", "admit", next(iter(excluded)))
-    print_line(f"Repair it, then let it in again: {admit}")
+    print_line(f"Repair it, then readmit it: {admit}")

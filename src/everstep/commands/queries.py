@@ -122,11 +122,11 @@ def jobs(args: Namespace) -> None:
     elif summaries:
         print_line(status_view.jobs_table(summaries, shutil.get_terminal_size((200, 24)).columns))
     elif not jobs_without_status:
-        print_line("no job runs or has ended here")
+        print_line("no running or finished job was found on this machine")
     for local in jobs_without_status:
         sys.stderr.write(
-            f"job {local.job_id} runs at {local.url}, but gave no status. If it has a token of its "
-            "own, set EVERSTEP_TOKEN or give --token-file\n"
+            f"job {local.job_id} runs at {local.url}, but returned no status. If it has its own "
+            "token, set EVERSTEP_TOKEN or pass --token-file\n"
         )
 
 

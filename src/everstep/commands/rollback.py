@@ -19,7 +19,7 @@ from everstep.settings.checks import check_count
 from everstep.settings.config import named_job
 
 SKIP_STEPS_MAX = 1_000_000_000
-_GIVE_FOLDER = "give the directory of its es.Checkpointer with --folder"
+_GIVE_FOLDER = "specify the directory of its es.Checkpointer with --folder"
 
 
 class Folder(Protocol):
@@ -39,14 +39,14 @@ class Folder(Protocol):
 
 def roll_back(args: Namespace, open_folder: Callable[[str], Folder]) -> None:
     if args.folder == "":
-        raise ConfigError("--folder is empty: give its path, or leave the option out")
+        raise ConfigError("--folder is empty: specify a path, or remove the option")
     check_count("--skip-steps", args.skip_steps, 0, SKIP_STEPS_MAX)
     status = _status_of_job(args)
     folder = open_folder(args.folder or _folder_of_job(args, status))
     if status is None and args.folder is None and (subfolders := folder.subfolders_of_jobs()):
         raise ConfigError(
-            f"several jobs have saved to {folder.url}. Say with --folder whose checkpoints you "
-            f"mean: {', '.join([folder.url, *subfolders])}"
+            f"several jobs have saved to {folder.url}. Choose one with --folder: "
+            f"{', '.join([folder.url, *subfolders])}"
         )
     can_restart = status is not None and _is_folder_of(status, folder, args)
     folder.roll_back(args.step, args.skip_steps, print_line)
@@ -54,7 +54,7 @@ def roll_back(args: Namespace, open_folder: Callable[[str], Folder]) -> None:
     print_line(f"the job will resume from step {args.step} in {folder.url}{without}")
     if not can_restart:
         how = "that directory for its Checkpointer" if folder.is_subfolder else "its usual command"
-        print_line(f"start it with {how}. If it still runs, stop it first")
+        print_line(f"start it with {how}. If it is still running, stop it first")
         return
     try:
         print_line(ask(target_of(args), "rollback"))
@@ -91,7 +91,9 @@ def _folder_of_job(args: Namespace, status: dict[str, Any] | None) -> str:
             f"{error}. Name a running job with --lighthouse, or {_GIVE_FOLDER}"
         ) from error
     if not summary.get("saves_to"):
-        raise ConfigError(f"job {summary['job']} has not said where it saves: {_GIVE_FOLDER}")
+        raise ConfigError(
+            f"job {summary['job']} has not reported its checkpoint directory: {_GIVE_FOLDER}"
+        )
     return str(summary["saves_to"])
 
 
@@ -116,7 +118,7 @@ def _is_folder_of(status: dict[str, Any], folder: Folder, args: Namespace) -> bo
         return True
     if args.job or args.lighthouse:
         raise ConfigError(
-            f"job {status['summary']['job']} saves to {saves_to}, and not to {folder.url}. Leave "
-            "out --folder, or the options that name the job"
+            f"job {status['summary']['job']} saves to {saves_to}, and not to {folder.url}. Remove "
+            "--folder, or the options that name the job"
         )
     return False

@@ -154,7 +154,9 @@ def why_of_ended_job(summary: Summary, name: str | None = None) -> str:
     else:
         text = explanation.of_group(today, _group_named(today, name), lighthouse_options="")
     ended_at = day_and_time(summary["at"])
-    return f"Job {summary['job']} no longer runs here. This is how it ended, {ended_at}:\n\n{text}"
+    return (
+        f"Job {summary['job']} is no longer running here. Its final status, {ended_at}:\n\n{text}"
+    )
 
 
 def jobs_table(summaries: Sequence[Summary], width: int) -> str:
@@ -209,7 +211,7 @@ def top(target: LinkTarget) -> None:
                     summary = job_status(target)["summary"]
                     note = ""
                 except LighthouseUnreachable as error:
-                    note = f"{error}; this is how it was at {clock(summary['at'])}"
+                    note = f"{error}; showing the status as of {clock(summary['at'])}"
     finally:
         sys.stdout.write(LEAVE_ALTERNATE_SCREEN)
 

@@ -176,7 +176,9 @@ class Manager(everstep.train.manager.Manager):
     ) -> AllReduce:
         """Reduce `tensor` over the groups, with torchft's `reduce_op` or with Everstep's `op`."""
         if should_quantize:
-            raise ConfigError("only DiLoCo sends 8 bits: leave out should_quantize=True here")
+            raise ConfigError(
+                "only DiLoCo supports 8-bit quantization: remove should_quantize=True here"
+            )
         return super().allreduce(tensor, op or reduce_op.name.lower())
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:  # noqa: ARG002
@@ -344,9 +346,7 @@ def _check_options(name: str, options: Mapping[str, object]) -> None:
     given = [option for option, value in options.items() if value is not None]
     unsupported = [option for option in given if option not in NOT_NEEDED[name]]
     if unsupported:
-        raise ConfigError(
-            f"Everstep's {name} has nothing like {', '.join(unsupported)}: leave it out"
-        )
+        raise ConfigError(f"Everstep's {name} does not support {', '.join(unsupported)}: omit it")
 
 
 def __getattr__(name: str) -> Any:

@@ -64,7 +64,7 @@ UNSUPPORTED = frozenset(
 
 
 def advice(name: str) -> str:
-    return f"Everstep has no {name} like torchft's: `everstep help from-torchft` says what to write"
+    return f"Everstep does not provide torchft's {name}: `everstep help from-torchft` lists the alternatives"
 
 
 @functools.cache

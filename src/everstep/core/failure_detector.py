@@ -160,7 +160,7 @@ class FailureDetector(Generic[MemberT]):
     def _suspicion(self, member: MemberT) -> Suspicion[MemberT]:
         if member in self._close_reasons:
             return Suspicion(member, Cause.LINK_CLOSED, self._close_reasons[member])
-        return Suspicion(member, Cause.SILENT, f"nothing heard for {self._timeout_s:g} s")
+        return Suspicion(member, Cause.SILENT, f"no heartbeat received for {self._timeout_s:g} s")
 
     def _extend_deadlines_if_paused(self, now: float) -> None:
         """Extend every deadline by the time that this process itself has stood still.

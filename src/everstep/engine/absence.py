@@ -10,11 +10,12 @@ from everstep.monitor import agent_notes
 UNSAVED_AFTER_S = 60.0
 GROUPS_NAMED_MAX = 4
 
-_SHARE_IS_SKIPPED = "%s away, so %s of the data is skipped"
+_SHARE_IS_SKIPPED = "%s down, so %s of the data is skipped"
 _NO_RANK_ZERO = "nobody does rank 0's work, such as logging and saving, until it is back"
 _UNSAVED = (
-    "rank 0 has been away for over a minute, and the script has no es.Checkpointer, so what rank 0 "
-    "saves is not saved. Add es.Checkpointer(manager, DIRECTORY), which any group writes"
+    "rank 0 has been down for over a minute, and the script has no es.Checkpointer, so rank 0's "
+    "checkpoints are not being written. Add es.Checkpointer(manager, DIRECTORY), which any group "
+    "can write"
 )
 
 

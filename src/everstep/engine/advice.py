@@ -34,36 +34,36 @@ class Voice(enum.Enum):
 
 
 _DIFFERS_FROM_CHECKPOINT = (
-    "this script and the checkpoint have different settings: %s. Those of the checkpoint are used"
+    "this script and the checkpoint have different settings: %s. Using the checkpoint's settings"
 )
 _DIFFERS_FROM_FIRST_GROUP = (
-    "this group was started with other settings than the first group: %s. All groups use those of "
-    "the first"
+    "this group was started with different settings than the first group: %s. All groups use the "
+    "first group's settings"
 )
 _GROUP_LOST_AFTER_COUNT = (
     "step %d has the gradients of %d replica groups, but the script had reduced a tensor over %d "
     "before a group died. If the loss is divided by that tensor, such as by a count of tokens, "
-    "this step's gradients were scaled differently than usual. To have such a step repeated, set "
-    "`groups = manager.num_participants()` before that reduction, and write after backward(): `if "
+    "this step's gradients were scaled differently than usual. To repeat such a step, set `groups "
+    "= manager.num_participants()` before that reduction, and write after backward(): `if "
     "manager.num_participants() != groups: manager.report_error(RuntimeError('a group has left'))`"
 )
 _SUMS_OVER_COPIES = (
-    'manager.allreduce(x, "sum") adds up all %d ranks of each replica group, since they are taken '
-    "to hold copies of the model, but manager.num_participants() counts only the groups. For a "
-    'mean, use op="avg". To add up only the same rank of each group, reduce over '
-    'manager.process_group. To silence this warning, write ranks="copies" in the model\'s wrapper, '
-    "or start the job with --replica-groups auto (`everstep help copies`)"
+    'manager.allreduce(x, "sum") adds up all %d ranks of each replica group, since they are '
+    "assumed to hold copies of the model, but manager.num_participants() counts only the groups. "
+    'For a mean, use op="avg". To add up only the same rank of each group, reduce over '
+    'manager.process_group. To silence this warning, write ranks="copies" in the model\'s '
+    "wrapper, or start the job with --replica-groups auto (`everstep help copies`)"
 )
 _SAME_BATCHES = (
-    "%s train on the same batches, so they learn no more than one group would. Draw the batches "
-    "with an es.DistributedSampler, or take the seed and the share of the data from manager.rank, "
-    "which differs between the groups (`everstep help data`)"
+    "%s train on the same batches, so they learn no more than one group would. Load the batches "
+    "with an es.DistributedSampler, or derive the seed and the share of the data from "
+    "manager.rank, which differs between the groups (`everstep help data`)"
 )
 _GROUPS_NAMED_MAX = 8
 _PAUSES_FOR_JOINER = (
-    "all groups pause while a group that joins copies the state. With "
-    'es.Manager(join="run_along") or EVERSTEP_JOIN=run_along they train on, and its first batches '
-    "do not count (`everstep help loops`)"
+    'all groups pause while a joining group copies the state. With es.Manager(join="run_along") '
+    "or EVERSTEP_JOIN=run_along they keep training, and its first batches do not count "
+    "(`everstep help loops`)"
 )
 
 

@@ -39,30 +39,33 @@ STATE_EVERY_BATCHES = 50
 ASK_EVERY_S = 1.0
 
 _OUTSIDE_EPOCHS = (
-    "manager.enumerate() belongs within `for epoch in manager.epochs(start, stop):`, or is the "
-    "script's only loop. Elsewhere, as for a test after the training, write enumerate()"
+    "manager.enumerate() must be inside `for epoch in manager.epochs(start, stop):`, or be the "
+    "script's only loop. Elsewhere, such as in a test after training, use enumerate()"
 )
 _INSIDE = "Put the prefetcher inside: `for i, batch in manager.enumerate(Prefetcher(loader)):`"
-_OTHER_THREAD = f"another thread draws the batches of manager.enumerate(). {_INSIDE}"
+_OTHER_THREAD = f"another thread is reading batches from manager.enumerate(). {_INSIDE}"
 _DRAWS_AHEAD = (
     "%s: the script takes a second batch from manager.enumerate() before its first forward pass. "
-    f"If it draws ahead, a group that returns begins at the wrong batch. {_INSIDE}"
+    f"If it prefetches, a rejoining group will start at the wrong batch. {_INSIDE}"
 )
 _TOO_SHORT = (
     "the other groups are at batch {batch} of epoch {epoch}, and this script's loader ends before "
-    "that. All ranks need equally many batches in each epoch, also after a restart"
+    "that. All ranks need the same number of batches in each epoch, also after a restart"
 )
 _ADVICE = (
     "Give manager.enumerate() torch's own DataLoader or a loader with a complete state_dict(), and "
     "put loggers and other wrappers around the call (`everstep help reference/convert`)"
 )
-_CANNOT_SKIP = f"the loader raised %s while it skipped to the job's batch. {_ADVICE}"
+_CANNOT_SKIP = f"the loader raised %s while skipping to the job's batch. {_ADVICE}"
 _TOO_SLOW = f"the epoch ended before the loader had reached the job's batch. {_ADVICE}"
 _NOT_FOUND = (
-    "the loader's load_state_dict() does not give the saved position, and it cannot be rewound. This "
-    "rank may repeat or miss samples until the epoch ends"
+    "the loader's load_state_dict() does not restore the saved position, and it cannot be "
+    "rewound. This rank may repeat or miss samples until the epoch ends"
 )
-_WENT_BACK = "the job has gone back while this group read its loader forward, so it starts again"
+_WENT_BACK = (
+    "the job went back to an earlier step while this group was fast-forwarding its loader, so the "
+    "group restarts"
+)
 
 
 class Reader(Protocol):

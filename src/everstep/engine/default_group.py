@@ -21,10 +21,11 @@ _C10D = "torch.distributed.distributed_c10d"
 _DISTRIBUTED = (_C10D, "torch.distributed.c10d_logger", "everstep.train.object_collectives")
 
 _WARNING_FOR_ONE_RANK = (
-    "{place}: dist.{call}() on torch's default group reaches this process alone, and not the other "
-    "replica groups. Write dist.{call}(..., group=manager.process_group), and ask that group for "
+    "{place}: dist.{call}() on torch's default group reaches only this process, not the other "
+    "replica groups. Write dist.{call}(..., group=manager.process_group), and use that group's "
     "size() and rank(). For code that you cannot change, call "
-    "manager.process_group.make_default() after init_process_group() (`everstep help reference/sharded`)"
+    "manager.process_group.make_default() after init_process_group() "
+    "(`everstep help reference/sharded`)"
 )
 _WARNING_FOR_SEVERAL_RANKS = (
     "{place}: dist.{call}() on torch's default group reaches only the {ranks} ranks of this "

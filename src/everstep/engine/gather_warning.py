@@ -15,9 +15,9 @@ from everstep.engine.loop.listeners import Listener
 from everstep.monitor.script_line import script_line
 
 _WARNING = (
-    "%s: the script calls dist.%s() between its batch and its backward(). While a rank is down, its "
-    "part of the result is made up, so the others may train on wrong targets. To train only with "
-    "all ranks, use in-memory checkpoints (`everstep help memory-checkpoints`), or pass "
+    "%s: the script calls dist.%s() between its batch and its backward(). While a rank is down, "
+    "its part of the result is a placeholder, so the others may train on wrong targets. To train "
+    "only with all ranks, use in-memory checkpoints (`everstep help memory-checkpoints`), or pass "
     "min_replicas=%d to es.init_process_group()"
 )
 

@@ -45,10 +45,13 @@ _WITHOUT_RANK_ZERO = (
     "`manager.is_main`, but nobody ran code under `rank == 0`"
 )
 _STATE_IS_MISSING = (
-    "the last lines cannot run again: the training has ended at step {final}, and the script "
-    "resumes at step {step}"
+    "the code after the training loop cannot be rerun: training finished at step {final}, but the "
+    "script resumes at step {step}"
 )
-_WOULD_TRAIN = "the last lines cannot run again: the training has ended, and the script would make another step"
+_WOULD_TRAIN = (
+    "the code after the training loop cannot be rerun: training has finished, but the script "
+    "would run another step"
+)
 
 _T = TypeVar("_T")
 

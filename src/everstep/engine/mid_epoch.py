@@ -25,8 +25,8 @@ from everstep.monitor import agent_notes
 
 _PROGRAMMING_ERRORS = (ErrorKind.WRONG_VALUE, ErrorKind.PROGRAMMING, ErrorKind.CANNOT_START)
 _SCRIPT_RAISED = (
-    "its script raised {} after it had entered in mid-epoch. If it needs a variable from an earlier "
-    "batch, set that before the loop"
+    "its script raised {} after it rejoined mid-epoch. If it needs a variable from an earlier "
+    "batch, initialize it before the loop"
 )
 
 

@@ -15,8 +15,9 @@ from everstep.engine.reductions.sample_sources import SampleSources
 MISSED_MAX = 2
 
 _HAS_NO_BOUNDARIES = (
-    "each iteration of this loop begins with gradients left over from the one before, so a group "
-    "that returns cannot join there. Call optimizer.step() after the iteration's last backward()"
+    "each iteration of this loop begins with gradients left over from the previous one, so a "
+    "restarted group cannot rejoin there. Call optimizer.step() after the iteration's last "
+    "backward()"
 )
 
 

@@ -18,13 +18,13 @@ from everstep.monitor import agent_notes, saves
 PASS_ON_TIMEOUT_S = 2.0
 
 _HAS_HANDLER = (
-    "the script has a SIGTERM handler of its own. If that makes all ranks stop, the preemption of "
+    "the script has its own SIGTERM handler. If that handler stops all ranks, the preemption of "
     "one node ends the whole job. Remove the handler: that node then leaves after its step, the "
-    "others train on, and an es.Checkpointer saves if all nodes are stopped. To keep it without "
-    "this warning, pass drain_on_sigterm=False where the Manager is made"
+    "others keep training, and an es.Checkpointer saves if all nodes are stopped. To keep it "
+    "without this warning, pass drain_on_sigterm=False when you create the Manager"
 )
 _ENDS_EARLY = (
-    "the script has left its loop early after group {group} got SIGTERM, which the script handles "
+    "the script left its loop early after group {group} got SIGTERM, which the script handles "
     "itself. The training is not finished"
 )
 

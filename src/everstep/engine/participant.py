@@ -25,7 +25,7 @@ from everstep.errors import ConfigError
 from everstep.settings.config import ManagerSettings, manager_settings
 
 _NOT_STARTED = "the Manager is not started: use `with es.Manager() as manager:`, or call start()"
-_HAS_ENDED = "the Manager has ended: move this into its `with` block, or before shutdown()"
+_HAS_ENDED = "the Manager has been shut down: move this into its `with` block, or before shutdown()"
 
 
 @functools.lru_cache(maxsize=1)

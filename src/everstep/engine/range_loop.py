@@ -26,16 +26,17 @@ from everstep.errors import ConfigError, GroupFailed
 from everstep.logs import announce
 
 _NESTED = (
-    "one loop over manager.epochs() or manager.steps() lies within another: keep the outer one, "
+    "one loop over manager.epochs() or manager.steps() is nested in another: keep the outer one, "
     "and write the inner one with range()"
 )
 _THE_LINE = "write `for i, batch in manager.enumerate(loader):` (`everstep help convert`)"
 _REPEATS_EPOCH = (
-    "the checkpoint was written within epoch %d. The script's own loader begins that epoch again, "
-    f"so its first %d steps are computed, and change nothing. To resume at the batch, {_THE_LINE}"
+    "the checkpoint was written in the middle of epoch %d. The script's own loader restarts that "
+    "epoch, so its first %d steps are recomputed without updating the weights. To resume at the "
+    f"batch, {_THE_LINE}"
 )
 _JOINS_AT_EPOCH = (
-    "this group joins at the top of the next epoch, or at a batch of manager.enumerate()"
+    "this group joins at the start of the next epoch, or at a batch of manager.enumerate()"
 )
 _WAITS_FOR_EPOCH = "this group waits for the start of the next epoch, because %s"
 _REPEATS_LINES = (
@@ -43,36 +44,40 @@ _REPEATS_LINES = (
     "the job's current weights. A model that it saves there overwrites that of the earlier stage. "
     "Save it in the last iteration of its loop, or only if the file does not exist"
 )
-_RETURNS_AT_EPOCH = f"a group returns only at the top of the next epoch. For any step, {_THE_LINE}"
+_RETURNS_AT_EPOCH = (
+    f"a group can rejoin only at the start of the next epoch. To rejoin at any step, {_THE_LINE}"
+)
 _NEVER_RETURNS = (
     "this is the last epoch, so a group that is away does not train again. To let it return at any "
     f"step, {_THE_LINE}"
 )
 _NO_CALL = (
-    "the job is at batch {batch} of epoch {epoch}, and this script has ended that epoch without "
+    "the job is at batch {batch} of epoch {epoch}, but this script finished that epoch without "
     "reaching it in manager.enumerate()"
 )
 _EQUAL_LOOPS = (
-    "the script has several loops with the same range, so this group counts them. That goes wrong "
-    'if a restarted script leaves one out. Give each a name: manager.epochs(0, 5, name="first")'
+    "the script has several loops with the same range, so this group identifies them by their "
+    "order. This fails if a restarted script skips one. Give each a name: manager.epochs(0, 5, "
+    'name="first")'
 )
 _ENDS_BEHIND = (
-    "the script has ended before it has come to the loop that the other groups are in, so its "
-    "weights are not the final ones. Let it pass through all its loops, or give each a name: "
+    "the script exited before reaching the loop that the other groups are in, so its weights are "
+    "not the final ones. Make sure that it enters all its loops, or give each a name: "
     'manager.epochs(0, 5, name="first")'
 )
 _IS_AHEAD = (
     "this script resumes at {unit} {start}, but the other groups are only at {unit} {number}, so "
-    "they have not found its checkpoint. Let all nodes read the same one, and start the job again"
+    "they have not found its checkpoint. Make sure that all nodes read the same one, and restart "
+    "the job"
 )
 _IS_NO_COUNT = (
-    "the script has resumed by itself at epoch {epoch}, and Everstep counts each earlier epoch as one "
-    "step. So {what} is not the number of updates. For file names and schedules, keep a counter in "
-    "your checkpoint, and register it"
+    "the script resumed from its own checkpoint at epoch {epoch}, and Everstep counts each "
+    "earlier epoch as one step. So {what} is not the number of updates. For file names and "
+    "schedules, keep a counter in your checkpoint, and register it"
 )
 _HAS_LOST_PLACE = (
-    "the other groups have continued without this one in the middle of its loop. It exits, so that "
-    "its script neither uses nor saves outdated weights, and joins them again after its restart"
+    "the other groups have continued without this one in the middle of its loop. It exits, so "
+    "that its script neither uses nor saves outdated weights, and rejoins after its restart"
 )
 
 

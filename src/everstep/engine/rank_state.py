@@ -20,8 +20,8 @@ MARKS = 6
 _NO_RANK = (1 << 31) - 1
 
 _ONLY_SOME_REGISTER = (
-    "only some ranks register %r, so Everstep neither copies nor saves it. Let the script load it "
-    "from its own checkpoint, or keep it on all ranks"
+    "only some ranks register %r, so Everstep neither copies nor saves it. Load it from the "
+    "script's own checkpoint, or keep it on all ranks"
 )
 
 

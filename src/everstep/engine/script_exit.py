@@ -15,9 +15,10 @@ from everstep.monitor.error_file import is_failure
 from everstep.monitor.script_end import SCRIPT_END
 
 _END_UNKNOWN = (
-    "this process exits, and it is not known whether its training has finished. So a group that "
-    "has returned after a failure trains on, if its loop counts by itself. Start the script with "
-    "`everstep run`, or use `with es.Manager()`; under accelerate, call accelerator.end_training()"
+    "this process is exiting, and it is not known whether its training has finished. A group that "
+    "rejoined after a failure will keep training if its loop has its own step counter. Start the "
+    "script with `everstep run`, or use `with es.Manager()`; under accelerate, call "
+    "accelerator.end_training()"
 )
 
 

@@ -35,13 +35,14 @@ from everstep.errors import ConfigError
 
 _NEEDS_RANGE_LOOP = (
     "after es.init_process_group(), train within `for epoch in manager.epochs(start, stop):` or "
-    "`for step in manager.steps(start, stop):`. That loop tells a group that returns where the "
+    "`for step in manager.steps(start, stop):`. That loop tells a rejoining group where the "
     "others are (`everstep help convert`)"
 )
 _OTHER_COURSE = (
-    "the checkpoint is from within an iteration, and the script has not come to that place again. So "
-    "the rest of that iteration, such as a validation, is left out. Let the loop's index decide what "
-    "an iteration does, and not a counter or the result of step() (`everstep help replays`)"
+    "the checkpoint was saved in the middle of an iteration, and the script did not reach that "
+    "point again. So the rest of that iteration, such as a validation, is skipped. Use the loop "
+    "index to decide what an iteration does, not a counter or the result of step() "
+    "(`everstep help replays`)"
 )
 
 Line = tuple[CodeType, int]

@@ -14,10 +14,10 @@ from everstep.engine.state.live_state import LiveState
 from everstep.engine.unregistered_state import UnregisteredState
 
 _POSITION_UNKNOWN = (
-    "this script begins at step %d, and reads its data by itself. Unless it chooses its batches by "
-    "the job's step, its loader starts over and repeats samples. To keep the position, write `for "
-    "step, batch in manager.enumerate(loader):`, or use es.DistributedSampler or es.ShardedLoader "
-    "(`everstep help data`)"
+    "this script begins at step %d, and uses its own data loader. Unless it chooses its batches "
+    "by the job's step, its loader starts over and repeats samples. To keep the position, write "
+    "`for step, batch in manager.enumerate(loader):`, or use es.DistributedSampler or "
+    "es.ShardedLoader (`everstep help data`)"
 )
 
 

@@ -37,10 +37,11 @@ SLICED_FROM_BYTES = 64 << 10
 # After the loop, the other ranks only wait for rank 0 to finish. The job's clock limits that.
 TIMEOUT_AFTER_LOOP_S = 7 * 86400.0
 
-_SCRIPTS_START = "the job begins at %s %d, with the state that the script has"
+_SCRIPTS_START = "the job begins at %s %d, with the script's current state"
 _NO_STATE = (
-    "the loop begins, and Everstep has not been given the model. Before it, write `model = "
-    "es.DistributedDataParallel(manager, model)` and `optimizer = es.Optimizer(manager, optimizer)`"
+    "the training loop started before the model was wrapped. Before the loop, write `model = "
+    "es.DistributedDataParallel(manager, model)` and `optimizer = es.Optimizer(manager, "
+    "optimizer)`"
 )
 
 

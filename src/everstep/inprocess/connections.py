@@ -109,7 +109,7 @@ class Connections:
                 reconnect_store(opened, address, STORE_CONNECT_TIMEOUT_S)
             except (OSError, RuntimeError) as error:
                 _log.warning(
-                    "a store that was made before the call cannot be used any more: %s", error
+                    "a store that was created before the call cannot be used any more: %s", error
                 )
 
     def forget_cuts(self) -> None:

@@ -118,7 +118,7 @@ class Interrupter:
     def __enter__(self) -> "Interrupter":
         if threading.current_thread() is not threading.main_thread():
             raise ConfigError(
-                "call a restartable function on the main thread: a signal can end it only there"
+                "call a restartable function on the main thread: a signal can interrupt it only there"
             )
         if RUNNING:
             raise ConfigError(
@@ -342,7 +342,7 @@ class Interrupter:
     def _check_for_hang(self) -> None:
         """Make the function fail if it hangs, by the agent's judgement or by our own."""
         if here.words[W_ABORT_REQUESTED]:
-            self.fail(f"it hangs{self._position().at_line}, as its agent says")
+            self.fail(f"it hangs{self._position().at_line}, according to its agent")
         if self._hang_timeout_s is None:
             return
         self._renew_process_deadline()
@@ -372,7 +372,7 @@ class Interrupter:
             if not self._must_end():
                 return
             self._handled_before_end = handled_error()
-        _log.info("ending the function%s: %s", self._position().at_line, self._end_reason)
+        _log.info("interrupting the function%s: %s", self._position().at_line, self._end_reason)
         while True:
             with self._atomic_lock:
                 if not self._must_end():

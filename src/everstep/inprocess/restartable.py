@@ -233,8 +233,8 @@ class _Run:
         """Make calls until one succeeds. Return the function's result, or None on a spare."""
         if dist.is_initialized():
             raise ConfigError(
-                "a restartable function makes its own process groups: "
-                "call it before init_process_group"
+                "a restartable function creates its own process groups: call it before "
+                "init_process_group"
             )
         options = self._options
         terms = Terms(
@@ -311,7 +311,7 @@ class _Run:
             if is_culprit and self._error is not None:
                 raise self._error
             cause = cause_of_restart(begin, group.size)
-            raise NotRestarted(f"no restart is left of {limit}; {cause}") from self._error
+            raise NotRestarted(f"the restart limit of {limit} is reached; {cause}") from self._error
         # Log what this rank's function raised in the previous call, if anything.
         level = logging.ERROR if is_culprit else logging.DEBUG
         log_failure(level, self._call.number, self._error)
@@ -426,7 +426,7 @@ class _Run:
         if new:
             self._known_threads.update(new)
             names = ", ".join(thread.name for thread in new)
-            _log.warning("threads of attempt %d still run: %s", self._call.number, names)
+            _log.warning("threads of attempt %d are still running: %s", self._call.number, names)
 
     def _send(self, message: FromRank) -> None:
         assert self._meeting is not None

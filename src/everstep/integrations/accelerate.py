@@ -63,9 +63,7 @@ def prepare(accelerator: Any, *, skip_nonfinite: bool = False, **manager: Any) -
     kind = accelerator.distributed_type.value
     if accelerator.split_batches or kind in ("FSDP", "DEEPSPEED", "MEGATRON_LM"):
         what = "split_batches" if accelerator.split_batches else kind
-        raise ConfigError(
-            f"everstep.integrations.accelerate does not work with {what}: switch it off"
-        )
+        raise ConfigError(f"everstep.integrations.accelerate does not work with {what}: disable it")
     if accelerator._models or accelerator._dataloaders:
         raise ConfigError("call everstep's prepare(accelerator) before accelerator.prepare(...)")
     timeout = getattr(accelerator.init_handler, "timeout", None)
@@ -397,7 +395,7 @@ class _TrainingLoader(ReplicaGroupLoader):
         if not self._is_in_epoch:
             raise ConfigError(
                 "write `for epoch in loader.epochs(n):` around the loop over the prepared loader: "
-                "a group that returns begins with the epoch that the others are in"
+                "a rejoining group begins with the epoch that the others are in"
             )
         accelerator = self._accelerator
         to_device = None

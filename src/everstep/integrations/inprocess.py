@@ -318,7 +318,7 @@ class _HookModule:
     def __getattr__(self, name: str) -> type[_Hook]:
         if name.startswith("_"):
             raise AttributeError(name)
-        advice = "If you need its work, pass a function of your own as the hook"
+        advice = "If you need its behavior, pass your own function as the hook"
         if similar := difflib.get_close_matches(name, self._known_names, n=1, cutoff=0.85):
             advice = f"Did you mean {similar[0]}?"
         _log.warning(

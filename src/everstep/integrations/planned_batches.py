@@ -32,7 +32,7 @@ CHECKED_BATCHES = 16
 _PROCESS_COUNTS = ("num_replicas", "world_size", "dp_size")
 
 _USE_SEEDS = (
-    "Let it draw from the random numbers of torch, numpy or Python, or from a `generator` "
+    "The sampler must take its random numbers from torch, numpy or Python, or from a `generator` "
     "attribute, or from its own seed and set_epoch()"
 )
 
@@ -90,21 +90,22 @@ class PlannedBatches(torch.utils.data.Dataset[list[Any]]):
         for sampler, name in itertools.product(samplers, _PROCESS_COUNTS):
             if getattr(sampler, name, 1) not in (1, None):
                 raise ConfigError(
-                    f"a {type(sampler).__name__} draws for one of several processes, and Everstep "
-                    f"divides the batches itself: remove the sampler, or make it with {name}=1"
+                    f"a {type(sampler).__name__} already shards the data across processes, but "
+                    "Everstep divides the batches itself: remove the sampler, or create it with "
+                    f"{name}=1"
                 )
         indices, offsets = plan = self._plan(0, CHECKED_BATCHES)
         if self._plan(0, CHECKED_BATCHES) != plan:
             raise ConfigError(
-                f"a {kind.__name__} has drawn other batches for the same epoch and the same seeds, "
-                f"so the replica groups cannot divide them. {_USE_SEEDS}"
+                f"a {kind.__name__} produced different batches for the same epoch and the same "
+                f"seeds, so the replica groups cannot divide them. {_USE_SEEDS}"
             )
         batches = [indices[begin:end] for begin, end in itertools.pairwise(offsets)]
         is_repeated = len(batches) > 1 and batches[0] == batches[1] and len(batches[0]) > 1
         if is_repeated and not kind.__module__.startswith("torch."):
             raise ConfigError(
                 f"a {kind.__name__} repeats each batch for the same process, but Everstep would "
-                "give the repetitions to other groups: let it yield each batch once"
+                "give the repetitions to other groups: it must yield each batch once"
             )
         return xxhash.xxh3_64_intdigest(indices.tobytes())
 
@@ -123,11 +124,11 @@ class PlannedBatches(torch.utils.data.Dataset[list[Any]]):
                     indices.extend(map(int, batch))
                 except (TypeError, ValueError):
                     raise ConfigError(
-                        f"the sampler has drawn {str(batch)[:60]}: let it yield integer indices"
+                        f"the sampler yielded {str(batch)[:60]}: it must yield integer indices"
                     ) from None
                 offsets.append(len(indices))
         if not indices:
-            raise ConfigError(f"the sampler has drawn no batch for epoch {epoch}")
+            raise ConfigError(f"the sampler yielded no batches for epoch {epoch}")
         return indices, offsets
 
 
@@ -145,8 +146,8 @@ class PlannedSampler(DistributedSampler):
     def _compare(self, state: dict[str, Any]) -> None:
         if state["digest"] != self._digest:
             raise ConfigError(
-                "this group's sampler draws other batches than the other groups'. Give all the "
-                f"same dataset and the same sampler. {_USE_SEEDS}"
+                "this group's sampler yields different batches than the other groups'. Give all "
+                f"groups the same dataset and the same sampler. {_USE_SEEDS}"
             )
 
 

@@ -272,7 +272,7 @@ def _as_torch_error(error: EverstepError) -> Exception:
                 f"this node was a spare, and the job is over: {error}"
             )
         case RendezvousEnded():
-            again = "its --rdzv-id can be used again a minute after the last node has gone"
+            again = "its --rdzv-id can be reused a minute after the last node has left"
             return RendezvousClosedError(f"the rendezvous is closed ({error}); {again}")
         case RendezvousTimedOut():
             return RendezvousTimeoutError(str(error))
@@ -358,7 +358,7 @@ class AgentStore(TCPStore):
             if not self._wait_for_round_end(timeout_s=ROUND_OVER_NOTICE_TIMEOUT_S):
                 raise
             log.info(
-                "round %s ended while its workers were numbered; they will start again",
+                "round %s ended while its workers were being assigned ranks; they will restart",
                 self._info.round,
             )
             return fallback
@@ -370,7 +370,7 @@ class AgentStore(TCPStore):
             if self.check(list(keys)):
                 return
             if time.monotonic() >= deadline:
-                raise DistStoreError(f"timeout: nobody has set {', '.join(keys[:4])}")
+                raise DistStoreError(f"timeout: no node has set {', '.join(keys[:4])}")
             self._wait_for_round_end(timeout_s=KEY_POLL_S)
         raise DistStoreError("the round is over")
 

@@ -121,7 +121,7 @@ class TrainerSaves:
         if outcome is Outcome.WRITTEN:
             self._unsaved = ""
         elif outcome is Outcome.REFUSED and not has_tried:
-            self._note_unsaved(step, "the log of the group that has tried says why")
+            self._note_unsaved(step, "see the log of the group that attempted the save")
         return outcome
 
     @property

@@ -34,7 +34,7 @@ def check_version(library: str) -> None:
     remedy = f"pip install '{library}>={oldest}'"
     if library in _REFUSED_IF_OLDER:
         raise ConfigError(f"{needs}: {remedy}")
-    log.warning("%s. It tries anyway. If the training fails, run %s", needs, remedy)
+    log.warning("%s. Continuing anyway. If the training fails, run %s", needs, remedy)
 
 
 def lacks(library: str, what: str) -> ConfigError:

@@ -102,18 +102,18 @@ WORLD = ""
 
 _TOO_LATE = "the other nodes have finished the job while this one was starting"
 _SEPARATE_MODELS = (
-    "the replica groups do NOT train one model: none has made an es.Manager, so each has a model of "
-    "its own. Convert a DDP script as `everstep help convert` shows, and start it with --job-ranks. "
-    "For a trainer, see `everstep help trainers`. To run the script as it is, leave --job-ranks and "
-    "--replica-groups out"
+    "the replica groups do NOT train one model: none has created an es.Manager, so each has its "
+    "own model. Convert a DDP script as `everstep help convert` shows, and start it with "
+    "--job-ranks. For a trainer, see `everstep help trainers`. To run the script as it is, remove "
+    "--job-ranks and --replica-groups"
 )
 _NO_CLOCK = (
-    "the lighthouse is older than release 0.6, and would never end a job whose groups all keep "
+    "the lighthouse is older than release 0.6, and would never stop a job whose groups all keep "
     "failing: upgrade it"
 )
 _NOT_OF_MACHINE = (
-    "node %s was excluded for the same error, so no machine is to blame. That node may join again: "
-    "start it with its usual command"
+    "node %s was excluded for the same error, so the error is not specific to a machine. That "
+    "node may rejoin: start it with its usual command"
 )
 
 log = logging.getLogger("everstep.launcher")
@@ -276,7 +276,7 @@ class Agent:
         if settings.options.job_ranks and None in places:
             log.warning(
                 "--job-ranks has no effect on a group whose number only the lighthouse knows: "
-                "number the groups from 0, and give --num-replica-groups"
+                "number the groups from 0, and pass --num-replica-groups"
             )
         # Test the TCPStore's port now, so that a port conflict is reported at once. Skip the test
         # if several agents may run on this machine (`hosts_only_if_free`): one may hold the port.
@@ -397,8 +397,8 @@ class Agent:
         elif now >= self._explain_wait_at:
             self._explain_wait_at = math.inf
             log.info(
-                "waiting: this node's workers have ended, and other nodes are still at work. "
-                "The exit code depends on how their scripts end"
+                "waiting: this node's workers have exited, and other nodes are still running. The "
+                "exit code depends on how their scripts end"
             )
 
     def _comes_too_late(self, *, is_stopped: bool = False) -> bool:
@@ -414,8 +414,8 @@ class Agent:
         if not self._has_logged_job_ranks:
             self._has_logged_job_ranks = True
             log.info(
-                "this script needs the whole job's RANK and WORLD_SIZE, so its workers start again "
-                "(write --job-ranks to start only once)"
+                "this script needs the whole job's RANK and WORLD_SIZE, so its workers restart "
+                "(pass --job-ranks to start only once)"
             )
         self._workers[group] = self._workers[group].replaced()
         self._workers[group].start()
@@ -433,7 +433,7 @@ class Agent:
             # The machine refuses: the group waits for no round here, or the agent is about to exit.
             return
         if new != old:
-            log.info("this node is not needed in group %s, so it goes to group %s", old, new)
+            log.info("this node is not needed in group %s, so it moves to group %s", old, new)
         self._rendezvous[old].leave("")
         groups = tuple(new if group == old else group for group in self.settings.replica_groups)
         self.settings = dataclasses.replace(self.settings, replica_groups=groups)
@@ -527,7 +527,7 @@ class Agent:
         """Exclude this node because a health check found a fault. The check's thread calls this."""
         if self.settings.endpoints.is_alone:
             # No other machine could take this one's place.
-            log.warning("this machine is in trouble: %s", why)
+            log.warning("this machine has a health problem: %s", why)
         else:
             self._on_request(WorkloadAction.ExcludeThisNode, why)
 
@@ -605,7 +605,7 @@ class Agent:
         hosts_store = rendezvous.round.rank == 0 and agent_hosts_store(self.settings)
         is_store_running = bool(self.stores.pid)
         if hosts_store and not is_store_running:
-            self._queue.put(RoundOver(group, "the workers' store ended before they began"))
+            self._queue.put(RoundOver(group, "the workers' store exited before they started"))
 
     def _stop_workers(self, group: str, how: Stop) -> None:
         stop_signal = self._stop_signal_for(group)

@@ -78,7 +78,7 @@ def _derive(options: ParsedOptions, machine: Machine) -> tuple[_Values, _Values]
     try:
         settings = job_settings(options, machine)
     except ConfigError as error:
-        log.warning("on this machine, `everstep run` would refuse these options: %s", error)
+        log.warning("on this machine, `everstep run` would reject these options: %s", error)
         try:
             settings = _settings_on_a_node(options, machine)
         except ConfigError:

@@ -34,8 +34,8 @@ POLL_S = 0.5
 _UNFINISHED = b"unfinished"
 
 _TOO_LONG = (
-    "another process has been in main_process_first() for %.0f s, and this one waits no longer. "
-    "To wait longer, raise the ddp_timeout of the TrainingArguments"
+    "another process has been in main_process_first() for %.0f s, so this one stops waiting. To "
+    "wait longer, raise the ddp_timeout of the TrainingArguments"
 )
 
 # Each block has a file of its own. All processes pass the same blocks in the same order.

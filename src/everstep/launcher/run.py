@@ -96,8 +96,8 @@ def run(settings: JobSettings, *, budget: BudgetPolicy | None = None) -> int:
         settings = dataclasses.replace(settings, has_job_ranks=code.wants_job_ranks)
         option = "--job-ranks" if code.wants_job_ranks else "--replica-groups auto"
         why = (
-            "this script trains copies of one model, so its workers start again "
-            f"(write {option} to start only once)"
+            f"this script trains copies of one model, so its workers restart (pass {option} to "
+            "start only once)"
         )
         return _run_automatic_groups(settings, budget, lighthouse_url, access, notifier, why)
 
@@ -142,7 +142,7 @@ def _run_until_kept(access: Access, run_groups: Callable[[], int | Regrouped]) -
         except JobYielded:  # noqa: PERF203 - each pass runs a job
             log.warning(
                 "two jobs had this name and endpoint, and the other one continues. This node's "
-                "workers start again, and copy its state"
+                "workers restart and copy its state"
             )
         finally:
             access.watch_for_yield(None)
@@ -230,7 +230,7 @@ def _run_agent(
 
 def _check_script(path: str) -> None:
     if not os.path.exists(path):
-        module = "" if path.endswith(".py") else f", or say `-m {path}` if it is a module"
+        module = "" if path.endswith(".py") else f", or use `-m {path}` if it is a module"
         raise ConfigError(f"there is no script {path} in {os.getcwd()}: correct its path{module}")
     if os.path.isdir(path) and not os.path.exists(os.path.join(path, "__main__.py")):
         raise ConfigError(

@@ -33,7 +33,7 @@ def without_torchfts_lighthouse(
     _wait_until_listening(url)
     if not torchft_lighthouse.is_seen_at(url):
         return settings
-    log.info("%s is torchft's lighthouse, so this node starts one of its own", url)
+    log.info("%s is torchft's lighthouse, so this node starts its own", url)
     alone = settings_of(arguments, {**environ, TORCHFT_LIGHTHOUSE: ""})
     # A script that uses Everstep would train apart from the other groups, so it raises this error.
     environment = {**settings.environment, LIGHTHOUSE_ERROR: torchft_lighthouse.message(url)}

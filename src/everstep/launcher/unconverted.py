@@ -23,9 +23,9 @@ LOOK_EVERY_S = 1.0
 _UNCONVERTED = (
     "the script calls dist.init_process_group(), which cannot connect replica groups, and "
     "--job-ranks is only for a script with es.init_process_group(). If it has a trainer's adapter "
-    "or es.Manager(), as for FSDP, write --replica-groups auto in place of --job-ranks. If it is a "
+    "or es.Manager(), as for FSDP, write --replica-groups auto instead of --job-ranks. If it is a "
     "DDP script, convert it as `everstep help convert` shows. To run a script without Everstep's "
-    "calls, leave both options out"
+    "calls, remove both options"
 )
 
 

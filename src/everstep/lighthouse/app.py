@@ -282,7 +282,7 @@ async def _serve_whenever_leading(
         async with Lighthouse(settings) as lighthouse:
             on_ready(lighthouse)
             why = await lighthouse.deposed()
-        log.warning("this lighthouse is no longer the leader: %s; it stands by", why)
+        log.warning("this lighthouse is no longer the leader: %s; it is now on standby", why)
 
 
 def run_until_complete(main: Callable[[], Coroutine[None, None, None]]) -> None:

@@ -159,7 +159,7 @@ class ClusterLinks:
         connection.writer.write(callers_nonce + self._proof(_CALLER, nonces))
         proof = await reader.readexactly(MAC_BYTES)
         if not hmac.compare_digest(proof, self._proof(_LISTENER, nonces)):
-            raise NotProven("the agent there has another job token, or another --rdzv-id")
+            raise NotProven("the agent there has a different job token or --rdzv-id")
 
     def _note_failure(self, address: str, error: BaseException) -> None:
         is_foreign = isinstance(error, NotProven)

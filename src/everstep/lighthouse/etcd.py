@@ -155,7 +155,7 @@ class EtcdState:
             leader, found = (_single_key(each["response_range"]) for each in answer["responses"])
             if leader.get("create_revision") != self._election_revision:
                 self._stopped.set()
-                raise OSError("another lighthouse leads")
+                raise OSError("another lighthouse is the leader")
             # We still lead, so it is the record that has changed: etcd has executed an earlier
             # write of ours, whose answer was lost. Note the record's revision, and try again.
             self._records[job_id] = _StoredRecord(
@@ -173,7 +173,7 @@ class EtcdState:
                 found = _single_key(self._etcd.call("kv/range", {"key": self._leader_key}))
                 if encoded_leader := found.get("value", ""):
                     leader = base64.b64decode(encoded_leader).decode(errors="replace")
-                    message = f"the lighthouse at {leader} leads; this one stands by"
+                    message = f"the lighthouse at {leader} is the leader; this one is on standby"
                 elif self._try_to_lead(address):
                     self._read_all()
                     return
@@ -294,7 +294,7 @@ def _packed(record: JournalRecord) -> str:
 
 def _unpacked(value: str, job_id: str) -> JournalRecord:
     record = f"the record of job {job_id!r} in etcd"
-    or_delete = "delete its key: the lighthouse then learns the job's state from its members"
+    or_delete = "delete its key: the lighthouse then restores the job's state from its members"
     try:
         content = zlib.decompressobj().decompress(base64.b64decode(value), RECORD_BYTES_MAX)
         _, payload = split_version(content)

@@ -23,8 +23,8 @@ DEFAULT_PORT = 2379
 # etcd's error messages when `auth enable` is on. These errors have no error code of their own.
 LOGIN_ERRORS = ("user name is empty", "CommonName of client sending a request against gateway")
 NO_LOGIN_ADVICE = (
-    "Everstep cannot log in as a user of etcd; use an etcd without `auth enable`, and let it ask "
-    "for client certificates (&cert=FILE&key=FILE)"
+    "Everstep cannot log in as an etcd user; use an etcd without `auth enable`, and have it "
+    "require client certificates (&cert=FILE&key=FILE)"
 )
 # If a certificate restricts what it may be used for, it contains the bytes EXTENDED_KEY_USAGE. If
 # use by a client is among the permitted uses, it also contains CLIENT_AUTH. These are the DER
@@ -66,8 +66,8 @@ class Etcd:
         if scheme.lower() != "etcd" or None in members or unknown_options:
             raise ConfigError(
                 f"--state {url}: give etcd://HOST:PORT/PREFIX, with a comma between several "
-                "HOST:PORT; where etcd speaks TLS add ?ca=FILE, and &cert=FILE&key=FILE if it "
-                "asks for a certificate"
+                "HOST:PORT; if etcd uses TLS, add ?ca=FILE, and &cert=FILE&key=FILE if it asks "
+                "for a certificate"
             )
         self.prefix = path.strip("/") or "everstep"
         files = {name: spelling.path(file) for name, file in options.items()}
@@ -99,7 +99,7 @@ class Etcd:
         where = joined(member)
         reply = self._request(member, "POST", f"/v3/{method}", json.dumps(body))
         if reply.status != http.client.OK and any(text in reply.text for text in LOGIN_ERRORS):
-            raise WrongSetup(f"etcd at {where} asks for a user: {NO_LOGIN_ADVICE}")
+            raise WrongSetup(f"etcd at {where} requires a user login: {NO_LOGIN_ADVICE}")
         try:
             answer: dict[str, Any] = json.loads(reply.text)
         except ValueError as error:

@@ -179,8 +179,8 @@ class EventStreams:
         # A `resync` event says why it was sent. If the first read needs a `resync`, the reader has
         # come with no cursor, or with an unknown one. If a later read needs a `resync`, the log has
         # been replaced, or has discarded the reader's next event.
-        first_reason = "the log does not reach back so far" if cursor else "subscribed"
-        later_reason = "the lighthouse started this job again, or the reader fell behind"
+        first_reason = "the requested events are no longer in the log" if cursor else "subscribed"
+        later_reason = "the lighthouse reloaded this job, or the reader fell behind"
         is_first_read = True
         while not self._is_closed:
             log = feed.log

@@ -383,19 +383,19 @@ class FailoverNode:
             if self._config.founds_after_s is None or not silent:
                 return ""
             return (
-                f"this job has run at {', '.join(silent)}, and may still run there. Nothing begins "
-                f"here until they answer, or more nodes come. If they are off for good, run "
-                f"`{command}`"
+                f"this job has run at {', '.join(silent)}, and may still be running there. "
+                "Training will not start here until those nodes respond, or more nodes join. If "
+                f"they are permanently down, run `{command}`"
             )
         missing = [voter.address for voter in cluster.missing_voters]
         voters = ", ".join(voter.address for voter in cluster.voters)
         has_majority = 2 * len(missing) < len(cluster.voters)
         if has_majority:
-            return "the nodes are electing the next one"
+            return "the nodes are electing a new leader"
         return (
-            f"too few of the job's voting nodes {voters} can be reached "
-            f"(missing: {', '.join(missing)}). This node waits, since the others may be training "
-            f"on. Start them again, or if they are off for good, run this once: `{command}`"
+            f"too few of the job's voting nodes {voters} can be reached (missing: "
+            f"{', '.join(missing)}). This node waits, since the others may still be training. "
+            f"Restart them, or if they are permanently down, run this once: `{command}`"
         )
 
     def _agent_http_app(self) -> web.Application:
@@ -416,7 +416,7 @@ class FailoverNode:
         leader = self._cluster.raft.leader
         why = f"{leader.address} cannot be reached" if leader else self._why_nobody_leads()
         details = f": {why}" if why and self._has_access(request, "read") else ""
-        response = _closing_response(503, f"nobody leads{details}")
+        response = _closing_response(503, f"there is no leader{details}")
         response.headers[NOBODY_LEADS] = "1"
         return response
 
@@ -425,14 +425,18 @@ class FailoverNode:
             return _closing_response(401, "the job token is missing or wrong")
         job = self._target.credentials.job_id
         if request.query.get("job", "default") != job:
-            return _closing_response(404, f"this node belongs to job {job!r}: give that with --job")
+            return _closing_response(
+                404, f"this node belongs to job {job!r}: specify it with --job"
+            )
         leader = self._cluster.raft.leader
         if leader is not None:
-            return _closing_response(409, f"{leader.address} leads, so there is nothing to force")
+            return _closing_response(
+                409, f"{leader.address} is the leader, so there is nothing to force"
+            )
         self._receive(ForceLead())
         return _closing_response(
             200,
-            f"{self._config.me.address} leads now, and the nodes that reach it continue. "
+            f"{self._config.me.address} is now the leader, and the nodes that reach it continue. "
             f"`{self._target.command('status')}` shows whether the job still waits for a group",
         )
 

@@ -33,7 +33,7 @@ WRITE_RETRY_S = 0.5
 # take over. It suffices because members then try to reconnect more often
 # (link/websocket/retries.py).
 GONE_RETURN_WITH_STANDBYS_S = 0.5
-_REMEDIES = dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "free the disk")
+_REMEDIES = dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "free up disk space")
 # A quorum id must never be used twice, even if a restarted lighthouse has an outdated journal. So
 # the id begins with an epoch that grows with the clock. A restarted lighthouse counts the seconds
 # since START_OF_2026 (a Unix time), and takes an epoch above that count.
@@ -144,7 +144,7 @@ class Job(Generic[MachineT]):
     def start(self) -> None:
         if self._journal is not None and self._journal.why_lost:
             why = self._journal.why_lost
-            outcome = "the job continues from what its members know"
+            outcome = "the job continues from the state that its members report"
             log.warning("journal in doubt job=%s: %s; %s", self.job_id, why, outcome)
         self._driver.run(self.machine.start)
         self._driver.attach(asyncio.get_running_loop())

@@ -256,7 +256,7 @@ class Jobs:
                 )
             case "keep":
                 job.receive(KeepState(name))
-                answer = f"the state of group {name} is kept; the other groups take it over"
+                answer = f"the state of group {name} is kept; the other groups will copy it"
             case "stop":
                 orders.stop(members_and_absent, status, grace_s)
                 # With `--replica-groups auto`, nodes may still wait for a group assignment.
@@ -268,17 +268,15 @@ class Jobs:
                 if not members_and_absent and groups_with_agents:
                     answer = "the workers get SIGTERM, and the job ends"
                 elif not members_and_absent and was_assigning:
-                    answer = "no group runs, and the waiting nodes exit"
+                    answer = "no group is running, and the waiting nodes exit"
                 if waits := job.machine.status(time.monotonic())["waits"]:
-                    answer += f"; but at the moment the job waits: {waits}"
+                    answer += f"; but the job is currently waiting: {waits}"
             case "admit-node":
                 self.rendezvous.admit_node(job_id, name)
-                return f"node {name} may join again"
+                return f"node {name} may rejoin"
             case "new-history":
                 job.receive(StartNewHistory())
-                answer = (
-                    "the state is discarded: groups that hold it end, those without it start over"
-                )
+                answer = "the state is discarded: groups that hold it exit, and those without it start over"
             case "rollback":
                 answer = self._roll_back(job, has_members=bool(members_and_absent))
             case _:
@@ -305,7 +303,7 @@ class Jobs:
         if restarted:
             return "all groups start again; this does not use up a restart"
         if has_members:
-            return "all groups end: start them again, unless their launcher does"
+            return "all groups exit: restart them, unless their launcher does"
         return "start it with its usual command"
 
     # ---- links
@@ -319,7 +317,7 @@ class Jobs:
         if job_id in self._jobs:
             return None
         if job_id in self._closing:
-            detail = f"the lighthouse is about to load job {job_id!r} again; retry in a moment"
+            detail = f"the lighthouse is about to reload job {job_id!r}; retry in a moment"
             return Refused(RefusalCode.BUSY, detail)
         if len(self._jobs) >= self._settings.jobs_max and not self._drop_idle_job():
             detail = (
@@ -339,7 +337,7 @@ class Jobs:
         # The job may have crashed or been dropped since `admit` accepted this client.
         if job is None:
             assert self._server is not None
-            self._server.close_link(link, "the lighthouse is about to load this job again")
+            self._server.close_link(link, "the lighthouse is about to reload this job")
             return
         self._job_of[link] = job
         job.open_links.add(link)
@@ -429,7 +427,7 @@ class Jobs:
         a crash of the whole lighthouse.
         """
         log.error(
-            "job crashed job=%r; it starts again from its last record", job.job_id, exc_info=error
+            "job crashed job=%r; it restarts from its last record", job.job_id, exc_info=error
         )
         assert self._server is not None
         if self._jobs.get(job.job_id) is job:
@@ -438,7 +436,5 @@ class Jobs:
             self._records_of_crashed[job.job_id] = job.record
         for link in list(job.open_links):
             self._job_of.pop(link, None)
-            self._server.close_link(
-                link, "internal error in the lighthouse; it loads this job again"
-            )
+            self._server.close_link(link, "internal error in the lighthouse; reloading this job")
         self._begin_closing(job)

@@ -95,8 +95,7 @@ class StateDir:
         except OSError as error:
             os.close(fd)
             why = (
-                "is in use by another lighthouse: "
-                "stop that one, or give this one a directory of its own"
+                "is in use by another lighthouse: stop that one, or give this one its own directory"
             )
             # Lustre has no locks without `-o flock`, and NFS has none without its lock daemon.
             if not isinstance(error, BlockingIOError):
@@ -176,7 +175,7 @@ class Journal:
         except TooNew as error:
             raise ConfigError(
                 f"journal {self.path} {error}: run the release that wrote it, or move the file "
-                "away: the lighthouse then learns the job's state from its members"
+                "away: the lighthouse then restores the job's state from its members"
             ) from error
         except Unreadable as error:
             self._damaged_copy = self._unused_damaged_path()

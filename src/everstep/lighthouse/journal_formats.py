@@ -89,7 +89,7 @@ def decode_record(payload: bytes) -> JournalRecord:
     try:
         return _decoder.decode(payload)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise Unreadable(f"it is damaged: its record does not decode ({error})") from error
+        raise Unreadable(f"it is damaged: its record cannot be decoded ({error})") from error
 
 
 def _checksum(written_at: float, payload: bytes) -> int:
@@ -127,7 +127,7 @@ def _last_frame(body: bytes) -> bytes:
         elif offset < len(body):
             raise Unreadable("it is damaged: the checksum of a record is wrong")
     if last is None:
-        raise Unreadable("it is damaged: it has no whole record")
+        raise Unreadable("it is damaged: it has no complete record")
     return last
 
 

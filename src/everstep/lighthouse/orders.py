@@ -28,7 +28,7 @@ Send = Callable[[Order | HangNotice, list[int]], None]
 
 STOPPED = "an operator has stopped the job"
 DRAINED = "an operator has drained it"
-ROLLED_BACK = "an operator takes the job back to a checkpoint"
+ROLLED_BACK = "an operator is rolling the job back to a checkpoint"
 OUTLIVED = "the job has ended while this group hung"
 
 # An outsider is killed after this share of `grace_s`, so that it is gone before `grace_s` is over.
@@ -91,7 +91,7 @@ class Orders:
             _check_that_others_hold_the_state(name, status)
         self._send(Order(OrderKind.KILL, name, "killed by `everstep kill`"), links[:1])
         return (
-            f"{_display_name(name)}: SIGKILL is on its way, and counts as a failure like any other"
+            f"{_display_name(name)}: SIGKILL is being sent, and counts as a failure like any other"
         )
 
     def restart(self, name: str, status: Status, *, is_forced: bool) -> str:
@@ -101,7 +101,7 @@ class Orders:
         """
         if self.book.is_stopped:
             raise LookupError(f"{STOPPED}: run its command again to resume")
-        why = "an operator restarts it"
+        why = "an operator is restarting it"
         # An agent closes the link of a group that has ended. If that agent still runs other groups,
         # the order reaches it over the link of one of them.
         if not self.book.links_of(name) and (links := self.book.former_links_of(name)):
@@ -128,7 +128,7 @@ class Orders:
             return None
         order = Order(OrderKind.END, name, DRAINED, _outsider_grace_s(status, grace_s))
         self._send(order, links)
-        return f"group {name} does not train now: it is ended, and not started again"
+        return f"group {name} is not training: it will be stopped and not restarted"
 
     def end_if_drain_hangs(
         self, name: str, get_status: Callable[[], Status | None], grace_s: float
@@ -164,12 +164,12 @@ class Orders:
             # The book has the group's `everstep run` command in pieces (core/status/advice.py).
             command = status["lighthouse_options"].join(rows[name]["command"])
             raise LookupError(
-                f"the `everstep run` of {_display_name(name)} has ended. "
-                f"On its node or another, run: {command}"
+                f"the `everstep run` of {_display_name(name)} has exited. On its node or another, "
+                f"run: {command}"
             )
         known = ", ".join(filter(None, self.book.groups())) or "none"
         if not name:
-            raise LookupError(f"say which group; `everstep run` manages these groups: {known}")
+            raise LookupError(f"specify a group; `everstep run` manages these groups: {known}")
         raise LookupError(f"no `everstep run` manages a group {name!r}; managed groups: {known}")
 
     # ---- the job
@@ -299,6 +299,6 @@ def _check_that_others_hold_the_state(name: str, status: Status) -> None:
     is_only_holder = is_holder and not other_holders
     if may_hold_newest_state or is_only_holder:
         raise LookupError(
-            f"no other group that trains has the state of group {name}, so the steps since the "
-            "newest checkpoint may be lost. If you mean that, add --force"
+            f"no other running group has the state of group {name}, so the steps since the newest "
+            "checkpoint may be lost. To proceed anyway, add --force"
         )

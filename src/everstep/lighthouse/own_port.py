@@ -42,7 +42,7 @@ def cannot_listen(error: OSError, settings: LighthouseSettings) -> CannotListen:
     if error.errno == errno.EADDRINUSE:
         return CannotListen(
             f"port {settings.port} of {settings.bind} is in use",
-            "choose another with --port (0 takes any free one), or stop what listens there",
+            "choose another with --port (0 takes any free one), or stop the process that uses it",
         )
     return CannotListen(f"cannot listen on {settings.bind} port {settings.port}: {error.strerror}")
 
@@ -56,7 +56,7 @@ def tls_context(settings: LighthouseSettings) -> ssl.SSLContext | None:
         pem_files.load_certificate(context, settings.tls_cert, settings.tls_key)
     except OSError as error:  # includes ssl.SSLError
         raise ConfigError(
-            f"--tls-cert {settings.tls_cert} and --tls-key {settings.tls_key} are no usable pair "
-            f"of PEM files: {error}"
+            f"--tls-cert {settings.tls_cert} and --tls-key {settings.tls_key} are not a valid "
+            f"pair of PEM files: {error}"
         ) from error
     return context

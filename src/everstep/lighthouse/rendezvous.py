@@ -138,8 +138,8 @@ class RendezvousServer:
         excluded = self.excluded(job_id)
         if node not in excluded:
             raise LookupError(
-                f"node {node!r} of job {job_id!r} is not excluded; "
-                f"excluded are: {', '.join(excluded) or 'none'}"
+                f"node {node!r} of job {job_id!r} is not excluded; excluded nodes: "
+                f"{', '.join(excluded) or 'none'}"
             )
         for rendezvous in self._all_of(job_id):
             rendezvous.receive(AdmitNode(node))
@@ -164,7 +164,7 @@ class RendezvousServer:
         """
         rendezvous = self._by_job_and_group.get((job_id, group))
         if rendezvous is None or not rendezvous.open_links:
-            raise LookupError(f"no agent of group {group!r} is connected: look on its node")
+            raise LookupError(f"no agent of group {group!r} is connected: check its node")
         assert self._server is not None
         number = next(self._numbers)
         loop = asyncio.get_running_loop()
@@ -283,8 +283,9 @@ class RendezvousServer:
                 each.receive(NewRun())
         if options := book.take_differing_limits(hello.node):
             log.warning(
-                "the job's nodes differ in %s, as seen when %s came. Only the node that runs the "
-                "lighthouse counts, and a failover changes that: give all nodes the same timeouts",
+                "the job's nodes differ in %s, as seen when %s joined. Only the settings of the "
+                "lighthouse's node apply, and a failover changes that node: give all nodes the "
+                "same timeouts",
                 one_line(", ".join(options)),
                 one_line(hello.node.machine_name),
             )
@@ -382,10 +383,10 @@ class RendezvousServer:
 
         It starts again when its nodes connect again and say which round they are in.
         """
-        log.error("a rendezvous crashed job=%r; it starts again", rendezvous.job_id, exc_info=error)
+        log.error("a rendezvous crashed job=%r; restarting it", rendezvous.job_id, exc_info=error)
         self._by_job_and_group = {
             key: other for key, other in self._by_job_and_group.items() if other is not rendezvous
         }
         for link in list(rendezvous.open_links):
             self._rendezvous_of.pop(link, None)
-            self._close_link(link, "internal error in the lighthouse; this rendezvous starts again")
+            self._close_link(link, "internal error in the lighthouse; restarting this rendezvous")

@@ -42,8 +42,8 @@ def say_who_is_missing(spec: NodeSpec) -> None:
     elif spec.max_nodes == 1:
         announce(
             log,
-            "%s. If it takes longer, another node already runs these workers, and this one is "
-            "its spare; a replica group of its own needs another --replica-group-id",
+            "%s. If it takes longer, another node already runs these workers, and this one is its "
+            "spare; a separate replica group needs a different --replica-group-id",
             WAITING_PREFIX,
         )
 
@@ -63,7 +63,7 @@ def refusal_error(refusal: NodeRefused, target: LinkTarget, machine_name: str) -
     match refusal.code:
         case NodeRefusal.EXCLUDED:
             admit = target.command("nodes", "admit", machine_name)
-            return NodeExcluded(f"{refusal.detail}. Repair it, then `{admit}`")
+            return NodeExcluded(f"{refusal.detail}. Repair it, then run `{admit}`")
         case NodeRefusal.NEEDED_ELSEWHERE:
             return NodeNeededElsewhere(refusal.needed_in)
         case NodeRefusal.TIMEOUT:

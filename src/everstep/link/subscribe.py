@@ -118,8 +118,8 @@ def target(
     if url is None:
         which = f"named {given_job}" if given_job else "of yours"
         raise ConfigError(
-            f"no job {which} runs here. `everstep jobs` lists those that have ended. For a job "
-            "on another machine, give --lighthouse HOST:PORT or set EVERSTEP_LIGHTHOUSE"
+            f"no job {which} is running here. `everstep jobs` lists those that have ended. For a "
+            "job on another machine, pass --lighthouse HOST:PORT or set EVERSTEP_LIGHTHOUSE"
         )
     # A job with failover leaves its nodes' addresses in a file on this machine.
     known = known_nodes.last_seen_at(url, job) if is_lighthouse_given else None
@@ -148,7 +148,7 @@ def _find_local_lighthouse(url: str | None, job_id: str | None) -> LocalLighthou
     found = local_lighthouses.running(job_id)
     if len(found) > 1:
         choices = "".join(f"\n  {local_jobs.how_to_name(local, found)}" for local in found)
-        raise ConfigError(f"{len(found)} jobs run here; say which:{choices}")
+        raise ConfigError(f"{len(found)} jobs are running here; specify one:{choices}")
     return found[0] if found else None
 
 

@@ -55,8 +55,8 @@ _NO_PROCESS_GROUP = (
 )
 _SECOND_LOOP = (
     "the script trains in a second loop of the same es.MemoryCheckpointer, which a restart could "
-    "not tell from the first. Write the outer loop with memory.epochs(), or give a second training "
-    "stage its own es.MemoryCheckpointer with a name"
+    "not distinguish from the first. Write the outer loop with memory.epochs(), or give a second "
+    "training stage its own es.MemoryCheckpointer with a name"
 )
 _WAITING = "waiting for all ranks to enter the loop of their es.MemoryCheckpointer"
 
@@ -205,7 +205,7 @@ class MemoryCheckpointer:
             return None
         except OSError as error:
             peers.close()
-            raise PeerLost(f"another rank has failed as the loop began ({error})") from error
+            raise PeerLost(f"another rank failed at the start of the loop ({error})") from error
         saver = Saver(agent, peers, choice, self._every_steps)
         saver.start()
         return Session(agent=agent, saver=saver, rank=rank, parts=parts, step_file=step_file)

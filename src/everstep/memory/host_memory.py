@@ -31,7 +31,7 @@ def why_too_small(agent: Agent, peers: Peers, own_bytes: int, shared_bytes: int)
     if needed > usable:
         reason = (
             f"they need {_in_units(needed)} of host memory on the node of rank {peers.rank}, and "
-            f"only {_in_units(usable)} can be spared. Give the job more memory"
+            f"only {_in_units(usable)} is available. Give the job more memory"
         )
     return peers.all_reduce(reason, max)
 

@@ -199,7 +199,7 @@ class StatefulReader(LoaderReader):
 
         self._load(states.at_start, bookmark)
         if checksum_of([next(self._batches, END)]) == states.first_checksum:
-            why = "the loader's state_dict() is not known to lead to the same batch"
+            why = "the loader's state_dict() has not been verified to restore the position"
             self._read_forward(bookmark.index - 1, why)
         else:
             # The loader never repeats its batches, so reading it again would not help.

@@ -236,7 +236,7 @@ class RankMonitorClient:
             )
         if version != STATE_VERSION:
             # Another implementation, such as NVIDIA's client, has saved this state.
-            warn_once("the saved timeouts come from another client, so they are calculated anew")
+            warn_once("the saved timeouts come from another client, so they are recalculated")
             return
         self._timeouts = dict(state.get("timeouts", {}))
         observed = state.get("observed", {})

@@ -44,7 +44,7 @@ def write_error(error: BaseException | None, trace: TracebackType | None) -> Non
         elif error.__context__ is not None:
             reported = error.__context__
             reason = "".join(traceback.format_exception(reported))
-            stack = f"{stack_of_exit}\nIt exits because of this:\n{reason}"
+            stack = f"{stack_of_exit}\nThe exit was caused by:\n{reason}"
         elif os.path.exists(path):
             # Keep the exception that was written before, which is more informative.
             return

@@ -20,10 +20,10 @@ def line_for_lost_peer(error: BaseException) -> str:
     # There is no need to import everstep.errors: if it is not loaded, nothing raised GroupFailed.
     group_failed = getattr(sys.modules.get("everstep.errors"), "GroupFailed", None)
     if group_failed is not None and isinstance(error, group_failed):
-        return f"this rank ends: {error}"
+        return f"this rank is exiting: {error}"
     found = _GLOO_PEER_LOST.search(str(error)) if isinstance(error, RuntimeError) else None
     if found is None:
         return ""
     # Quote Gloo's text from the word "Connection" to the end of that sentence.
     reason = found.string[found.start(1) : found.end()][:TEXT_CHARS_MAX]
-    return f"this rank ends, because another rank is gone ({reason})"
+    return f"this rank is exiting because another rank was lost ({reason})"

@@ -176,7 +176,7 @@ def open_page(path: str) -> Words:
     with open(path, "r+b") as file:
         words = _map(file.fileno())
     if words[W_MAGIC] != MAGIC:
-        raise OSError(f"{path} was made by the monitor of another version of Everstep")
+        raise OSError(f"{path} was created by the monitor of another version of Everstep")
     return words
 
 

@@ -112,7 +112,7 @@ class Monitor:
             fd, words = page.new_page(self._settings.hang.limits.safety_factor)
         except (OSError, AttributeError) as error:
             # The kernel may be old, a sandbox may forbid it, or no descriptor may be left.
-            log.warning("a worker is not watched for hangs: %s", error)
+            log.warning("a worker is not monitored for hangs: %s", error)
             return {}
         with self._lock:
             self._pages[rank] = fd, words

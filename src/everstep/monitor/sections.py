@@ -69,7 +69,7 @@ class SectionHandle:
     def __enter__(self) -> None:
         if self.is_open:
             raise ConfigError(
-                f"section {self.name!r} is open already: close it first, or give this one another "
+                f"section {self.name!r} is already open: close it first, or give this one another "
                 "name"
             )
         now = clock()

@@ -122,7 +122,8 @@ class Call:
         self._read(MAC_BYTES)
         if self._received == REFUSED:
             raise NotProven(
-                "the other end refuses: it has another job token, or expects somebody else"
+                "the peer rejected the connection: it has a different job token, or expects a "
+                "different peer"
             )
         if not hmac.compare_digest(self._received, self._expected_proof):
             raise NotProven("the other end did not prove that it knows the job token")

@@ -129,7 +129,7 @@ class FrameServer(Generic[_MessageT]):
             connection.unsent.append(memoryview(encoded))
             try:
                 if sum(map(len, connection.unsent)) > self._buffered_bytes_max:
-                    raise ConnectionAbortedError("the peer does not read")
+                    raise ConnectionAbortedError("the peer is not reading")
                 self._flush(connection)
             except OSError:
                 _shut_down(connection)

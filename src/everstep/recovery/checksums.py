@@ -38,7 +38,7 @@ def _sums_on_host(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor
         joined = torch.cat([batch for batches in sums.values() for batch in batches]).cpu()
     except torch.OutOfMemoryError:
         # A rescue may come while the activations fill the GPU. The host gets the same sums.
-        log.warning("a checkpoint's copy is slower, since the GPU has no memory for the checksums")
+        log.warning("copying a checkpoint is slower, since the GPU has no memory for the checksums")
         return {path: torch.cat(row_sums(it.cpu())) for path, it in tensors.items()}
     lengths = [sum(map(len, batches)) for batches in sums.values()]
     return dict(zip(sums, torch.split(joined, lengths), strict=True))

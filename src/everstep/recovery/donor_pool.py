@@ -258,7 +258,7 @@ class DonorPool:
                 slow = plan.find_slow_donor(donor.number, now)
                 if slow is not None and not self._is_irreplaceable(slow):
                     error = RecoveryFailed(
-                        f"{self.donors[slow].url} is slow; others fetch what it was asked for"
+                        f"{self.donors[slow].url} is slow; fetching its chunks from other donors"
                     )
                     self.drop(self.donors[slow], error)
                 self._changed.wait(POLL_S)
@@ -282,11 +282,11 @@ class DonorPool:
             self._arrival.report.digest_errors += 1
             donor.failures += 1
             log.warning(
-                "recovery: chunk %d from %s arrived damaged; fetching it again", chunk, donor.url
+                "recovery: chunk %d from %s arrived corrupted; fetching it again", chunk, donor.url
             )
             if donor.failures > self._retries:
                 raise RecoveryFailed(
-                    f"chunk {chunk} from {donor.url} arrived damaged, and so did those before it"
+                    f"chunk {chunk} from {donor.url} arrived corrupted, and so did those before it"
                 )
 
     def digest_here(self, chunk: int) -> bytes:

@@ -35,7 +35,7 @@ def check_fit(
     if REFUSAL in peer:
         raise StateMismatch(f"this group cannot join: {str(peer[REFUSAL])[:WHY_CHARS_MAX]}")
     if found := misfits(peer, local, same_keys_under, peer_label="there"):
-        raise StateMismatch(f"the peer's state does not fit this member's: {found}")
+        raise StateMismatch(f"the peer's state does not match this member's: {found}")
 
 
 def misfits(

@@ -228,7 +228,7 @@ class Fetch:
             )
         except NotProven as error:
             raise RecoveryFailed(
-                f"{donor.url} seems to be no member of this job: {error}"
+                f"{donor.url} does not appear to be a member of this job: {error}"
             ) from error
         self._pool.note_connected(donor, sock)
         sock.settimeout(self._stall_s)
@@ -326,7 +326,7 @@ class Fetch:
                 continue
             digest = read_chunk(response, self._arrival, chunk)
             if digest is None:
-                raise ConnectionError(f"chunk {chunk} arrived damaged")
+                raise ConnectionError(f"chunk {chunk} arrived corrupted")
             self._arrival.filled(chunk)
             self._pool.note_from_group_peer(group_peer, chunk, digest)
 

@@ -35,11 +35,11 @@ def request_manifest(
     if response.status == http.HTTPStatus.NOT_FOUND:
         return None
     if response.status != http.HTTPStatus.OK:
-        raise RemoteProtocolError(f"{url} answers with status {response.status}")
+        raise RemoteProtocolError(f"{url} returned status {response.status}")
     # The body consists of a digest of the rest, the snapshot's id, and the manifest.
     body = _read(response, response.length or 0)
     if xxhash.xxh3_64_digest(body[DIGEST_BYTES:]) != body[:DIGEST_BYTES]:
-        raise ConnectionError("the manifest arrived damaged")
+        raise ConnectionError("the manifest arrived corrupted")
     manifest_start = DIGEST_BYTES + ID_BYTES
     snapshot_id = body[DIGEST_BYTES:manifest_start].hex()
     manifest = decode(body[manifest_start:], limits)
@@ -113,7 +113,7 @@ def _get(
         # Discard the body, so that the connection can take the next request.
         response.read()
     if response.status == http.HTTPStatus.SERVICE_UNAVAILABLE:
-        raise DonorBusy("it serves too many others")
+        raise DonorBusy("it is serving too many other groups")
     return response
 
 

@@ -251,7 +251,7 @@ class HttpTransport:
                 thread.start()
             except RuntimeError as error:
                 # No more threads can be started. The joiner retries, or uses another donor.
-                log.warning("a joiner cannot be given the live state: %s", error)
+                log.warning("cannot send the live state to a joining group: %s", error)
                 sock.close()
                 return
             # The thread removes this entry when it ends. It cannot do so yet, as we hold the lock.

@@ -67,7 +67,7 @@ class Meshes:
         template = self._templates.get(node.spread)
         if template is None or not isinstance(local, torch.Tensor):
             raise StateMismatch(
-                f"the peer's state has a {node}; no tensor of this member's is spread like that"
+                f"the peer's state has a {node}; no tensor on this member has that sharding"
             )
         tensor: object = type(template).from_local(  # type: ignore[attr-defined]
             local,

@@ -221,7 +221,7 @@ def _await_chunk(snapshot: Snapshot, index: int, timeout_s: float | None) -> boo
 def _check_not_revoked(snapshot: Snapshot) -> None:
     """Raise if the donor has revoked the snapshot, which it does before it changes any tensor."""
     if snapshot.is_revoked:
-        raise StepInterrupted("withdrawn in the middle")
+        raise StepInterrupted("withdrawn during the transfer")
 
 
 class GroupFetch:
@@ -296,7 +296,7 @@ class GroupFetch:
             size += len(piece)
         digest = bytes(buffer[size:])
         if not self._arrival.landed(index, digest):
-            raise RecoveryFailed(f"chunk {index} from {self._donor} arrived damaged")
+            raise RecoveryFailed(f"chunk {index} from {self._donor} arrived corrupted")
         self.report.bytes_from[self._donor] = self.report.bytes_from.get(self._donor, 0) + size
 
 
@@ -321,7 +321,7 @@ def transport_for(choice: object) -> RecoveryTransport:
     if not isinstance(choice, str) or choice not in _BUILT_IN:
         raise ConfigError(
             f"recovery_transport={choice!r} is unknown; use {' or '.join(map(repr, _BUILT_IN))}, "
-            "or an object of your own with name, open, offer, withdraw, fetch and close "
+            "or a custom object with name, open, offer, withdraw, fetch and close "
             "(`everstep help recovery`)"
         )
     return _BUILT_IN[choice]()
@@ -337,7 +337,7 @@ def open_transport(transport: RecoveryTransport, place: Place) -> str:
     """Open the transport, and return the address at which other members reach it."""
     if not place.token and not is_loopback(place.host):
         raise ConfigError(
-            f"recovery would give the model to anyone who reaches {place.host}; "
-            "set a job token (EVERSTEP_TOKEN_FILE), or use 127.0.0.1"
+            f"recovery would expose the model to anyone who can reach {place.host}; set a job "
+            "token (EVERSTEP_TOKEN_FILE), or use 127.0.0.1"
         )
     return transport.open(place)

@@ -56,15 +56,15 @@ def host(text: str) -> str:
     if ":" in name:
         return _ipv6(name)
     if name.lower() in WORDS_FOR_NOTHING:
-        raise ValueErrorWithHint("leave it out if there is none")
+        raise ValueErrorWithHint("omit it if there is none")
     if name.lower() in ("http", "https"):
-        raise ValueErrorWithHint("a URL begins with http:// or https://")
+        raise ValueErrorWithHint("a URL must begin with http:// or https://")
     if name.lower().removesuffix(".") == "localhost":
         return "localhost"
     if NUMBERS_WITH_DOTS.fullmatch(name):
         return _ipv4(name)
     if not re.fullmatch(r"\w[\w-]{0,62}(\.\w[\w-]{0,62})*\.?", name):
-        raise ValueErrorWithHint("a host's name has letters, digits, dashes and dots")
+        raise ValueErrorWithHint("a hostname may contain only letters, digits, dashes and dots")
     return name
 
 
@@ -74,7 +74,7 @@ def address(text: str) -> Address:
     if cleaned.isdecimal():
         return Address(THIS_MACHINE, _port_in_address(cleaned))
     if "://" in cleaned:
-        raise ValueErrorWithHint(f"leave {cleaned.partition('://')[0]}:// out")
+        raise ValueErrorWithHint(f"remove {cleaned.partition('://')[0]}://")
     is_ipv6_without_brackets = cleaned.count(":") > 1 and not cleaned.startswith("[")
     if ":" not in cleaned or cleaned.endswith("]") or is_ipv6_without_brackets:
         return Address(host(cleaned), None)
@@ -198,7 +198,9 @@ def _ipv6(name: str) -> str:
     try:
         ipaddress.IPv6Address(name)
     except ValueError:
-        raise ValueErrorWithHint("a host has no colon, unless it is an IPv6 address") from None
+        raise ValueErrorWithHint(
+            "a host cannot contain a colon, unless it is an IPv6 address"
+        ) from None
     return name
 
 
@@ -229,5 +231,5 @@ def _ipv4(name: str) -> str:
 
 
 PORT = Kind(f"a port, up to {PORT_MAX}", _port_setting)
-HOST = Kind("a host's name or address", host)
+HOST = Kind("a hostname or address", host)
 ADDRESS = Kind("HOST:PORT", address)

@@ -17,7 +17,9 @@ T = TypeVar("T")
 def check_duration(name: str, value: object) -> None:
     """Raise ConfigError unless the value is a finite number of seconds above zero."""
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < math.inf:
-        raise ConfigError(f"{name}={value!r} is no duration: give seconds, a finite number above 0")
+        raise ConfigError(
+            f"{name}={value!r} is not a valid duration: specify seconds as a finite number above 0"
+        )
 
 
 def check_flag(name: str, value: object) -> None:
@@ -28,7 +30,7 @@ def check_flag(name: str, value: object) -> None:
 
 def check_count(name: str, value: object, lowest: int, highest: int) -> None:
     if not isinstance(value, int) or isinstance(value, bool) or not lowest <= value <= highest:
-        raise ConfigError(f"{name}={value!r} must be a whole number from {lowest} to {highest}")
+        raise ConfigError(f"{name}={value!r} must be an integer from {lowest} to {highest}")
 
 
 def check_job_id(name: str, value: str) -> None:

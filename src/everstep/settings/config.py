@@ -241,15 +241,17 @@ class LighthouseSettings:
             check_job_id("jobs", job_id)
         if self.state and self.state_dir is not None:
             raise ConfigError(
-                "--state and --state-dir are two places to remember jobs in: give one of them"
+                "--state and --state-dir both specify where jobs are stored: use only one of them"
             )
         if self.token is None and not is_loopback(self.bind):
             raise ConfigError(
                 f"bind={self.bind} opens the lighthouse to the network, and there is no job "
-                "token: give --token-file (EVERSTEP_TOKEN_FILE), or bind 127.0.0.1"
+                "token: pass --token-file (EVERSTEP_TOKEN_FILE), or bind 127.0.0.1"
             )
         if (self.tls_cert is None) != (self.tls_key is None):
-            raise ConfigError("--tls-cert and --tls-key belong together: give both, or neither")
+            raise ConfigError(
+                "--tls-cert and --tls-key must be used together: pass both, or neither"
+            )
 
     def _normalize(self) -> None:
         """Convert `LOCALHOST` to `localhost`, `[::1]` to `::1`, `~` to the home folder."""
@@ -361,7 +363,7 @@ def warn_of_second_name(settings: ManagerSettings) -> None:
     if name not in ("", settings.replica_group_id) and is_agents_job and settings.group.rank == 0:
         logging.getLogger("everstep").warning(
             "replica_group_id=%r renames the group that `everstep run` has started as %s, so the "
-            "status counts it twice. Leave the argument out, or pass --replica-group-id instead",
+            "status counts it twice. Remove the argument, or pass --replica-group-id instead",
             settings.replica_group_id,
             name,
         )
@@ -403,7 +405,7 @@ def own_group(
     env = os.environ if environ is None else environ
     if (rank is None) != (size is None):
         raise ConfigError(
-            f"group_rank={rank} and group_size={size} belong together: give both, or neither"
+            f"group_rank={rank} and group_size={size} must be used together: pass both, or neither"
         )
     if rank is None or size is None:
         rank_name, size_name = names_of_place_in_group(env)

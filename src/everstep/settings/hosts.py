@@ -28,7 +28,7 @@ def lighthouse_url(address: str, name: str = "lighthouse") -> str:
         shown = addresses.without_secrets(str(address))
         if placeholder := placeholders.first_in(shown):
             advice = spelling.not_replaced(placeholder)
-        raise ConfigError(f"{name}={shown!r} is no address of a lighthouse; {advice}") from None
+        raise ConfigError(f"{name}={shown!r} is not a valid lighthouse address; {advice}") from None
     addresses.warn_of_missing_ports(str(address), LIGHTHOUSE_PORT, name)
     return ",".join(urls)
 

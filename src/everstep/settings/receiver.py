@@ -47,7 +47,9 @@ def receiver(
         return None
     if target.lower() in shell_commands.WORDS_FOR_ON:
         log.warning(
-            "%s is %s, which tells nobody: give a webhook's URL or a command", where, target
+            "%s is %s, so no notifications are sent: give a webhook's URL or a command",
+            where,
+            target,
         )
         return None
     # Chat and mail programs put a URL into angle brackets.
@@ -56,9 +58,11 @@ def receiver(
     if scheme is not None:
         _check_url(url, scheme[1].lower(), where)
         if placeholders.VARIABLE.search(url):
-            log.warning("%s has a variable that is not set, so the URL keeps its letters", where)
+            log.warning(
+                "%s has a variable that is not set, so it stays unexpanded in the URL", where
+            )
         if re.search(r"[,;]https?://", url):
-            log.warning("%s is taken as one URL: for several receivers, give a command", where)
+            log.warning("%s is treated as one URL: for several receivers, give a command", where)
         return Receiver(url=url)
     # A variable may hold a program's path that looks like one of the next two.
     written = spelling.unquoted(text)
@@ -82,10 +86,14 @@ def _warn_unless_runnable(command: str, where: str) -> None:
     # The shell itself fills in a command such as $(which mail).
     is_for_shell = re.match(r"`|\$\([a-z]", command) is not None
     if placeholder and command.startswith(placeholder) and not is_for_shell:
-        log.warning("%s begins with a variable that is not set, so nobody may be told", where)
+        log.warning(
+            "%s begins with a variable that is not set, so notifications may not be delivered",
+            where,
+        )
     elif shell_commands.lacks_program(command):
         log.warning(
-            "%s is neither an https:// URL nor a program on this machine, so nobody may be told",
+            "%s is neither an https:// URL nor a program on this machine, so notifications may "
+            "not be delivered",
             where,
         )
 
@@ -115,4 +123,4 @@ def _share(text: str) -> float:
 
 
 # The parser for the value of --notify-goodput.
-SHARE = spelling.Kind("a share from 0 to 1, such as 0.8 or 80%", _share)
+SHARE = spelling.Kind("a fraction from 0 to 1, such as 0.8 or 80%", _share)

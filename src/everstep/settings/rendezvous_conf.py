@@ -171,9 +171,9 @@ def _rank_policy(name: str, node: NodePlacement, nodes_max: int) -> RankPolicy:
         )
     if name == RankPolicy.INFRASTRUCTURE and node.nodes_started > nodes_max:
         raise ConfigError(
-            f"--rdzv-conf ranks=infrastructure refuses spares: Slurm started {node.nodes_started} "
-            f"nodes, at most {nodes_max} take part (--nnodes), so a spare's number could never be "
-            "its rank; use ranks=previous"
+            "--rdzv-conf ranks=infrastructure does not support spares: Slurm started "
+            f"{node.nodes_started} nodes, at most {nodes_max} take part (--nnodes), so a spare's "
+            "number could never be its rank; use ranks=previous"
         )
     return RankPolicy(name)
 

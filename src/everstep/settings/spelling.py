@@ -47,7 +47,7 @@ UNITS = {
 }
 # A final number without a unit takes the next smaller unit: 1m30 is 1m30s, and 1h30 is 1h30m.
 NEXT_SMALLER = {86400.0: 3600.0, 3600.0: 60.0, 60.0: 1.0}
-HOW_TO_WRITE_A_TIME = "write a time as 90, 0.5, 10s, 1m30s or 2h"
+HOW_TO_WRITE_A_TIME = "write a duration as 90, 0.5, 10s, 1m30s or 2h"
 
 log = logging.getLogger("everstep")
 
@@ -190,29 +190,29 @@ def choice(*choices: str) -> Kind[str]:
 
 def not_replaced(placeholder: str) -> str:
     """Return the advice for a placeholder that is left in a value."""
-    return f"nothing has replaced {placeholder}: write its value, or check that it is set"
+    return f"{placeholder} was not expanded: write its value, or check that it is set"
 
 
 def _doubt_about_name(text: str) -> str:
     if placeholder := placeholders.first_in(text):
         return (
-            f"{placeholder} is not replaced in a name, so the name is {text!r}. Give it on the "
-            "command line, where your shell replaces variables"
+            f"{placeholder} is not expanded in a name, so the name is {text!r}. Give it on the "
+            "command line, where your shell expands variables"
         )
     return _doubt_about_comment(text)
 
 
 def doubt_about_path(text: str) -> str:
     """Return a warning if this local path looks like a variable, a URL or a switch, or else ""."""
-    taken = f"{text!r} is taken as the name of a local file or directory"
+    taken = f"{text!r} is treated as the name of a local file or directory"
     if placeholder := placeholders.first_in(text):
         if os.path.lexists(text):
             return f"{taken}, which exists. If {placeholder} is a variable, write its value"
         return f"{taken}, since {not_replaced(placeholder)}"
     if scheme := re.match(r"\w{2,}:/", text):
-        return f"what begins with {scheme[0]} is taken as a local path here, and not as a URL"
+        return f"a value that begins with {scheme[0]} is treated as a local path here, and not as a URL"
     if text.lower() in (*FLAG_WORDS, "none", "null"):
-        return f"{taken}. Give a path, or leave it out"
+        return f"{taken}. Give a path, or omit it"
     return _doubt_about_comment(text)
 
 
@@ -339,13 +339,13 @@ def listed(expected: str, read: Callable[[str], T]) -> Kind[T]:
 
 # The first four kinds differ in what they change. VERBATIM changes nothing. NAME strips blanks,
 # BARE also strips quotes, and WORD also turns the text into lower case.
-VERBATIM = Kind("one text", str)
-NAME = Kind("one text", name, doubt=_doubt_about_name)
-BARE = Kind("one text", unquoted)
+VERBATIM = Kind("a string", str)
+NAME = Kind("a string", name, doubt=_doubt_about_name)
+BARE = Kind("a string", unquoted)
 WORD = Kind("one word", word)
 PATH = Kind("a path", path, doubt=doubt_about_path)
 FLAG = Kind("1 or 0", flag)
-COUNT = Kind("a whole number, 0 or more", count)
+COUNT = Kind("an integer, 0 or more", count)
 NUMBER = Kind("a number, 0 or more", number)
 SECONDS = Kind("a number of seconds", seconds)
 LIMIT = Kind("a number of seconds, or null", limit)

@@ -52,8 +52,8 @@ def warn_of_untried_nccl(version: str) -> None:
     """Warn of a torch whose NCCL backend is older than any that Everstep has run with."""
     if release_of(version) < OLDEST_WITH_NCCL:
         _log.warning(
-            "NCCL was never tried with torch %s, only with %s to %s; if groups hang or die when a "
-            "peer dies, run pip install --upgrade 'torch>=%s'",
+            "NCCL has not been tested with torch %s, only with %s to %s; if groups hang or die "
+            "when a peer dies, run pip install --upgrade 'torch>=%s'",
             version,
             _dotted(OLDEST_WITH_NCCL),
             _dotted(NEWEST_TESTED),

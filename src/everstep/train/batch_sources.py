@@ -49,7 +49,7 @@ def check_not_replaced(engine: EngineApi, source: Samples, name: str) -> None:
     if engine.is_replaced(source):
         raise ConfigError(
             f"a later sampler or loader has taken the name {name!r} from this one: give each a "
-            "name of its own, or none"
+            "unique name, or none"
         )
 
 
@@ -87,5 +87,5 @@ def find_overlap(contributions: Contributions) -> str:
     disagree_on_slots = len({contribution.slots for contribution in drawing}) > 1
     share_a_slot = len({contribution.slot for contribution in drawing}) < len(drawing)
     if disagree_on_slots or share_a_slot:
-        return "members drew overlapping samples while the quorum changed; they draw again"
+        return "members read overlapping samples while the quorum changed; their batches are reassigned"
     return ""

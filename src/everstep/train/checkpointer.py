@@ -61,7 +61,7 @@ FAILURE_CHARS_MAX = 400
 # The name of the history in any script that trains without a lighthouse.
 _ALONE = "alone"
 # The user and password in a URL. They must not reach the status, or a notification.
-_TO_READ = "to make their Checkpointer, or to read their part of a checkpoint"
+_TO_READ = "to create their Checkpointer, or to read their part of a checkpoint"
 _LOGIN = re.compile(r"(?<=://)[^/\s]*@")
 
 # torch warns needlessly when a script reads a checkpoint with torch's own `load`, in one process.
@@ -214,7 +214,7 @@ class Checkpointer(Checkpoints):
             # after this history. Later starts inherit the name from the checkpoint that they read.
             self.saved_job = ownership.history
             if is_expected:
-                self._warn_on_rank_0("the job begins anew: it has never had an earlier checkpoint")
+                self._warn_on_rank_0("the job starts from scratch: it has no earlier checkpoint")
                 # The checkpoints that were passed over are this job's, and are pruned in time.
                 passed_over = Checkpoint.at(self._storage, "", lineage.step)
                 self.saved_job = min(passed_over.jobs(), default=self.saved_job)
@@ -236,7 +236,7 @@ class Checkpointer(Checkpoints):
                 self._storage.url,
                 resumed.subfolder,
             )
-        detail = "; it has no checksums to check"
+        detail = "; it has no checksums to verify"
         if proof is not None:
             detail = f"; saved {format_time(proof.saved_at)}"
         self._last_save_begun_step = resumed.step
@@ -291,7 +291,7 @@ class Checkpointer(Checkpoints):
             self._warned_folders.update(other_urls)
             url, group = next(iter(other_urls.items()))
             self._warn_on_rank_0(
-                "the replica groups name different directories for checkpoints: %s here, %s in "
+                "the replica groups specify different directories for checkpoints: %s here, %s in "
                 "group %s. Unless both paths lead to one directory, give all groups the same "
                 "path. A directory whose name contains the current time will not be found after a "
                 "restart",

@@ -89,7 +89,7 @@ class DiLoCo:
         count = fragments if isinstance(fragments, int) else len(fragments)
         check_count("fragments", count, 1, sync_every)
         if sync_every % count:
-            raise ConfigError(f"sync_every={sync_every} is no multiple of fragments={count}")
+            raise ConfigError(f"sync_every={sync_every} is not a multiple of fragments={count}")
         # The number of inner steps (steps of `optimizer`) between two averages.
         self.interval = sync_every // count
         check_count("delay", delay, 0, self.interval - 1)

@@ -23,11 +23,11 @@ LOST_IN_A_ROW_MAX = 10
 
 _FALLS_BACK = (
     "the weights of group %s are not finite before average %d, so its work since the last average "
-    "is dropped. It takes the other groups' weights, and resets its optimizer's state"
+    "is dropped. It copies the other groups' weights, and resets its optimizer's state"
 )
 _NOBODY_COUNTS = (
-    "no group has had finite weights in {count} averages in a row. The agreed weights are kept: "
-    "lower the learning rate, clip the gradients, or repair the data"
+    "no group has had finite weights in {count} averages in a row. The last averaged weights are "
+    "kept: lower the learning rate, clip the gradients, or repair the data"
 )
 _ONLY_OTHERS_COUNT = (
     "this group is left out: its weights were not finite in {count} averages in a row, while other "

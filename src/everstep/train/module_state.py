@@ -20,8 +20,9 @@ from everstep.recovery.layout import as_bytes, flatten
 from everstep.recovery.sharded import local_of
 
 _CANNOT_LOAD = (
-    "{key} differs from the job's, and its layer, a {layer}, cannot load it. Let every group load "
-    "the same base model, and quantize it with the same settings, as in the job's first start"
+    "{key} differs from the job's, and its layer, a {layer}, cannot load it. Every group must "
+    "load the same base model, and quantize it with the same settings, as when the job first "
+    "started"
 )
 
 

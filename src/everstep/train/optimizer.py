@@ -37,8 +37,8 @@ from everstep.train.optim.sendable_settings import as_builtin
 DOUBLE_STEPS_MAX = 3
 
 _ONLY_MADE_STATE = (
-    "this step changed no weight: it only made the optimizer's state. To count it as a step of the "
-    "job, call manager.should_commit()"
+    "this step changed no weight: it only initialized the optimizer's state. To count it as a "
+    "step of the job, call manager.should_commit()"
 )
 
 
@@ -191,8 +191,8 @@ class Optimizer(torch.optim.Optimizer):
         if self._has_refused_job_state or self._scheduler_states.lacks_required:
             self._engine.script_differs(
                 f"{self._name!r} is {self._kind} in this group, and {self._job_kind} in the "
-                "others: make optimizers and schedulers alike in every group. Make those of a "
-                "later phase when manager.current_step() has reached that phase"
+                "others: create the same optimizers and schedulers in every group. Create those "
+                "of a later phase when manager.current_step() has reached that phase"
             )
 
     def _check_averaged(self) -> None:

@@ -22,9 +22,9 @@ _MISSING = (
     "the names of the samplers and loaders (`everstep help checkpoints`)"
 )
 _USED_UP = (
-    "this loop over %r yields no batch, because the checkpoint's sampler or loader of that name had "
-    "finished it. If the script makes a new one for each epoch or run, give each its own name, "
-    "as in name=f'epoch{epoch}' (`everstep help checkpoints`)"
+    "this loop over %r yields no batch, because the checkpoint's sampler or loader of that name "
+    "had finished it. If the script creates a new one for each epoch or run, give each its own "
+    "name, as in name=f'epoch{epoch}' (`everstep help checkpoints`)"
 )
 
 

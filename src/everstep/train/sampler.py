@@ -54,23 +54,24 @@ log = logging.getLogger("everstep")
 EPOCHS_MAX = 1 << 40
 
 _MORE_STEPS_WARNING = (
-    "%d of %d replica groups made this step, so the epochs take more steps than len(loader) said "
-    "at the start, and a schedule of a fixed length runs out. To end at step N, write "
-    "`for step in manager.steps(N):`; or give the sampler a global_batch_size "
+    "%d of %d replica groups took part in this step, so the epochs take more steps than "
+    "len(loader) reported at the start, and a schedule of a fixed length runs out. To end at step "
+    "N, write `for step in manager.steps(N):`; or give the sampler a global_batch_size "
     "(`everstep help data`)"
 )
 _BEYOND_LENGTH_WARNING = (
-    "%s: this epoch now has more batches than the %d that len(loader) said, because a group was "
-    "away or a step was repeated. Code that compares a batch's index with that length may fail "
-    "from here on. To find an epoch's last batch, read sampler.is_at_end (`everstep help data`)"
+    "%s: this epoch now has more batches than the %d that len(loader) reported, because a group "
+    "was down or a step was repeated. Code that compares a batch's index with that length may "
+    "fail from here on. To find an epoch's last batch, read sampler.is_at_end "
+    "(`everstep help data`)"
 )
 _NOT_THE_BATCH_WARNING = (
-    "a batch could not be read, and its samples are not suspect: other samples cannot be read "
-    "either, or a second read has worked. Check the storage and the dataset's code"
+    "a batch could not be read, but its samples do not appear to be the cause: other samples "
+    "cannot be read either, or a second read succeeded. Check the storage and the dataset's code"
 )
 _IN_ORDER_WARNING = (
-    "the DataLoader has in_order=False, but es.DistributedSampler must know which samples each batch "
-    "has, so it reads them in order. Leave the argument out"
+    "the DataLoader has in_order=False, but es.DistributedSampler must know which samples each "
+    "batch has, so it reads them in order. Remove the argument"
 )
 _OTHER_SEED_WARNING = (
     "this sampler has seed=%d, but the position in the Manager's state is for seed=%d, so it "
@@ -87,13 +88,13 @@ _OTHER_LENGTH_WARNING = (
 )
 _VALIDATES_WITH_SAMPLER = (
     "an es.DistributedSampler is read without gradients. Its batches count as trained on, and the "
-    "next loop over it gets no batches. For a validation, make a plain DataLoader and call "
+    "next loop over it gets no batches. For validation, create a plain DataLoader and call "
     "manager.evaluate(loader, measure) (`everstep help validation`). If the batches are for "
-    "training, draw them outside of torch.no_grad()"
+    "training, read them outside of torch.no_grad()"
 )
 _TABLE_NOTE = (
-    "the sampler keeps the order with which an earlier release has begun this job. Each rank needs "
-    "%.1f GB for it, and twice that from the next epoch on"
+    "the sampler keeps the sample order of the earlier release that started this job. Each rank "
+    "needs %.1f GB for it, and twice that from the next epoch on"
 )
 
 
@@ -169,7 +170,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
             raise ConfigError("the dataset is empty")
         # A long text may really be the dataset of a model of characters.
         if isinstance(dataset, str) and re.fullmatch(r"\S{1,255}", dataset):
-            log.warning("the dataset is one word, so each letter is a sample: give a Dataset")
+            log.warning("the dataset is a string, so each character is a sample: pass a Dataset")
         if shard is not None:
             if len(shard) != 2:
                 raise ConfigError(f"shard={shard!r} must be a pair, such as (0, 2)")
@@ -238,7 +239,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         # A script may train in phases, each with its own loop. A restarted group then passes
         # through the loops of the finished phases with nothing to do, which needs no warning.
         if epoch >= count > 0 and not engine.may_have_later_phase:
-            log.warning("nothing is left to train: the job has done its %d epochs", count)
+            log.warning("nothing is left to train: the job has completed its %d epochs", count)
         try:
             # After the last epoch no step is begun, since the others may have left the job.
             while epoch < count:
@@ -361,7 +362,9 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
 
     def _batches(self, loader: Any) -> Generator[Any, None, None]:
         if getattr(loader, "batch_sampler", None) is not self:
-            raise ConfigError("the sampler takes a DataLoader made with batch_sampler=this sampler")
+            raise ConfigError(
+                "the sampler expects a DataLoader created with batch_sampler=this sampler"
+            )
         check_not_replaced(self._engine, self, self._name)
         positions = self._engine.positions
         check_position(positions, self._name, is_used_up=self._progress.epoch > self._loop_epoch)
@@ -606,7 +609,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         self._engine.positions.note_loaded()
         if state["seed"] != self._seed:
             raise ConfigError(
-                f"this sampler has seed={self._seed}, but the state was made with "
+                f"this sampler has seed={self._seed}, but the state was saved with "
                 f"seed={state['seed']}: use the same seed"
             )
         record = record_in(state["exact"])
@@ -663,7 +666,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         sizes = sorted({drawn.batch_size for drawn in drawing})
         if len(sizes) > 1:
             return (
-                f"replica groups draw batches of different sizes {sizes}; give all the same "
+                f"replica groups use batches of different sizes {sizes}; give all the same "
                 "batch_size"
             )
         overlap = find_overlap(contributions)
@@ -673,7 +676,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         # final step has no later steps, so it may commit only with all its blocks.
         may_be_last = self._progress.may_be_last_step(self._epoch_count)
         if may_be_last and self._progress.missing_blocks(contributions, share):
-            return "the last step lacks the samples of a group that is gone; it is made again"
+            return "the last step lacks the samples of a group that is down, so it is repeated"
         return ""
 
     # Earlier releases have this name.

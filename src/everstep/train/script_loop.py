@@ -39,7 +39,7 @@ class Steps:
         step = self._start_iteration()
         if step >= self._count > 0:
             log.warning(
-                "nothing is left of manager.steps(%d): the job is at step %d", self._count, step
+                "no steps remain in manager.steps(%d): the job is at step %d", self._count, step
             )
         repeats = 0
         while step < self._count:

@@ -623,7 +623,7 @@ def _check_shards(shards: Any) -> None:
     if not len(shards):
         raise ConfigError("the list of shards is empty")
     if isinstance(shards, str):
-        mistake = f"shards is one text, so each of its letters is a shard: {remedy}"
+        mistake = f"shards is a string, so each character is a shard: {remedy}"
         # A script may really call its shards "abc".
         if any(sign in shards for sign in "./*{,"):
             raise ConfigError(mistake)

@@ -119,7 +119,7 @@ def test_a_machine_whose_agents_are_lost_again_and_again_is_excluded_until_it_is
         assert machine.start(agent)
         machine.lose()
     assert not machine.start("d")
-    reason = "3 failures within an hour, the last: its agent was lost, its link closed"
+    reason = "3 failures within an hour, the last: its agent was lost, its connection closed"
     assert machine.excluded.nodes == (ExcludedNode("n", reason),)
     assert machine.excluded.admit("n")
     assert machine.start("e")

@@ -108,7 +108,7 @@ def test_too_few_wait_for_one_to_come_back_and_then_give_up() -> None:
     ((rank, over),) = calls.tick(63.0)
     assert (rank, over) == (
         2,
-        Over("1 more ranks did not come within 60 s; before, rank 1: its process ended"),
+        Over("1 more ranks did not join within 60 s; earlier, rank 1: its process ended"),
     )
 
 
@@ -125,7 +125,7 @@ def test_a_rank_that_comes_back_joins_the_next_call() -> None:
 def test_ranks_that_never_come_are_named() -> None:
     calls = Calls(TERMS, 0.0)
     calls.receive(1, Ready(), 1.0)
-    assert calls.tick(60.0) == [(1, Over("ranks [0, 2] did not come within 60 s"))]
+    assert calls.tick(60.0) == [(1, Over("ranks [0, 2] did not join within 60 s"))]
 
 
 def test_where_the_store_is_goes_to_all_that_run() -> None:

@@ -106,7 +106,7 @@ def test_a_long_validation_is_told_only_after_half_an_hour():
     [
         ({"goodput": 0.5}, r"the goodput was (79|80) % in the last 1 h"),
         ({"training": 2}, r"the goodput was (79|80) % in the last 1 h"),
-        ({"speed": 0.3}, r"the job made 5[45] % of its usual speed in the last 1 h"),
+        ({"speed": 0.3}, r"the job ran at 5[45] % of its usual speed in the last 1 h"),
     ],
 )
 def test_a_bad_hour_is_told_however_good_the_hours_before_were(bad, title):
@@ -128,7 +128,7 @@ def test_the_user_says_which_goodput_is_bad(goodput, goodput_min, is_told):
 def test_a_resume_and_the_end_are_told_once():
     night = Night()
     (alarm,) = night.passes(2 * HOUR_S, resumed={"at": night.at, "step": 1200})
-    assert alarm.title == "everything died, and the job resumed from the checkpoint of step 1,200"
+    assert alarm.title == "all groups failed, and the job resumed from the checkpoint of step 1,200"
     (alarm,) = night.passes(2 * HOUR_S, state="not training", ending={"outcome": "failed"})
     assert alarm.title == "the job has failed"
 

@@ -61,7 +61,7 @@ def test_a_job_with_half_its_groups_and_a_third_of_its_speed_is_degraded():
 def test_a_job_whose_saves_fail_is_degraded_and_says_why():
     shown = seen(job(member("0"), member("1"), pace=PACE | {"save_failure": "the disk is full"}))
     text = explanation.of_job(shown, HERE)
-    assert "DEGRADED: checkpoints fail  2 of 2 groups" in text
+    assert "DEGRADED: checkpoints are failing  2 of 2 groups" in text
     assert "\nthe latest checkpoint was not written: the disk is full" in text
     assert "All is well" not in text
 
@@ -101,7 +101,10 @@ def test_a_group_that_came_back_and_hangs_is_not_called_ready():
 def test_a_group_that_trains_another_state_is_no_waiting_one():
     strangers = [{"group": "1", "step": 9, "is_training": True}]
     _, row = seen(job(member("0"), strangers=strangers, choice="two states"))["groups"]
-    assert (row["state"], row["why"]) == ("rival", "it trains apart from the others: two states")
+    assert (row["state"], row["why"]) == (
+        "rival",
+        "it is training separately from the others: two states",
+    )
 
 
 def test_of_several_nodes_that_stand_still_the_one_with_the_odd_rank_is_named_and_ended():

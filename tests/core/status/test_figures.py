@@ -88,7 +88,7 @@ def test_a_job_without_a_checkpoint_is_promised_none_and_shows_the_step_of_its_d
     played = Job()
     played.do("kill b; ended b/2 SIGKILL; restart b; kill a; ended a/1 SIGKILL; restart a 60")
     assert played.log[0] == "it died; restart 1"
-    assert "no checkpoint is known, so the job begins again at step 0" in played.log[1]
+    assert "no checkpoint is known, so the job restarts from step 0" in played.log[1]
     assert played.steps == (60, [60, 1])
 
 

@@ -33,7 +33,10 @@ def run(
 def test_a_group_that_computes_longer_than_the_others_for_a_minute_is_named_once() -> None:
     stragglers = Stragglers()
     assert run(stragglers, 100, 101, 130, 99) == ["c"]
-    why = "it computes for 130 ms a step, the others for 100 ms, and wait for it; the difference is in loading data"
+    why = (
+        "it computes for 130 ms per step, while the others take 100 ms and wait for it; the "
+        "difference is in loading data"
+    )
     assert stragglers.status() == {"c": why}
 
 

@@ -88,7 +88,7 @@ def test_a_world_whose_workers_have_become_groups_has_no_row() -> None:
 
 def test_a_group_that_never_came_is_missing_as_well() -> None:
     shown = seen(job(member("0"), expected_groups=4))
-    assert (shown["wanted"], shown["why"]) == (4, "groups that have not come: 3 of 4")
+    assert (shown["wanted"], shown["why"]) == (4, "groups that have not connected: 3 of 4")
 
 
 def test_the_goodput_falls_while_nobody_trains_and_no_more_once_the_job_has_ended() -> None:

@@ -27,7 +27,7 @@ def test_a_flipped_bit_makes_one_of_three_groups_recover_and_costs_the_others_no
         job.start_all({1: {"flip_at_step": STEP}})
         odd, others = job.running[1], [job.running[0], job.running[2]]
         job.until(
-            lambda: any("other weights" in line for line in odd.logs) and odd.step > STEP + 5,
+            lambda: any("different weights" in line for line in odd.logs) and odd.step > STEP + 5,
             "it is back",
         )
         job.until(lambda: has_recovered(odd), "it has the others' weights")
@@ -35,7 +35,7 @@ def test_a_flipped_bit_makes_one_of_three_groups_recover_and_costs_the_others_no
         (event,) = differences(job)
         assert event.replica_id == "1"
         assert (
-            "replica group 1 has other weights than the majority: 0.weight of 'model' differs"
+            "replica group 1 has different weights than the majority: 0.weight of 'model' differs"
             in event.evidence
         )
         assert f"between {STEP - 1} and {STEP}" in event.evidence

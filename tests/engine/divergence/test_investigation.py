@@ -68,7 +68,7 @@ def test_of_three_members_the_one_that_differs_is_named_with_the_steps_and_the_p
     finding = investigated(comparisons, 111)
     assert (finding.verdict, finding.differing) == (Conclusion.SOME_DIFFER, (1,))
     assert (
-        "replica group b has other weights than the majority: 1.weight of 'model' differs"
+        "replica group b has different weights than the majority: 1.weight of 'model' differs"
         in finding.text
     )
     assert f"between {110 if host == 'cpu' else 109} and 111" in finding.text

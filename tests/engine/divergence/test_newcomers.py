@@ -57,7 +57,7 @@ def endings(groups, victims, *arguments, join="wait", **options):
 
 
 def is_told_why(ending):
-    return "has just returned" in str(ending) and "GradScaler" in ending and "register()" in ending
+    return "has just rejoined" in str(ending) and "GradScaler" in ending and "register()" in ending
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def test_a_group_that_may_not_train_alone_ends_with_its_newcomer():
             run.die_if_due(make_step(model, optimizer, run.batch(4, 4)))
             net.bias.detach().add_(run.has_returned)
 
-    with pytest.raises(es.ReplicasDiffer, match=r"^replica group 1 has just returned"):
+    with pytest.raises(es.ReplicasDiffer, match=r"^replica group 1 has just rejoined"):
         with_a_return(script, join="wait", min_replicas=2)
 
 

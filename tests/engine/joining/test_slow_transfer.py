@@ -292,7 +292,7 @@ def test_half_of_a_state_is_never_the_beginning_of_a_history(network: Network) -
         job.until_gone(donor)
         again = job.start(1, **STATE)
         job.until_gone(torn)  # it comes first in the quorum: its weights were to be the job's
-        assert torn.error.startswith("RecoveryFailed: a new history was to begin")
+        assert torn.error.startswith("RecoveryFailed: the job was about to restart")
         returned = job.start(0, **STATE)
         until_joined(job, [again, returned])
         end_well(job, [again, returned], histories=2)

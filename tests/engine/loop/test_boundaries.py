@@ -118,8 +118,8 @@ def epochs(start, stop, name=""):
         (epochs(0, 5), [epochs(0, 5), epochs(0, 5)], 3, 0),
         (epochs(0, 5, "b"), [epochs(0, 5, "a"), epochs(0, 5, "b")], 3, 1),
         (epochs(3, 5), [epochs(0, 5), epochs(0, 5)], 3, "cannot tell"),
-        (epochs(2, 40), [epochs(0, 2)], 2, "does not take one loop for another"),
-        (epochs(0, 2), [epochs(20, 40)], 25, "does not take one loop for another"),
+        (epochs(2, 40), [epochs(0, 2)], 2, "avoid resuming in the wrong loop"),
+        (epochs(0, 2), [epochs(20, 40)], 25, "avoid resuming in the wrong loop"),
     ],
 )
 def test_a_loop_is_known_by_its_stop_or_name_or_else_refused(own, ranges, number, expected):

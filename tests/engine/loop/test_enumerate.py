@@ -165,7 +165,7 @@ def test_it_may_be_the_only_loop_and_has_its_loaders_length():
         batches = manager.enumerate(DataLoader(torch.ones(3, 1)), start=1)
         assert len(batches) == 3
         assert [i for i, x in batches if make_step(model, optimizer, x)] == [1, 2, 3]
-        with pytest.raises(es.ConfigError, match="belongs within"):
+        with pytest.raises(es.ConfigError, match="must be inside"):
             list(batches)
 
 

@@ -309,7 +309,7 @@ def test_state_of_the_scripts_own_is_the_first_cause_named_for_replicas_that_dif
     if follows_advice:
         assert_same_weights(run_groups(2, script, min_replicas=2, join="wait"))
         return
-    with pytest.raises(es.ReplicasDiffer, match=r"just returned.*manager\.register\(\)"):
+    with pytest.raises(es.ReplicasDiffer, match=r"just rejoined.*manager\.register\(\)"):
         run_groups(2, script, min_replicas=2, join="wait")
 
 

@@ -9,7 +9,7 @@ from tests.kit.groups import Crash, run_groups
 from tests.kit.loop import make_step, wrap
 from tests.kit.returns import said
 
-WARNING = "this loop counts by itself"
+WARNING = "this loop keeps its own counter"
 
 
 def run_loop(loop, start):
@@ -100,4 +100,4 @@ def test_a_range_that_only_prints_the_jobs_step_is_told_when_it_runs_past_the_en
             make_step(model, optimizer, torch.randn(2))
 
     run_groups(2, script, min_replicas=2)
-    assert "manager.steps(n)" in said(caplog, "its loop would continue past that end")[0]
+    assert "manager.steps(n)" in said(caplog, "its loop would continue past that step")[0]

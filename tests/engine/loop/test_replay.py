@@ -170,7 +170,7 @@ def test_each_object_has_one_update_for_each_step_after_many_short_allocations(l
 def test_a_replay_of_an_epoch_names_the_line_that_spares_it(tmp_path, caplog):
     run(without_enumerate, tmp_path, 1, stops_at=5)
     assert run(without_enumerate, tmp_path, 1).steps_computed == EPOCHS * BATCHES
-    (warning,) = said(caplog, "its first 3 steps are computed")
+    (warning,) = said(caplog, "its first 3 steps are recomputed")
     assert "manager.enumerate(loader)" in warning
 
 

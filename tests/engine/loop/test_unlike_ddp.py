@@ -37,7 +37,7 @@ def our_loader(manager):
     ("read", "words"),
     [
         (own_loader, ["manager.enumerate(loader)"]),
-        (own_generator, ["reads its data by itself"]),
+        (own_generator, ["uses its own data loader"]),
         (our_sampler, []),
         (our_loader, []),
     ],

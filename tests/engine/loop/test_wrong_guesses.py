@@ -66,7 +66,7 @@ def test_optimizers_without_a_regular_order_are_told_to_take_turns_by_the_jobs_s
         return weights_of(net)
 
     assert_same_weights([life.seen for life in with_a_return(script, join="wait")])
-    assert said(caplog, "let manager.current_step() say whose turn it is")
+    assert said(caplog, "use manager.current_step() to choose which one steps")
 
 
 # ---- optimizers and their parameters
@@ -101,7 +101,7 @@ def test_a_gradient_that_the_script_sets_from_its_own_batch_is_pointed_to_allred
             optimizer.step()
         return scale.detach()
 
-    assert_differs_until_it_follows(r"manager\.allreduce\(\) a gradient", script)
+    assert_differs_until_it_follows(r"manager\.allreduce\(\) on gradients", script)
 
 
 def test_master_weights_that_begin_with_a_gradient_are_told_to_begin_without():
@@ -201,4 +201,4 @@ def test_training_batches_that_are_taken_for_a_validation_are_told_how_to_be_dra
         with torch.set_grad_enabled(is_explicit):
             x = torch.cat([next(batches), next(batches)]).float()
         assert make_step(model, optimizer, x)
-    assert bool(said(caplog, "draw them outside of torch.no_grad()")) != is_explicit
+    assert bool(said(caplog, "read them outside of torch.no_grad()")) != is_explicit

@@ -191,4 +191,4 @@ def test_nccl_where_there_is_no_gpu_is_a_config_error_that_says_what_to_do() -> 
     with Job(1) as job:
         worker = job.start(0, options={"backend": "nccl"})
         job.until_gone(worker)
-        assert worker.error.startswith("ConfigError: nccl was asked for"), worker.error
+        assert worker.error.startswith("ConfigError: nccl was requested"), worker.error

@@ -336,8 +336,8 @@ def test_a_group_that_is_let_in_before_an_extra_backward_pass_tries_another_step
 
     is_time = threading.Event()
     assert_ran_along(with_a_return(script))
-    assert said(caplog, "let it in before the end of an iteration")
-    assert not said(caplog, "stays out")
+    assert said(caplog, "admitted before the end of an iteration")
+    assert not said(caplog, "will not retry")
 
 
 def test_the_first_rollout_has_trained_weights_and_a_group_enters_between_two_rollouts():
@@ -481,7 +481,7 @@ def test_a_group_that_cannot_join_stays_out_and_costs_the_others_no_step(iterati
     def until_it_stays_out(run):
         while run.manager.current_step() < run.end:
             yield
-            if run.group == 0 and said(caplog, "stays out until"):
+            if run.group == 0 and said(caplog, "will not retry until"):
                 reasons.extend(filter(None, kept_out_for(run.manager)))
             if run.group == 0 and reasons:
                 return
@@ -489,8 +489,8 @@ def test_a_group_that_cannot_join_stays_out_and_costs_the_others_no_step(iterati
     (life,) = with_a_return(iterated, iteration, until_it_stays_out)
     life.assert_lost_no_step()
     assert {count for _, _, count, _ in life.steps[DIES_AFTER + 1 :]} == {1}
-    assert len(said(caplog, "cannot join, and tries again")) == 2
-    assert why in said(caplog, "stays out until")[0]
+    assert len(said(caplog, "cannot join, and will retry")) == 2
+    assert why in said(caplog, "will not retry until")[0]
     assert why in reasons[0]
 
 

@@ -33,7 +33,7 @@ def test_a_group_that_computes_nan_is_left_out_and_no_sample_is_lost(kind, group
     on = Processes(ranks=ranks, may_fail=True)
     results = run_groups(groups, computes_nan, kind, f"0/{ranks - 1}", on=on)
     assert any(
-        "SuspectMachine: this group is left out: it alone has failed, in 10 attempts" in it
+        "SuspectMachine: this group is left out: only this group has failed, in 10 attempts" in it
         for it in results[:ranks]
     )
     for training in results[ranks:]:
@@ -59,7 +59,9 @@ def test_groups_that_all_compute_nan_now_and_then_stay():
 
 @pytest.mark.soak
 def test_a_group_that_alone_computes_nan_now_and_then_is_left_out():
-    with pytest.raises(es.SuspectMachine, match=r"failed 28 times .* others together 0 times"):
+    with pytest.raises(
+        es.SuspectMachine, match=r"failed 28 times .* other groups together 0 times"
+    ):
         run_groups(2, train_with_nan, lambda group, draw: group == 1 and draw % 2 == 0)
 
 
@@ -73,7 +75,7 @@ def has_its_own_loader(manager, group):
 def test_without_a_sampler_a_group_is_left_out_that_alone_fails_again_and_again():
     stayed, left_out = run_groups(2, has_its_own_loader, on=Processes(may_fail=True))
     assert stayed == 5
-    assert "it alone has failed, in 10 attempts in a row" in left_out
+    assert "only this group has failed, in 10 attempts in a row" in left_out
 
 
 def test_a_script_that_reports_an_error_now_and_then_keeps_its_group():

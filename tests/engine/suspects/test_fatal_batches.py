@@ -111,8 +111,8 @@ def test_a_group_that_is_alone_names_its_batch_only_if_its_workers_can_read_othe
         train(manager, sampler, ([it] for it in sampler.batches(loader)))
     # This ends the worker of the script's own loader.
     traceback.clear_frames(raised.tb)
-    assert ("this rank ends with samples 0, 1, 2, 3" in caplog.text) == is_named
-    assert ("its samples are not suspect" in caplog.text) != is_named
+    assert ("this rank is exiting with samples 0, 1, 2, 3" in caplog.text) == is_named
+    assert ("its samples do not appear to be the cause" in caplog.text) != is_named
     assert set(multiprocessing.active_children()) <= children
 
 

@@ -26,7 +26,7 @@ def has_two_bad_samples(manager, group, folder):
 def test_beyond_its_limit_the_job_saves_and_names_the_batch(limit, ranks, step, named, tmp_path):
     on = Processes(ranks=ranks, may_fail=True)
     for ending in run_groups(2, has_two_bad_samples, tmp_path, on=on, max_skips=limit):
-        assert f"CannotTrain: the job cannot make step {step + 1}" in ending
+        assert f"CannotTrain: the job cannot complete step {step + 1}" in ending
         assert f"samples {named}" in ending
     assert [path.name for path in tmp_path.glob("step-*")] == [f"step-{step}"]
     for training in run_groups(2, has_two_bad_samples, tmp_path, on=on, max_skips=2):

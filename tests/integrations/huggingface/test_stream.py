@@ -168,7 +168,7 @@ def test_a_stream_that_can_be_read_only_once_is_an_error_in_its_second_epoch(
         def __iter__(self):
             return self.samples
 
-    with pytest.raises(ConfigError, match="begins again at each call"):
+    with pytest.raises(ConfigError, match="restarts on each call"):
         streaming(tmp_path, Once()).train()
 
 

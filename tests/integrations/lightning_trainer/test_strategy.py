@@ -255,5 +255,5 @@ def test_what_would_go_wrong_is_refused(tmp_path: Path) -> None:
     module.train_dataloader = lambda: DataLoader(
         dataset(8), batch_size=4, sampler=DistributedSampler(dataset(8), 2, 0)
     )
-    with pytest.raises(ConfigError, match="draws for one of several processes"):
+    with pytest.raises(ConfigError, match="already shards the data across processes"):
         train(tmp_path, EverstepStrategy(), module)

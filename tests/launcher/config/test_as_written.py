@@ -140,7 +140,7 @@ def test_the_scripts_arguments_in_one_text_are_split_as_a_shell_would(
     ("text", "advice"),
     [
         ("health-check: nvidia-smi\xa0-L", "it has a no-break space"),
-        ("rdzv-conf:\n\tranks: previous", "indent with blanks"),
+        ("rdzv-conf:\n\tranks: previous", "indent with spaces"),
         ("training-script-args: --name it's", "a quote is not closed"),
         ("ft-rank-section-timeouts: {step: 1,5}", "write a fraction as 1.5"),
         ("ft-rank-section-timeouts: {step: '1:30'}", "write 1m30s or 1h30m"),

@@ -63,7 +63,7 @@ def test_a_value_that_depends_on_the_script_or_is_overruled_says_so(capsys):
 def test_options_that_contradict_each_other_are_shown_as_given_with_a_warning(capsys, caplog):
     show(["--json", "--standalone", "--nnodes", "2"], {})
     assert json.loads(capsys.readouterr().out)["nnodes"] == "2"
-    assert "--standalone is one node" in caplog.text
+    assert "--standalone means one node" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -89,7 +89,7 @@ def test_nothing_said_limits_nothing_until_it_is_learned() -> None:
         ("--ft-rank-termination-signal=SIGNOTHING", "must be a signal"),
         ("--ft-safety-factor=0.5", "at least 1"),
         ("--ft-timeouts=maybe", "auto, given"),
-        ("--ft-max-no-progress-cycles=x", "a whole number"),
+        ("--ft-max-no-progress-cycles=x", "an integer"),
         ("--ft-cfg-path=/nonexistent", "cannot be read"),
     ],
 )

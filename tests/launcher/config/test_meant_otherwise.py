@@ -55,14 +55,14 @@ def test_a_line_of_a_file_has_its_obvious_meaning_without_a_warning(file, caplog
 @pytest.mark.parametrize(
     ("line", "kept", "warning"),
     [
-        ("rdzv_id: ${JOB}", "${JOB}", "${JOB} is not replaced in a name"),
-        ("node_name: $(hostname)", "$(hostname)", "is not replaced in a name"),
-        ("log_dir: $EMPTY/logs", "$EMPTY/logs", "nothing has replaced $EMPTY"),
-        ("log_dir: logs/%j", "logs/%j", "nothing has replaced %j"),
+        ("rdzv_id: ${JOB}", "${JOB}", "${JOB} is not expanded in a name"),
+        ("node_name: $(hostname)", "$(hostname)", "is not expanded in a name"),
+        ("log_dir: $EMPTY/logs", "$EMPTY/logs", "$EMPTY was not expanded"),
+        ("log_dir: logs/%j", "logs/%j", "%j was not expanded"),
         ("log_dir: s3://bucket/logs", "s3://bucket/logs", "not as a URL"),
         ("log_dir: false", "false", "Give a path"),
         ("health_check: 'false'", "false", "excludes this node"),
-        ("health_check: thorough", "thorough", "no program on this machine"),
+        ("health_check: thorough", "thorough", "not a program on this machine"),
         ("rdzv_conf: group=a ranks=b", {"group": "a ranks=b"}, "Put commas between"),
         ("ft_rank_section_timeouts: a:2 b:10", {"a:2 b": 10}, "name of one section"),
         ("ft_rank_section_timeouts: a:2s;b:10", {"a:2s;b": 10}, "name of one section"),
@@ -78,12 +78,12 @@ def test_a_doubtful_line_keeps_its_meaning_with_a_warning(file, caplog, line, ke
 @pytest.mark.parametrize(
     ("line", "cause"),
     [
-        ("nnodes: $NODES", r"nothing has replaced \$NODES"),
+        ("nnodes: $NODES", r"\$NODES was not expanded"),
         ("health-check: 30s", "it has no interval"),
         ("health-check: https://node.invalid/health", "curl --fail"),
         ("preload: [${JOB}]", "put quotes around"),
-        (f"notify: [{HOOK}]", "must be one text"),
-        (f"notify: '{HOOK}", "is no YAML"),
+        (f"notify: [{HOOK}]", "must be a string"),
+        (f"notify: '{HOOK}", "is not valid YAML"),
     ],
 )
 def test_a_line_without_a_meaning_is_refused_with_its_cause_and_no_secret(file, line, cause):
@@ -115,7 +115,7 @@ def test_false_is_a_switch_in_toml_and_a_program_on_the_command_line(file):
         (f"<{HOOK}>", Receiver(url=HOOK), ""),
         ("cat > $SCRATCH/told", Receiver(command="cat > $SCRATCH/told"), ""),
         ("false", None, ""),
-        ("true", None, "tells nobody"),
+        ("true", None, "so no notifications are sent"),
         ("$UNSET", Receiver(command="$UNSET"), "not set"),
         ("'#made-up'", Receiver(command="#made-up"), "nor a program"),
     ],
@@ -132,7 +132,7 @@ def test_arguments_that_a_shell_would_split_or_expand_stay_with_a_warning(file, 
     values("x.py --flags '-O3 -g' '$SCRATCH'")
     joined, variable = caplog.messages
     assert "`--lr ...` as one argument" in joined
-    assert "$SCRATCH as these letters" in variable
+    assert "$SCRATCH literally" in variable
 
 
 def test_an_option_that_is_joined_with_its_value_is_not_taken_for_the_script():

@@ -100,7 +100,7 @@ def test_an_agent_warns_that_slurms_signal_misses_it_unless_it_is_a_step(
         check_start(settings("x.py", environ))
     assert not caplog.text
     check_start(settings("x.py", batch_script(7)))
-    assert "no step of Slurm job 7" in caplog.text
+    assert "not running in a step of Slurm job 7" in caplog.text
     assert "`srun everstep run ...`" in caplog.text
 
 
@@ -136,7 +136,7 @@ def test_without_a_temporary_folder_a_command_says_what_to_mount(
 @pytest.mark.parametrize(
     ("environ", "remedy"),
     [
-        ({}, "no scheduler to tell"),
+        ({}, "no scheduler to notify"),
         ({"SLURMD_NODENAME": "n1", "PATH": "/nowhere"}, "put it on the PATH"),
         ({"KUBERNETES_SERVICE_HOST": "127.0.0.1"}, "set EVERSTEP_NODE_NAME"),
     ],

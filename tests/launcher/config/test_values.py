@@ -60,15 +60,15 @@ def test_a_script_on_the_command_line_replaces_that_of_the_file_with_its_argumen
     [
         ("a.yaml", "nnode: 2", "nnode is unknown; did you mean nnodes?"),
         ("a.yaml", "config: b.yaml", "config is unknown"),
-        ("a.yaml", "max_restarts: many", r"--max-restarts \(.*\)='many' must be a whole number"),
-        ("a.yaml", "max_restarts: 1.5", "must be a whole number"),
+        ("a.yaml", "max_restarts: many", r"--max-restarts \(.*\)='many' must be an integer"),
+        ("a.yaml", "max_restarts: 1.5", "must be an integer"),
         ("a.yaml", "standalone: 2.5", r"--standalone \(.*\)='2.5' must be 1 or 0"),
-        ("a.yaml", "role: [a]", r"role is \['a'\]; give one text"),
-        ("a.yaml", "max_restarts:", "must be a whole number"),
+        ("a.yaml", "role: [a]", r"role is \['a'\]; give a string"),
+        ("a.yaml", "max_restarts:", "must be an integer"),
         ("a.yaml", "start_method: thread", "must be one of spawn, fork, forkserver"),
         ("a.yaml", "rdzv_conf: {ranks: [a, b]}", "give KEY=VALUE"),
         ("a.yaml", "- nnodes", "must be a table of options"),
-        ("a.yaml", "nnodes: [", "is no YAML"),
+        ("a.yaml", "nnodes: [", "is not valid YAML"),
         ("a.yaml", "nnodes: !!python/object/apply:os.system [ls]", r"nnodes is \['ls'\]"),
         ("a.yaml", "? [a]\n: 1", "is no"),
     ],
@@ -83,7 +83,7 @@ def test_a_file_that_is_not_there_or_no_text_is_said(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be read: No such file"):
         values(f"--config {tmp_path}/a.yaml x.py")
     (tmp_path / "b.yaml").write_bytes(b"nnodes: 1\nrole: \xe9\n")
-    with pytest.raises(ConfigError, match="is no text in line 2: save it as UTF-8"):
+    with pytest.raises(ConfigError, match="has invalid characters in line 2: save it as UTF-8"):
         values(f"--config {tmp_path}/b.yaml x.py")
 
 
@@ -110,7 +110,7 @@ def test_a_flag_on_the_command_line_wins_over_a_variable_that_denies_it() -> Non
         (
             "PET_MAX_RESTARTS",
             "x",
-            r"--max-restarts \(PET_MAX_RESTARTS\)='x' must be a whole number",
+            r"--max-restarts \(PET_MAX_RESTARTS\)='x' must be an integer",
         ),
         ("PET_MONITOR_INTERVAL", "nan", "must be a number"),
         ("PET_STANDALONE", "perhaps", "must be 1 or 0"),

@@ -20,7 +20,7 @@ def test_a_taken_port_is_named_with_its_whole_ipv6_address_and_the_options_of_ru
         with pytest.raises(ConfigError) as raised, lighthouse_of(settings(f"{line} x.py")):
             pass
     assert str(raised.value) == (
-        f"port {port} of ::1 is in use: give another --master-port or --rdzv-endpoint"
+        f"port {port} of ::1 is in use: use a different --master-port or --rdzv-endpoint"
     )
 
 

@@ -95,7 +95,7 @@ def test_a_person_is_told_of_a_group_that_is_given_up_and_restarts_it(spawn, tmp
         assert "ValueError: &lt;!channel&gt; $(touch ran), train.py:" in text
         assert f"train.py {tmp_path}`" in text
         assert f"dashboard: {lighthouse.url}/jobs/plain" in text
-        with pytest.raises(ConfigError, match="no other group that trains has the state"):
+        with pytest.raises(ConfigError, match="no other running group has the state"):
             ask(lighthouse, "kill", group="0")
 
         (tmp_path / "break 1").unlink()
@@ -161,7 +161,7 @@ def test_one_of_the_agents_tells_that_the_lighthouse_is_gone(spawn, tmp_path):
     options = ("--no-standby", "--nnodes", "2", "--notify", mail, "--log-level", "debug")
     agents = [start(spawn, tmp_path, where, *options, path) for _ in range(2)]
     for agent in agents:
-        wait_for(agent, "this agent's turn")
+        wait_for(agent, "this agent's position")
     server.kill()
     server.wait()
     wait_until(lambda: "notified that" in "".join(map(stderr_of, agents)), PATIENCE_S, every_s=0.1)
@@ -170,7 +170,7 @@ def test_one_of_the_agents_tells_that_the_lighthouse_is_gone(spawn, tmp_path):
         agent.kill(signal.SIGTERM)
         agent.wait(PATIENCE_S)
     text = (tmp_path / "mail").read_text()
-    assert text.count("Everstep: the lighthouse has been gone") == 1
+    assert text.count("Everstep: the lighthouse has been unreachable") == 1
     assert text.count("Everstep: the job was stopped") == 1
 
 
@@ -219,7 +219,7 @@ def test_ctrl_c_says_what_was_saved_and_the_job_stays_listed_by_its_script(spawn
     other.wait()
     wait_until(lambda: "All is well" in everstep(spawn, tmp_path, "why"), PATIENCE_S)
     (ended,) = re.findall(r"--job (\w+)  # (?!\S+train\.py)", choices)
-    assert f"Job {ended} no longer runs" in everstep(spawn, tmp_path, "why", "--job", ended)
+    assert f"Job {ended} is no longer running" in everstep(spawn, tmp_path, "why", "--job", ended)
     agent.kill(signal.SIGINT)
     assert agent.wait(PATIENCE_S) == 92
     assert re.search(r"saved step \d+; the same command resumes from there\n$", stderr_of(agent))
@@ -256,7 +256,7 @@ def test_the_status_says_why_saves_fail_until_the_folder_is_back(spawn, tmp_path
     summary_when(lighthouse, lambda summary: summary["save_failure"])
     for command in ("status", "why"):
         text = everstep(spawn, tmp_path, command, "--lighthouse", lighthouse.url, "--job", "plain")
-        assert re.search("DEGRADED: .*checkpoints fail", text)
+        assert re.search("DEGRADED: .*checkpoints are failing", text)
         assert f"the latest checkpoint was not written: {folder}" in text
     folder.unlink()
     summary_when(lighthouse, lambda summary: not summary["save_failure"])

@@ -188,7 +188,7 @@ def test_a_job_that_went_well_has_done_so_though_its_report_finds_no_room(
         spawn, tmp_path, *PLAIN, "--replica-groups", "1", script(tmp_path, FILLS_THE_DISK)
     )
     assert agent.wait() == 0, agent.output()
-    assert "how this job went is not kept" in stderr_of(agent)
+    assert "this job's history cannot be saved" in stderr_of(agent)
     assert not list(tmp_path.glob("everstep-*/new-*"))
 
 
@@ -614,7 +614,7 @@ def test_a_step_that_is_forgotten_again_and_again_is_warned_of_once(
     )
     assert agent.wait(START_S) == 0
     assert stderr_of(agent).count("step() was never called") == 1
-    assert "each has a model of its own" not in stderr_of(agent)
+    assert "each has its own model" not in stderr_of(agent)
 
 
 RESUMES = """

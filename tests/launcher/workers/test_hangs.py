@@ -149,7 +149,7 @@ def test_an_excluded_node_is_turned_away_until_the_operator_admits_it(
         admit = f"everstep nodes admit {node} --lighthouse {lighthouse.address} --job job"
         assert f"`{admit}`" in stderr_of(again)
         ask(where, "admit-node", node=node)
-        with pytest.raises(es.ConfigError, match="is not excluded; excluded are: none"):
+        with pytest.raises(es.ConfigError, match="is not excluded; excluded nodes: none"):
             ask(where, "admit-node", node=node)
         admitted = start_agent(spawn, tmp_path, *meet, path)
         admitted.expect_line("runs")

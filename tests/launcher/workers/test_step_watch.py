@@ -99,7 +99,7 @@ def test_a_long_validation_and_a_final_upload_are_reported_and_end_nothing(
     assert (shown["step"], shown["script"]) == (30, f"{path} {tmp_path}")
     (tmp_path / "validated").touch()
     if has_upload:
-        wait_for(agent, r"(?s)the steps continue.*after step 60: rank 0 ")
+        wait_for(agent, r"(?s)steps resumed.*after step 60: rank 0 ")
     (tmp_path / "uploaded").touch()
     assert agent.wait(PATIENCE_S) == 0
     ended = summary_when(lighthouse, lambda summary: summary["ending"])

@@ -89,7 +89,7 @@ def test_a_pause_beyond_the_exit_is_not_waited_for(retry_after, caplog):
         hook.retry_after = retry_after
         send(Receiver(url=hook.url))
     assert len(hook.posts) == 1
-    assert "answers HTTP 429" in caplog.text
+    assert "returned HTTP 429" in caplog.text
 
 
 def test_a_password_in_the_message_of_an_exception_is_not_sent():
@@ -103,12 +103,12 @@ def test_a_refusal_is_logged_without_the_url_and_no_redirect_is_followed(status,
     with webhook(status) as hook:
         send(Receiver(url=hook.url))
     assert len(hook.posts) == 1
-    assert f"the receiver of --notify answers HTTP {status}" in caplog.text
+    assert f"the receiver of --notify returned HTTP {status}" in caplog.text
     assert SECRET not in caplog.text
 
 
 def test_a_command_that_fails_is_named_by_its_exit_code_alone():
-    with pytest.raises(NotDelivered, match=r"^ends with exit code 3$"):
+    with pytest.raises(NotDelivered, match=r"^failed with exit code 3$"):
         deliver(receiver(f"exit 3 # {SECRET}"), TOLD)
 
 

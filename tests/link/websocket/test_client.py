@@ -80,7 +80,7 @@ def test_a_link_counts_as_open_only_once_its_handler_knows() -> None:
 
 def test_something_else_at_the_address_is_called_no_lighthouse() -> None:
     with serving() as server, Party(server.url + "/elsewhere", connect_timeout_s=0.1) as party:
-        assert "no lighthouse (HTTP 404)" in str(party.events.expect("failed").value)
+        assert "not a lighthouse (HTTP 404)" in str(party.events.expect("failed").value)
 
 
 def test_a_listener_that_never_answers_does_not_hold_the_client_back_from_closing() -> None:
@@ -136,7 +136,7 @@ def test_a_lost_link_is_back_within_a_blink_and_carries_nothing_old() -> None:
         party.events.expect("open")
         server.close_link(link, "lost")
         closed = party.events.expect("close")
-        assert closed.value == "the link is down"
+        assert closed.value == "the connection is down"
         opened = party.events.expect("open")
         assert party.client.send(beat(2)) == ""
         assert opened.at - closed.at < RETRY_MAX_S / 2
@@ -178,8 +178,8 @@ def test_a_client_whose_queue_is_full_gives_the_link_up_and_comes_back() -> None
         reasons = [party.client.send(beat(step)) for step in range(QUEUE_MESSAGES_MAX + 2)]
         party.go_on.set()
         assert set(reasons[:QUEUE_MESSAGES_MAX]) == {""}
-        assert "wait already" in reasons[-2]
-        assert reasons[-1] == "the link is down"
+        assert "are already queued" in reasons[-2]
+        assert reasons[-1] == "the connection is down"
         party.events.expect("close")
         party.events.expect("open")
 

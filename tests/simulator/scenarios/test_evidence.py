@@ -73,7 +73,7 @@ def all_fall_silent_and_only_g0_answers(story):
     """The node of g1 has lost power, so its link stays open."""
     story.processes["g0"].stall_link(3.0)
     story.processes["g1"].kill(is_noticed=False)
-    until_logged(story, "all were silent; the others get as long to come back")
+    until_logged(story, "all members were unresponsive; the others get the same time to reconnect")
 
 
 def all_members_die_in_a_round(story):

@@ -116,7 +116,7 @@ def test_a_checkpoint_that_was_repaired_counts_again(tmp_path, nets):
 def test_the_job_does_not_begin_anew_when_all_checkpoints_are_damaged(tmp_path, nets):
     for step in (1, 2):
         (tmp_path / f"step-{step}" / ".metadata").unlink()
-    with pytest.raises(es.ConfigError, match=r"step-2 is damaged: .*no older checkpoint is whole"):
+    with pytest.raises(es.ConfigError, match=r"step-2 is damaged: .*no older checkpoint is intact"):
         Training(tmp_path).run(3)
     assert saved(tmp_path) == [1, 2]
 
@@ -200,7 +200,7 @@ def test_checkpoints_without_digests_open_and_are_replaced_in_time(tmp_path, net
     for step in (1, 2):
         save_again_without_digests(tmp_path / f"step-{step}")
     assert same(Training(tmp_path).run(0), nets[2])
-    assert "it has no checksums to check" in caplog.text
+    assert "it has no checksums to verify" in caplog.text
     for steps in (3, 4):
         Training(tmp_path, keep=2).run(steps)
     assert saved(tmp_path) == [3, 4]

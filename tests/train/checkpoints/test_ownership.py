@@ -171,7 +171,7 @@ def test_a_start_leaves_the_folder_to_a_job_whose_lighthouse_says_that_it_trains
     with es.Lighthouse.in_thread(es.LighthouseSettings(port=0)) as lighthouse:
         run_groups(1, earlier, lighthouse=lighthouse.address)
         (subfolder,) = tmp_path.glob("job-*")
-        assert f"{tmp_path} belongs to another job, which still trains" in caplog.text
+        assert f"{tmp_path} belongs to another job, which is still training" in caplog.text
         assert (saved(tmp_path), saved(subfolder)) == ([4], [9])
         # The lighthouse outlives the job, which proves nothing.
         run_groups(1, later)
@@ -189,9 +189,7 @@ def test_a_claim_with_a_useless_note_is_taken_over(tmp_path, note):
 
 def test_groups_that_name_different_folders_are_told(tmp_path, caplog):
     run_groups(2, lambda manager, group: make_job(manager, tmp_path / f"12-00-0{group}")(1))
-    said = (
-        f"name different directories for checkpoints: {tmp_path}/12-00-00 here, {tmp_path}/12-00-01"
-    )
+    said = f"specify different directories for checkpoints: {tmp_path}/12-00-00 here, {tmp_path}/12-00-01"
     assert said in caplog.text
 
 
@@ -361,7 +359,7 @@ def test_a_rollback_can_be_repeated_for_the_job_that_it_has_displaced(tmp_path, 
     job = start().train_to(2)
     assert rollback(1, "--folder", tmp_path).code == 0
     job.train_to(3)
-    assert "all groups end" in rollback(1, "--lighthouse", job.address).text
+    assert "all groups exit" in rollback(1, "--lighthouse", job.address).text
     with contextlib.suppress(es.EverstepError):
         job.end()
 

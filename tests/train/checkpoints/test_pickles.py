@@ -75,7 +75,7 @@ def test_pruning_calls_no_function_that_an_old_index_names(tmp_path):
 def test_the_rest_of_torch_is_not_admitted_in_an_index(tmp_path, named):
     Drifting(tmp_path).run(1)
     put_into_index(tmp_path / "step-1", named)
-    with pytest.raises(es.ConfigError, match=rf"{named.__name__} does not belong into"):
+    with pytest.raises(es.ConfigError, match=rf"{named.__name__} is not allowed in"):
         Drifting(tmp_path).run(0)
 
 
@@ -108,7 +108,7 @@ class Attribute:
 def test_an_index_can_look_up_nothing_but_the_member_of_an_enum(tmp_path, attribute):
     Drifting(tmp_path).run(1)
     put_into_index(tmp_path / "step-1", attribute)
-    with pytest.raises(es.ConfigError, match="does not belong into"):
+    with pytest.raises(es.ConfigError, match="is not allowed in"):
         Drifting(tmp_path).run(0)
 
 

@@ -61,7 +61,7 @@ def test_a_storage_that_does_not_show_what_was_written_is_refused(tmp_path, faul
             os.truncate(path, 0)
 
     faulty.after = lose_bytes
-    with pytest.raises(es.ConfigError, match="does not show"), es.Manager() as manager:
+    with pytest.raises(es.ConfigError, match="could not be read back"), es.Manager() as manager:
         es.Checkpointer(manager, faulty.url(tmp_path), retry_s=0)
 
 

@@ -70,7 +70,7 @@ def test_damage_that_one_rank_finds_takes_all_ranks_to_the_checkpoint_before(tmp
 
 def test_ranks_that_name_different_folders_are_told_and_save_into_that_of_rank_0(tmp_path, caplog):
     train([tmp_path / "12-00-00", tmp_path / "12-00-01"], steps=1)
-    assert "the ranks of this group name different directories" in caplog.text
+    assert "the ranks of this group specify different directories" in caplog.text
     assert train([tmp_path / "12-00-00"] * 2, steps=1)[1] == (1, 1, 101, 2)
 
 

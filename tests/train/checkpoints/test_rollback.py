@@ -121,7 +121,11 @@ def test_a_mistake_gets_its_remedy_and_changes_nothing(run, rollback):
     (run / "step-4/__0_0.distcp").unlink()
     before = contents(run)
     for arguments, remedy in {
-        (3, "--folder", run): "no checkpoint of step 3. The nearest are of the steps 2, 4, 6",
+        (
+            3,
+            "--folder",
+            run,
+        ): "no checkpoint of step 3. The nearest checkpoints are at steps 2, 4, 6",
         (4, "--folder", run): "is damaged: __0_0.distcp is missing",
         (2, "--folder", run / "step-2"): "takes the directory that es.Checkpointer was given",
         (2, "--folder", ""): "--folder is empty",
@@ -180,5 +184,5 @@ def test_a_running_job_goes_back_without_a_restart_to_spare(
     other = "0123456789abcdef"
     (run / f"job-{other}").mkdir()
     (run / f"job-{other}/.owner-99-{other}-0").touch()
-    assert "Say with --folder whose checkpoints" in rollback(10).text
+    assert "Choose one with --folder" in rollback(10).text
     assert saved(run) == [10, 20]

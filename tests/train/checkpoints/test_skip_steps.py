@@ -85,7 +85,7 @@ def test_the_samples_are_named_and_a_second_rollback_replaces_the_first(tmp_path
     before = samples_of_steps(sampler_steps, tmp_path, 6)
     rollback(3, "--skip-steps", 2, "--folder", tmp_path)
     samples_of_steps(sampler_steps, tmp_path, 4)
-    assert "'sampler' leaves out 8 samples" in caplog.text
+    assert "'sampler' skips 8 samples" in caplog.text
     _, *indices = (tmp_path / "step-3/left-out.txt").read_text().splitlines()
     assert set(map(int, indices)) == before[3] | before[4]
     rollback(3, "--folder", tmp_path)
@@ -97,7 +97,7 @@ def test_of_many_shards_only_some_are_measured_and_all_are_named(tmp_path, rollb
     samples_of_steps(many_streams, tmp_path, 3)
     rollback(3, "--skip-steps", 50, "--folder", tmp_path)
     assert samples_of_steps(many_streams, tmp_path, 4) == [{5201, 5301}]
-    assert "'loader' leaves out about 100 batches of 52 shards" in caplog.text
+    assert "'loader' skips about 100 batches of 52 shards" in caplog.text
     lines = (tmp_path / "step-3/left-out.txt").read_text().splitlines()
     assert (lines[1], lines[-1]) == ("shard 2: batches 1 to its end", "shard 53: batches 0 to 0")
 
@@ -107,5 +107,5 @@ def test_with_a_loader_of_the_scripts_own_the_command_says_that_it_cannot(tmp_pa
     before = contents(tmp_path)
     answer = rollback(2, "--skip-steps", 1, "--folder", tmp_path)
     assert answer.code == 90
-    assert "cannot skip the data of a loader of the script's own" in answer.text
+    assert "cannot skip the data of the script's own loader" in answer.text
     assert contents(tmp_path) == before

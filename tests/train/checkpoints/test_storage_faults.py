@@ -81,7 +81,7 @@ def test_a_checkpoint_that_is_gone_when_the_job_begins_is_an_error(tmp_path):
         es.Checkpointer(manager, tmp_path if group else tmp_path / "elsewhere")
         manager.start_step()
 
-    with pytest.raises(es.EverstepError, match="was to begin at step 2"):
+    with pytest.raises(es.EverstepError, match="must resume at step 2"):
         run_groups(2, script, init_sync=False)
 
 
@@ -300,7 +300,7 @@ def test_a_save_that_hangs_is_said_to_be_late_and_given_up_and_later_ones_are_wr
     release = hang_in(1)
     training = Drifting(faulty.url(tmp_path), every_steps=1, timeout_s=2.0)
     net = training.run(4, after_step=wait_for_saves)
-    assert "the checkpoint of step 1 is late" in caplog.text
+    assert "the checkpoint of step 1 is still not finished" in caplog.text
     assert "the checkpoint of step 1 was not written (it timed out after 2 s" in caplog.text
     release()
     assert saved(tmp_path) == [3, 4], "one that was given up is never completed"

@@ -182,7 +182,7 @@ def test_a_resume_on_other_hardware_is_mentioned(caplog):
         for (x,) in next(steps):
             model(x).sum().backward()
         optimizer.step()
-    assert "the job has begun on NVIDIA H100, and this rank has a CPU" in caplog.text
+    assert "the job started on NVIDIA H100, and this rank has a CPU" in caplog.text
 
 
 def test_a_stop_between_two_optimizers_ends_exactness(tmp_path, caplog):

@@ -123,11 +123,11 @@ def test_a_sampler_whose_name_another_has_taken_says_so():
     with es.Manager() as manager:
         wrap(manager, torch.nn.Linear(1, 1))
         first, loader = sampler_of(manager, 8, 2, name="data")
-        with pytest.raises(es.ConfigError, match="give the second object a name of its own"):
+        with pytest.raises(es.ConfigError, match="give the second object a different name"):
             sampler_of(manager, 8, 2, name="data")
         manager.start_step()
         sampler_of(manager, 8, 2, name="data")
-        with pytest.raises(es.ConfigError, match="give each a name of its own, or none"):
+        with pytest.raises(es.ConfigError, match="give each a unique name, or none"):
             next(first.batches(loader))
 
 

@@ -32,7 +32,7 @@ def test_the_buffers_are_still_sent_after_a_group_with_an_extra_reduction_stays_
                 run.manager.allreduce(torch.zeros(3)).wait()
             for _ in range(passes):
                 model(run.batch(4, 4)).square().mean().backward()
-            stays_out = torch.tensor(len(said(caplog, "stays out until")))
+            stays_out = torch.tensor(len(said(caplog, "will not retry until")))
             run.manager.allreduce(stays_out, "max").wait()
             if run.note(optimizer.step()) and stays_out:
                 return

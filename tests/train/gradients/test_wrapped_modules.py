@@ -197,16 +197,16 @@ def test_gradients_that_begin_to_come_in_parts_cost_one_step_and_never_a_wrong_o
             plain(x.detach()).square().mean().backward()
             reference.step()
         else:
-            assert "came in parts" in result.why
+            assert "arrived in parts" in result.why
     assert committed == [True, True, True, False, True, True]
     torch.testing.assert_close(net.layer.weight, plain.layer.weight)
 
 
 def test_options_of_torchs_ddp_are_accepted_where_they_change_nothing(manager: es.Manager) -> None:
     net = make_net()
-    with pytest.raises(es.ConfigError, match="has nothing like buckets: leave it out"):
+    with pytest.raises(es.ConfigError, match="does not support buckets: omit it"):
         es.DistributedDataParallel(manager, net, buckets=2)
-    with pytest.raises(es.ConfigError, match="cannot take this process_group: leave it out"):
+    with pytest.raises(es.ConfigError, match="does not support this process_group: omit it"):
         es.DistributedDataParallel(manager, net, process_group=object())
     model = es.DistributedDataParallel(
         manager, net, device_ids=None, find_unused_parameters=True, broadcast_buffers=False

@@ -93,7 +93,9 @@ def start(folder, steps, lr=0.1, schedule=lambda sgd: None, then=lambda sgd, ste
 def test_an_edited_learning_rate_is_mentioned_at_every_start(tmp_path, caplog):
     start(tmp_path, 1)
     assert [start(tmp_path, steps, lr=0.5) for steps in (2, 3)] == [0.1, 0.1]
-    assert caplog.text.count("those of the checkpoint count: lr=0.5 (the job has 0.1)") == 2
+    assert (
+        caplog.text.count("those of the checkpoint take precedence: lr=0.5 (the job has 0.1)") == 2
+    )
 
 
 def test_a_learning_rate_that_is_set_as_the_log_says_is_used(tmp_path, caplog):
@@ -155,7 +157,7 @@ def test_a_group_that_returns_with_an_edited_learning_rate_is_told(caplog):
                 return
 
     run_groups(2, script)
-    assert "those of the running job count: lr=0.5 (the job has 0.1)" in caplog.text
+    assert "those of the running job take precedence: lr=0.5 (the job has 0.1)" in caplog.text
 
 
 def test_an_optimizer_that_is_registered_by_hand_keeps_its_types_too(tmp_path):

@@ -30,7 +30,7 @@ DESCRIPTORS_SLACK = 16
 FAULTS_SHOWN = 3
 _NEEDS_REPLAY = "this check needs --replay and note_batch(), and runs after the last fault"
 _NEEDS_SOURCE = (
-    "the script has a loader of its own, so a bad batch is neither tried again nor named. Draw the "
+    "the script has its own loader, so a bad batch is neither retried nor reported. Load the "
     "batches from es.DistributedSampler or es.ShardedLoader"
 )
 _IS_RUINED = "the NaN has reached the weights"
@@ -86,7 +86,7 @@ def keeps_steps(history: History, records: Records, costs: list[Cost]) -> Findin
     count = len(records.failures)
     detail = f"a node survived in {count - without_survivor} of {count} failures"
     if without_survivor:
-        detail += f"; when none did, the job went back by {lost} steps in all"
+        detail += f"; when none did, the job lost {lost} steps in total"
     return Finding(KEEPS_STEPS, True, detail)
 
 
@@ -96,7 +96,7 @@ def equal_weights(parts: list[History]) -> Finding:
     for history in parts:
         for commit in history.diverged:
             nodes = " and ".join(sorted({step.node for step in commit.steps}))
-            faults.append(f"{nodes} had other weights after step {commit.number}")
+            faults.append(f"{nodes} had different weights after step {commit.number}")
         faults += [
             f"step {commit.number} began with weights that the job never had"
             for commit in history.heads
@@ -145,11 +145,11 @@ def samples_once(
             repeated.add(sample)
         counts[sample] += 1
     if repeated or skipped:
-        detail = f"{len(repeated)} samples came again too early, and {len(skipped)} were skipped"
+        detail = f"{len(repeated)} samples were repeated too early, and {len(skipped)} were skipped"
         return Finding(SAMPLES_ONCE, False, detail)
     detail = f"{trained} samples in {len(stream) / dataset_size:.1f} epochs"
     if len(stream) > trained:
-        detail += f", and {len(stream) - trained} named as skipped"
+        detail += f", and {len(stream) - trained} reported as skipped"
     return Finding(SAMPLES_ONCE, True, detail)
 
 
@@ -169,8 +169,8 @@ def skips_bad_samples(records: Records) -> Finding:
         return Finding(SKIPS_BAD, None, _IS_RUINED)
     if unnamed := bad.difference(*(skip.samples for skip in skips)):
         detail = (
-            f"{len(unnamed)} of {len(bad)} bad samples were not named as skipped, as when a "
-            "GradScaler or the script deals with the NaN"
+            f"{len(unnamed)} of {len(bad)} bad samples were not reported as skipped, for example "
+            "because a GradScaler or the script handles the NaN"
         )
         return Finding(SKIPS_BAD, None, detail)
     return Finding(SKIPS_BAD, True, f"{len(skips)} skips for {len(bad)} bad samples")
@@ -184,7 +184,7 @@ def leaves_out_bad_gpus(records: Records) -> Finding:
     bad = {member_of(it) for it in records.spoilt if it.is_bad_gpu}
     node_of = {member_of(it): it.node for it in records.left_out}
     faults = [
-        f"a healthy group on {node} was left out"
+        f"a healthy group on {node} was excluded"
         for member, node in node_of.items()
         if member not in bad
     ]
@@ -192,7 +192,7 @@ def leaves_out_bad_gpus(records: Records) -> Finding:
         return Finding(LEAVES_OUT_BAD, False, summarize(faults))
     if any(step.is_ruined for step in records.steps):
         return Finding(LEAVES_OUT_BAD, None, _IS_RUINED)
-    return Finding(LEAVES_OUT_BAD, True, f"{len(node_of)} left out for {len(bad)} bad GPUs")
+    return Finding(LEAVES_OUT_BAD, True, f"{len(node_of)} excluded for {len(bad)} bad GPUs")
 
 
 def replays(errors: dict[int, float]) -> Finding:
@@ -204,7 +204,7 @@ def replays(errors: dict[int, float]) -> Finding:
     if wrong:
         faults = [f"off by {errors[number]:.1e} at step {number}" for number in wrong]
         return Finding(REPLAYS, False, summarize(faults))
-    worst = f"off by at most {max(errors.values()):.1e} of their movement"
+    worst = f"off by at most {max(errors.values()):.1e} of their total change"
     return Finding(REPLAYS, True, f"{worst} in {len(errors)} comparisons, up to step {max(errors)}")
 
 

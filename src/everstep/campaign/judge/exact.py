@@ -79,7 +79,7 @@ def is_exact(steps: list[Step], undisturbed: list[list[Step]]) -> Finding:
     if may_hide_mistake:
         return Finding(IS_EXACT, None, f"{detail}. Rounding could hide a mistake: train in float64")
     if any(not step.sketch and (step.number or 0) > last for step in steps if step.counts):
-        detail += "; then the job has said that it is no longer exact"
+        detail += "; then the job reported that it is no longer exact"
     return Finding(IS_EXACT, True, detail)
 
 

@@ -53,7 +53,7 @@ def says_true(history: History, records: Records) -> Finding:
     for shown in records.shown:
         figures += _of_status(shown, history, records)
     faults = [
-        f"{it.name} is {it.said:.6g}, and the judge has {it.least:.6g} to {it.most:.6g}"
+        f"{it.name} is {it.said:.6g}, and the checker measured {it.least:.6g} to {it.most:.6g}"
         for it in figures
         if not it.least <= it.said <= it.most
     ]

@@ -17,7 +17,7 @@ from everstep.engine.participant import Participant
 from everstep.engine.script_loop import Call, Line, ScriptLoop
 from everstep.engine.state.registry import Registry
 
-_LET_IN_MID_ITERATION = "the others have let it in before the end of an iteration"
+_LET_IN_MID_ITERATION = "it was admitted before the end of an iteration"
 
 
 class Guesser(Listener):

@@ -51,8 +51,8 @@ def beyond_chance(strikes: Sequence[Strike], groups: int) -> dict[MemberId, str]
         # Chance could have picked any of the groups.
         if groups * _chance_of(count, total, fair_count) < CHANCE_MAX:
             suspects[strike.member] = (
-                f"it has failed {count} times with batches that have passed on other groups, and "
-                f"all others together {total - count} times"
+                f"it has failed {count} times on batches that succeeded on other groups, and all "
+                f"other groups together {total - count} times"
             )
     return suspects
 

@@ -255,13 +255,13 @@ class SuspectBatches(msgspec.Struct):
         for member, count in of_this_step.items():
             if count >= FAILURES_IN_A_ROW_MAX:
                 reasons[member] = (
-                    f"it has failed {count} times in one step, with batches that have passed on "
-                    "other groups"
+                    f"it has failed {count} times in one step on batches that succeeded on other "
+                    "groups"
                 )
         # A script's own loader and a GradScaler yield no strikes, since no batch is tried again.
         if self.sole_failer is not None and self.sole_failures >= FAILURES_IN_A_ROW_MAX:
             reasons[self.sole_failer] = (
-                f"it alone has failed, in {self.sole_failures} attempts in a row"
+                f"only this group has failed, in {self.sole_failures} attempts in a row"
             )
         bad = {member: reasons[member] for member in members if member in reasons}
         return bad if len(bad) < len(members) else {}
@@ -287,9 +287,9 @@ class SuspectBatches(msgspec.Struct):
             self.aborts_in_a_row += 1
         if self.aborts_in_a_row >= ABORTS_IN_A_ROW_MAX:
             resolution.stop = (
-                f"{self.aborts_in_a_row} attempts in a row have aborted. "
-                f"The last: {resolution.abort}. "
-                "If every batch fails, the weights may be bad: `everstep rollback STEP` goes back"
+                f"{self.aborts_in_a_row} attempts in a row have aborted. Last error: "
+                f"{resolution.abort}. If every batch fails, the weights may be bad: use `everstep "
+                "rollback STEP` to restore an earlier checkpoint"
             )
 
     def _count_skips(self, resolution: Resolution, max_skips: int) -> None:

@@ -75,9 +75,9 @@ class Clock(msgspec.Struct, frozen=True):
             Mechanism.INITIAL: f"no heartbeat and no section in the {age:.1f} s since its start",
             Mechanism.HEARTBEAT: f"no heartbeat for {age:.1f} s",
             Mechanism.SECTION: f"section {self.section!r} open for {age:.1f} s",
-            Mechanism.OUTSIDE: f"in no section for {age:.1f} s",
+            Mechanism.OUTSIDE: f"outside any section for {age:.1f} s",
             Mechanism.STOPPED: f"stopped by a signal for {age:.1f} s",
-            Mechanism.UNINTERRUPTIBLE: f"in the kernel, uninterruptible, for {age:.1f} s",
+            Mechanism.UNINTERRUPTIBLE: f"in uninterruptible sleep in the kernel for {age:.1f} s",
         }[self.mechanism]
         return f"{what} (timeout {self.limit_s:.1f} s)"
 

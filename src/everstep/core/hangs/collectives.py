@@ -219,7 +219,7 @@ class _Sentences:
         if silent:
             yield f"{self._on_nodes(silent)} {'does' if len(silent) == 1 else 'do'} not answer"
         if unreported:
-            yield f"nothing is known of {name_ranks(unreported)}"
+            yield f"no information about {name_ranks(unreported)}"
 
     def _about_missing(self, missing: Iterable[int]) -> Iterator[str]:
         ranks_at = collections.defaultdict(list)

@@ -267,7 +267,7 @@ class HangJudge:
             return [Suspected(rank.number, worst.describe(now), worst)]
         if rank.is_suspect and not late:
             rank.is_suspect = False
-            return [Cleared(rank.number, "it moves on")]
+            return [Cleared(rank.number, "it is making progress again")]
         return []
 
     def _find_hung(self, rank: _Rank, clock: Clock, now: float) -> list[Finding]:
@@ -328,7 +328,7 @@ class HangJudge:
                 waiting += [(other.number, name) for name in names]
         detail = clock.describe(now)
         if judged_by_limit_of is not None:
-            detail = f"another rank waits for it: {detail}"
+            detail = f"another rank is waiting for it: {detail}"
         return Hung(rank.number, detail, clock, tuple(waiting), judged_by_limit_of)
 
 

@@ -17,7 +17,7 @@ KILL_FLOOR_S = 60.0
 KILL_MAX_S = 1e9
 # The news of a follower is a little old, so the end of a reprieve may need a second look.
 CHECK_AGAIN_S = 0.25
-REMEDY = "put slow work into `with manager.section(NAME):`"
+REMEDY = "wrap slow work in `with manager.section(NAME):`"
 
 
 def kill_limit_s(stuck_limit_s: float, given_s: float | None) -> float:

@@ -416,7 +416,9 @@ def main_stacks(samples: Mapping[str, RankSample], first: str = "") -> str:
             lambda frame: frame.file != _LAUNCHER, main_thread(samples[name].stacks)
         )
         text = "".join(f'  File "{file}", line {line} in {call}\n' for file, line, call in frames)
-        ranks_with[text or "  none: its process is stopped, or waits in the kernel\n"].append(name)
+        ranks_with[text or "  none: its process is stopped, or is blocked in the kernel\n"].append(
+            name
+        )
     chars_per_stack = STACKS_CHARS_MAX // len(ranks_with)
     return "".join(
         f"stack of {', '.join(names)} (most recent call first):\n{_cut(text, chars_per_stack)}"

@@ -70,7 +70,7 @@ class Drains:
         out: list[Effect] = []
         for member in list(state.quorums.known_as(group)):
             state.detector.forget(member)
-            why = "the operator says that it is gone"
+            why = "an operator declared it permanently lost"
             out += self._rounds.suspect(member, Cause.PROCESS_EXITED, why, now)
             out += self._rounds.try_grant(now)
         return out

@@ -458,7 +458,7 @@ class LighthouseMachine:
             and self._is_lost_proposal(quorum_id)
             and state.suspicions.round is None
         ):
-            why = f"quorum {quorum_id} was adopted, whose proposal the journal has lost"
+            why = f"quorum {quorum_id} was adopted, but its proposal is missing from the journal"
             return self._rounds.open_round(state.current_suspects(), Cause.OUT_OF_STEP, why, now)
         out: list[Effect] = []
         # The call appends its effects to `out`, and returns whether the current quorum has changed.
@@ -635,7 +635,7 @@ class LighthouseMachine:
             self._detector.forget(member)
             self._roster.forget(member)
         self._state.stop_joining(member)
-        out = self._recoveries.gone(member, "its link to the lighthouse closed")
+        out = self._recoveries.gone(member, "its connection to the lighthouse closed")
         if is_known:
             return out
         # The process may have been a joiner, so the next quorum may change. For example, members

@@ -172,7 +172,7 @@ def _wait_for_epoch(state: JobState, group: str) -> dict[str, object]:
     is_last_epoch = loop is not None and loop.epoch + 1 >= loop.epochs
     what = "it waits for the start of the next epoch"
     if is_last_epoch:
-        what = "it cannot enter in mid-epoch, and this is the last epoch"
+        what = "it cannot rejoin mid-epoch, and this is the last epoch"
     reason = state.waiting_for_epoch[group]
     return {"kept_out_for": f"{what}: {reason}", "cannot_rejoin": is_last_epoch}
 

@@ -11,18 +11,18 @@ from everstep.core.loop.position import Position, Range
 
 _NAME_THEM = 'Give each loop a name, as in manager.epochs(start, stop, name="warm-up")'
 _UNKNOWN = (
-    "this script has come to a loop over {own}, but the other groups are in one over {job}. It "
-    "ends, so that it does not take one loop for another. Let all nodes run the same script, and "
-    "read the same checkpoint"
+    "this script reached a loop over {own}, but the other groups are in one over {job}. It is "
+    "exiting to avoid resuming in the wrong loop. Make sure that all nodes run the same script "
+    "and read the same checkpoint"
 )
 _SEVERAL = (
-    "this script has come to a loop over {own}, and the job has had several that end there. It may "
-    f"have left one out, so it cannot tell which this is. {_NAME_THEM}"
+    "this script reached a loop over {own}, but the job has run several loops with the same end. "
+    f"The script may have skipped one, so Everstep cannot tell which loop this is. {_NAME_THEM}"
 )
 _LEFT_OUT = (
-    "this script has come to a loop over {own}, where the checkpoint has one over {job}, and a "
-    "later one that fits. Let the script pass through all its loops, since those that the "
-    f"checkpoint has finished are skipped. If you have changed their lengths: {_NAME_THEM}"
+    "this script reached a loop over {own}, but the checkpoint has one over {job}, and a later "
+    "one that matches. The script must enter all its loops; those completed before the checkpoint "
+    f"are skipped automatically. If you have changed their lengths: {_NAME_THEM}"
 )
 
 

@@ -189,7 +189,7 @@ class Replica(ReplicaState):
             out += self._step_aside_if_late(now)
         if self._leave_at is not None and now >= self._leave_at:
             if not self.departure.has_left:
-                out += self._leave("drained: nobody took its place in time")
+                out += self._leave("drained: no group replaced it in time")
             out += self._abort_collectives()
         return out
 
@@ -369,7 +369,9 @@ class Replica(ReplicaState):
         self.lighthouse = message.lighthouse
         self.member = message.member
         if self._waiting_for is None:
-            self._waiting_for = "the other groups have yet to reach a place where this one can join"
+            self._waiting_for = (
+                "the other groups have not yet reached a point where this one can join"
+            )
         self.min_replicas = max(self.config.min_replicas, message.min_replicas)
         self._link.note_welcome(message, now)
         return []
@@ -476,13 +478,13 @@ class Replica(ReplicaState):
             # quorum, and the others may be past the barrier. So it asks for a failure round, which
             # gives them all a new quorum.
             return self._link.send(
-                Failed(next_quorum.id, detail="it had left this quorum while its link was down")
+                Failed(next_quorum.id, detail="it had left this quorum while it was disconnected")
             )
         # A group that is away must not enter, but the others already count on it. So it asks for a
         # round that leaves it out. Exception: it enters if the quorum founds a new history.
         if self.joining.is_away and switch.founding is None:
             self._left_quorum = next_quorum.id
-            why = "it was invited while it was away"
+            why = "it was invited while it was disconnected"
             return self._link.send(Failed(next_quorum.id, detail=why, steps_aside=True))
         return self._accept_switch(switch, next_quorum)
 
@@ -732,9 +734,9 @@ class Replica(ReplicaState):
         self.departure.has_left = True
         self.departure.others_stay = True
         detail = (
-            f"the other groups have finished this job at step {self.step}. This group has returned "
-            "after a failure, and its loop would continue past that end, so it ends here. A loop "
-            "over manager.steps(n) ends with the job"
+            f"the other groups have finished this job at step {self.step}. This group rejoined "
+            "after a failure, and its loop would continue past that step, so it is exiting. A "
+            "loop over manager.steps(n) ends with the job"
         )
         return [replica_log.nothing_left_to_do(detail)]
 
@@ -758,7 +760,7 @@ class Replica(ReplicaState):
         proposal = self._proposals.agreed_in(event, self.quorum)
         out = self._adopt(proposal) if proposal is not None else []
         if is_overruled:
-            why = f"its script objected to a step that the others committed ({objection})"
+            why = f"its script voted against a step that the others committed ({objection})"
             out += self._step_aside(Setback.OBJECTED, why, now)
         return out
 
@@ -797,7 +799,7 @@ class Replica(ReplicaState):
         self.may_have_voted_without_state = True
         self._waiting_for = "an invitation to recover the state of the other groups"
         if event.difference is Difference.INCURABLE:
-            why = f"only this group ends, and a restart would not help it: {event.detail}"
+            why = f"only this group exits, and a restart would not help it: {event.detail}"
             self.departure.refusal = Refused(RefusalCode.REPLICAS_DIFFER, why)
         return [*sever, *out]
 
@@ -900,7 +902,7 @@ class Replica(ReplicaState):
         self._resend_failure_at = now + FAILED_AGAIN_S
         stays_out = self.stays_out
         if stays_out:
-            self._waiting_for = "the end of the job, since this group stays out"
+            self._waiting_for = "the end of the job, since this group cannot rejoin"
         return [
             replica_log.stepped_aside(setback, detail, stays_out=stays_out),
             *self._link.send(self.heartbeat(now)),
@@ -944,7 +946,7 @@ class Replica(ReplicaState):
         patience_s = self.joining.setbacks.patience_s(self.plan.pace_s, self.config.reentry_s)
         if self._computing_s(now) <= patience_s:
             return []
-        why = "its first steps are slow: the others continue, and it joins them when it is done"
+        why = "its first steps are slow: the others continue, and it will join them afterwards"
         return self._step_aside(Setback.LATE, why, now)
 
     def _computing_s(self, now: float) -> float:

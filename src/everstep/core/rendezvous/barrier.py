@@ -117,6 +117,6 @@ class Barrier:
 def too_few(count: int, spec: NodeSpec) -> str:
     """Return the error text for nodes whose join timeout has passed."""
     return (
-        f"{count} of at least {spec.min_nodes} nodes came within {spec.join_timeout_s:g} s: check "
-        "that the other nodes run, with the same rendezvous id and endpoint"
+        f"{count} of at least {spec.min_nodes} nodes joined within {spec.join_timeout_s:g} s: "
+        "check that the other nodes are running with the same rendezvous id and endpoint"
     )

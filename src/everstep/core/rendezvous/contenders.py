@@ -32,10 +32,13 @@ class Contenders:
             # A message that arrives sooner may have been sent just before the old process died.
             self._proof_of_life_after[nonce] = now + self._heartbeat_interval_s
         if old.heard_at < self._proof_of_life_after[nonce]:
-            why = f"node id {node_id} is connected from another process; checking that it lives"
+            why = (
+                f"node id {node_id} is connected from another process; checking whether that "
+                "process is alive"
+            )
             return [Close(link, why)]
         why = (
             f"node id {node_id} belongs to another live process of group {hello.group!r}: give "
-            "each node an id of its own"
+            "each node a unique id"
         )
         return [SendToNodes(NodeRefused(NodeRefusal.NODE_ID_TAKEN, why), (link,))]

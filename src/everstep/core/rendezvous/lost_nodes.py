@@ -93,7 +93,7 @@ class LostNodes:
         if not is_round_over:
             action = "no restart while enough nodes are healthy"
         elif nodes and nodes >= self._round.shared_spec.min_nodes:
-            action = "the workers start again without it"
+            action = "the workers restart without it"
         else:
             action = "the workers wait for another node"
         event = JobEvent(

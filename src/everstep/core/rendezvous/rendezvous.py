@@ -75,10 +75,10 @@ from everstep.core.types import Cause, Log, RendezvousRound
 __all__ = ["LinkClosed", "RendezvousConfig", "RendezvousMachine"]
 
 _FINISHED = RendezvousClosed("every node has finished")
-_CLOSED_BEFORE = RendezvousClosed("closed before the lighthouse was started again")
+_CLOSED_BEFORE = RendezvousClosed("closed before the lighthouse was restarted")
 _WORLD_RUNS = (
-    "other nodes run this job as one world: start all nodes with the same --replica-groups, or "
-    "give this job another --rdzv-id"
+    "other nodes run this job without replica groups: start all nodes with the same "
+    "--replica-groups, or give this job another --rdzv-id"
 )
 # The status names at most this many machines.
 MACHINES_MAX = 8
@@ -141,7 +141,7 @@ class RendezvousMachine:
                 assert self._assignments is not None
                 out += self._assignments.end(event.why, is_stopped=True)
         else:
-            self._roster.link_closed(event.link, event.detail or "its link closed", now)
+            self._roster.link_closed(event.link, event.detail or "its connection closed", now)
         return out + self._group_exclusions.announce() + self.tick(now)
 
     def tick(self, now: float) -> list[Effect]:
@@ -270,14 +270,14 @@ class RendezvousMachine:
 
     def _stop_waiting_for_return(self, now: float) -> list[Effect]:
         is_after_restart = self._return_window.is_after_restart
-        after = "a restart of the lighthouse" if is_after_restart else "contact to them was lost"
+        after = "a restart of the lighthouse" if is_after_restart else "contact with them was lost"
         self._return_window.end(now)
         for rank, machine in self._restoration.take_missing().items():
             self._lost_nodes.note_missing(rank, machine)
         out: list[Effect] = []
         if self._round.has_too_few_nodes:
             missing = self._round.size - len(self._round.ranks)
-            why = f"{missing} of {self._round.size} nodes did not come back after {after}"
+            why = f"{missing} of {self._round.size} nodes did not reconnect after {after}"
             out += self._rounds.dissolve(why)
         # If the round was not dissolved and its nodes have all finished, close the rendezvous.
         return out + self._check_round("the wait for its nodes is over")

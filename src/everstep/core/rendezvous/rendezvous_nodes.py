@@ -170,13 +170,13 @@ class NodeRoster:
             )
         if not 0 <= number < spec.max_nodes:
             return (
-                f"ranks=infrastructure refuses spares: this node has number {number} and at most "
-                f"{spec.max_nodes} take part, so no rank would be left for it; {remedy}"
+                f"ranks=infrastructure does not support spares: this node has number {number} and "
+                f"at most {spec.max_nodes} take part, so no rank would be left for it; {remedy}"
             )
         holder = self.nodes.get(self._by_infrastructure_rank.get(number, ""))
         if holder is not None and holder.spec.node_id != spec.node_id and holder.link is not None:
             return (
-                f"ranks=infrastructure refuses spares: nodes {holder.spec.node_id} and "
+                f"ranks=infrastructure does not support spares: nodes {holder.spec.node_id} and "
                 f"{spec.node_id} both have number {number} (SLURM_PROCID or GROUP_RANK); {remedy}"
             )
         return ""

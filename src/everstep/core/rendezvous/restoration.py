@@ -28,7 +28,7 @@ from everstep.core.rendezvous.rendezvous_nodes import Node, RendezvousConfig
 from everstep.core.rendezvous.rounds import Rounds, send_to
 from everstep.core.types import REPLICA_ID_CHARS_MAX, Log
 
-_WENT_ON_WITHOUT = "the others continued without this node, since nothing was heard from it"
+_WENT_ON_WITHOUT = "the others continued without this node, because it was unresponsive"
 # The loss of contact to a node excuses failures of workers for this many timeouts of a node. That
 # covers the wait for the node, and the job's own wait for its groups after an outage (rule G1b).
 EXCUSE_TIMEOUTS = 3

@@ -116,7 +116,7 @@ class RestartBudget:
         """Ask for a restart of a failed group. Return the seconds to pause first, or a refusal."""
         policy = self._policy
         if not policy.allows_restarts:
-            return Exhausted("no restarts (--max-restarts auto brings it back)", CODE_FAILED)
+            return Exhausted("no restarts (--max-restarts auto enables them)", CODE_FAILED)
         failures = self._failures.setdefault(group, _Failures())
         if refusal := self._count_cycle(failures, start):
             return refusal

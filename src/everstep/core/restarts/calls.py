@@ -166,9 +166,9 @@ class Calls:
         missing = self._ranks_in(_Stage.AWAY)
         lacking = self._terms.min_ranks - len(self._stages)
         who = f"ranks {missing}" if missing else f"{lacking} more ranks"
-        why = f"{who} did not come within {self._terms.join_timeout_s:g} s"
+        why = f"{who} did not join within {self._terms.join_timeout_s:g} s"
         if self._first_failure:
-            why += f"; before, rank {self._culprit}: {self._first_failure}"
+            why += f"; earlier, rank {self._culprit}: {self._first_failure}"
         return [(rank, Over(why)) for rank in self._ranks_in(_Stage.READY)]
 
     def _end_call(self, culprit: int, why: str, now: float) -> list[Send]:

@@ -88,19 +88,19 @@ from everstep.core.restarts.restart_events import (
 from everstep.core.restarts.script_note import Rerun
 from everstep.core.types import LocalProtocolError
 
-_FIRST_DRAIN_TEXT = "workers are asked to leave; a second signal kills them"
-_SECOND_DRAIN_TEXT = "workers are killed"
+_FIRST_DRAIN_TEXT = "asking the workers to exit; a second signal kills them"
+_SECOND_DRAIN_TEXT = "killing the workers"
 _ABANDONED_TEXT = (
-    "workers did not end after SIGKILL: the resources that they hold can be freed only by "
+    "workers did not exit after SIGKILL: the resources that they hold can be freed only by "
     "restarting the host"
 )
-_NO_LIGHTHOUSE_TEXT = "its workers failed, and there is no lighthouse to ask"
-_NO_VERDICT_TEXT = (
-    "its script has finished, and there is no lighthouse to say whether the main rank's has"
-)
+_NO_LIGHTHOUSE_TEXT = "its workers failed, and the lighthouse is unreachable"
+_NO_VERDICT_TEXT = "its script has finished, but the lighthouse is unreachable, so the main rank's result is unknown"
 _NEVER_JOINED_TEXT = "it exited with 0 before it had joined the job"
-_AFTER_LOOP_TEXT = "that was after its loop"
-_BAD_RESUME_TEXT = "that was just after a resume from memory, so it uses up no restart"
+_AFTER_LOOP_TEXT = "this happened after its training loop"
+_BAD_RESUME_TEXT = (
+    "this happened just after a resume from memory, so it does not count as a restart"
+)
 _HANGS_TEXT = "the main rank has finished, and these workers have been idle since"
 _RERUN_DONE_TEXT = (
     "the lines after the loop have run again in new processes. There, each variable that is not "
@@ -209,12 +209,14 @@ class RestartMachine:
                 return self._on_round_over(group, event, now)
             case ContactLost(_, node_id, excuses_for_s):
                 group.excused_until = now + excuses_for_s
-                text = f"the lighthouse has lost contact to node {node_id}, and the workers run on"
+                text = (
+                    f"the lighthouse has lost contact with node {node_id}; the workers keep running"
+                )
                 return [Report(text, group.name, is_warning=True)]
             case NodesWait():
                 is_min_healthy = self._config.policy is RestartPolicyName.MIN_HEALTHY
                 if group.stage is GroupStage.RUNNING and not is_min_healthy:
-                    reason = "other nodes wait, and the next round has room for them"
+                    reason = "other nodes are waiting, and the next round has room for them"
                     return self._restart_for_free(group, reason, now)
             case Closed():
                 return self._on_closed(group, event, now)
@@ -317,7 +319,7 @@ class RestartMachine:
             return self._finish(group)
         if self._config.budget.is_automatic and any(it.note.was_signalled for it in group.gone):
             # Whoever wants a node to leave signals its agent, too.
-            return self._restart_for_free(group, "a worker has left after a signal", now)
+            return self._restart_for_free(group, "a worker exited after a signal", now)
         if group.last_lines.rerun is not Rerun.NO and group.last_lines.has_never_joined:
             return self._on_never_joined(group, now)
         if group.last_lines.awaits_verdict:
@@ -365,7 +367,7 @@ class RestartMachine:
             return self._give_up(group, CODE_DO_NOT_RESTART, why, "no restart", now, attempt)
         if gone.code in NO_RESTART_CODES and is_decisive:
             assert gone.code is not None
-            return self._give_up(group, gone.code, why, "it asks not to be started again", now)
+            return self._give_up(group, gone.code, why, "it asked not to be restarted", now)
         if is_after_loop:
             last_lines.is_held = True
             return self._ask_budget(group, why, gone, now)
@@ -466,7 +468,7 @@ class RestartMachine:
             case EndVerdict.COMPLETE:
                 return self._on_complete(group, now)
             case EndVerdict.WAIT:
-                text = f"{judged.order.why}. The job waits for a node for rank 0"
+                text = f"{judged.order.why}. The job is waiting for a node to run rank 0"
                 return [Report(text, is_warning=True), SaveFinalState(group.name)]
             case EndVerdict.RERUN_FROM_KEPT | EndVerdict.RERUN_FROM_SAVED:
                 return self._rerun(group, judged.order, now)
@@ -498,7 +500,7 @@ class RestartMachine:
         last_lines = group.last_lines
         last_lines.begin_rerun(order)
         again = "again" if last_lines.reruns == 1 else f"again ({last_lines.reruns} times so far)"
-        text = f"{order.why}, so all groups start {again}, and run the lines after the loop"
+        text = f"{order.why}, so all groups start {again}, and run the code after the training loop"
         actions: list[RestartAction] = [Report(text, is_warning=True), SaveFinalState(group.name)]
         return actions + (self._restart(group, now) if group.is_in_round else [])
 
@@ -599,7 +601,7 @@ class RestartMachine:
     ) -> list[RestartAction]:
         """Restart the workers without asking the budget, since nothing has failed on this node."""
         report = Report(
-            f"all workers start again: {why}", group.name, is_debug_only=is_logged_elsewhere
+            f"all workers restart: {why}", group.name, is_debug_only=is_logged_elsewhere
         )
         return [report, *self._restart(group, now)]
 
@@ -675,7 +677,7 @@ class RestartMachine:
             return group.kill(self._config, now)
         if group.abandon_at is not None and now >= group.abandon_at:
             ranks = ", ".join(map(str, sorted(group.alive)))
-            text = f"the workers with these local ranks do not end: {ranks}"
+            text = f"the workers with these local ranks did not exit: {ranks}"
             outcome = Outcome(group.code or CODE_FAILED, _ABANDONED_TEXT)
             return [Report(text, group.name, is_warning=True), *group.end(outcome)]
         if group.stage is GroupStage.PAUSING and now >= group.pause_until:

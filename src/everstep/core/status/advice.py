@@ -44,10 +44,10 @@ def how_to_start_again(node_command: str = "") -> str:
     """Return the advice for a failed group of a job that has ended."""
     # The rendezvous stays closed for a minute (`closed_kept_s` in rendezvous_nodes.py).
     text = (
-        "the job has ended. Fix the cause, and repeat the command on each node (after a minute, if "
-        "the lighthouse still runs)"
+        "the job has ended. Fix the cause, and repeat the command on each node (after a minute, "
+        "if the lighthouse is still running)"
     )
-    return f"{text}. On this one: `{node_command}`" if node_command else text
+    return f"{text}. On this node: `{node_command}`" if node_command else text
 
 
 def restart_command(job_id: str, group: str) -> Advice:

@@ -259,7 +259,9 @@ class Alarms:
             raised.append((alarm, [_Occurrence(AlarmCause.RESUMED, resumed["at"])]))
         do_saves_fail = summary["save_failure"] and summary["state"] != OverallState.FINISHED
         if do_saves_fail and ask.knows_checkpoints:
-            raised.append((Alarm(AlarmCause.CHECKPOINTS_FAIL, "checkpoints are not written"), []))
+            raised.append(
+                (Alarm(AlarmCause.CHECKPOINTS_FAIL, "checkpoints are not being written"), [])
+            )
         if ask.knows_memory_checkpoints and (warnings := _memory_warnings(summary)):
             title = "in-memory checkpoints need attention"
             raised.append((Alarm(AlarmCause.MEMORY_CHECKPOINTS, title), warnings))
@@ -267,7 +269,7 @@ class Alarms:
             title = f"the job has diverged at step {diverged['step']:,}"
             raised.append((Alarm(AlarmCause.DIVERGED, title), []))
         if summary.get("has_twin") and ask.knows_checkpoints:
-            title = "two jobs have one name, and wait for `everstep keep`"
+            title = "two jobs have the same name and are waiting for `everstep keep`"
             raised.append((Alarm(AlarmCause.TWO_JOBS, title), []))
         elif self._standstill_since is not None:
             standstill_s = at - self._standstill_since
@@ -323,7 +325,7 @@ class Alarms:
             # A low `goodput_min` lowers the limit for the speed too. With 0.3, for example, the
             # alarm comes only at 30 % of the usual speed or less.
             if share <= min(SPEED_SHARE_MIN, ask.goodput_min):
-                return f"the job made {100 * share:.0f} % of its usual speed {when}"
+                return f"the job ran at {100 * share:.0f} % of its usual speed {when}"
         return ""
 
 
@@ -374,10 +376,10 @@ def _memory_warnings(summary: Summary) -> list[_Occurrence]:
 
 def _resumed_title(step: int | None) -> str:
     if step is None:
-        return "the workers died, and the script was started again"
+        return "the workers died, and the script was restarted"
     if step == 0:
-        return "everything died, and the job began again at step 0, without a checkpoint"
-    return f"everything died, and the job resumed from the checkpoint of step {step:,}"
+        return "all groups failed, and the job restarted from step 0, without a checkpoint"
+    return f"all groups failed, and the job resumed from the checkpoint of step {step:,}"
 
 
 def _position(receiver: _Receiver, ask: Ask, at: float, again_s: float) -> int:

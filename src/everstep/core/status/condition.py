@@ -74,7 +74,7 @@ def _shortfalls(summary: Job, speed_share: float | None) -> list[str]:
     if speed_share is not None and speed_share < slow_below:
         shortfalls.append(f"{100 * speed_share:.0f} % of the usual speed")
     if summary.get("save_failure"):
-        shortfalls.append("checkpoints fail")
+        shortfalls.append("checkpoints are failing")
     if summary.get("diverged"):
         shortfalls.append("diverged")
     return shortfalls
@@ -114,5 +114,5 @@ def _ending(summary: Job, job: Job, states: Collection[GroupState]) -> dict[str,
     why = f"group {last_group}: {last['why']}" if last_group else last["why"]
     has_quorum_left_on_purpose = job["ended"]
     if has_quorum_left_on_purpose:
-        why = f"the other groups had left on purpose; {why}"
+        why = f"the other groups had left intentionally; {why}"
     return {"outcome": "failed", "why": why}

@@ -14,19 +14,19 @@ GROUPS_NAMED_MAX = 8
 
 # `_words_of` fills the gaps. An event with an empty sentence only prepares a later one.
 _SENTENCES = {
-    EventKind.RESYNC: "some events are missing here, and `everstep status` shows the job as it is",
-    EventKind.LIGHTHOUSE_STARTED: "the lighthouse begins to serve this job",
+    EventKind.RESYNC: "some events are missing here; `everstep status` shows the job's current state",
+    EventKind.LIGHTHOUSE_STARTED: "the lighthouse started serving this job",
     EventKind.MEMBER_WAITING: "{who} is ready to join",
     EventKind.JOB_FOUNDED: "the training begins with {count}",
     EventKind.QUORUM_PROPOSED: "",
     EventKind.QUORUM_CHANGED: "the job continues{at_step} with {count}{changes}{why}",
     EventKind.ROUND_OPENED: "",
     EventKind.MEMBER_FAILED: "{who} drops out{why}",
-    EventKind.MEMBER_CLEARED: "{who} answers again",
-    EventKind.MEMBER_EVICTED: "{who} is left out, and must copy the state to join again",
-    EventKind.REPLICAS_DIFFER: "{who} has found weights that differ{why}",
+    EventKind.MEMBER_CLEARED: "{who} is responding again",
+    EventKind.MEMBER_EVICTED: "{who} was evicted, and must copy the state to rejoin",
+    EventKind.REPLICAS_DIFFER: "{who} detected a weight mismatch{why}",
     EventKind.GROUP_SLOW: "{who} is slow (a straggler){why}",
-    EventKind.DRAIN_ASKED: "{who} is asked to leave",
+    EventKind.DRAIN_ASKED: "{who} was asked to leave",
     EventKind.GROUP_FAILED: "{who} died{why}{action}",
     EventKind.MEMBER_LEFT: "{who} has left",
     EventKind.HISTORY_LOST: "no group holds the job's state any more",
@@ -37,13 +37,13 @@ _SENTENCES = {
     EventKind.RENDEZVOUS_CLOSED: "{workers} end",
     EventKind.NODE_EVICTED: "node {node} is lost{why}",
     EventKind.NODE_EXCLUDED: "node {node} is excluded{why}",
-    EventKind.NODE_ADMITTED: "node {node} may join again",
-    EventKind.RECOVERY_STARTED: "{who} copies the state{at_step}{donors}",
-    EventKind.RECOVERY_RETRIED: "{who} connects again to copy the state{why}",
-    EventKind.RECOVERY_DIGEST_ERROR: "{who} copies a part of the state again, which came damaged",
+    EventKind.NODE_ADMITTED: "node {node} may rejoin",
+    EventKind.RECOVERY_STARTED: "{who} is copying the state{at_step}{donors}",
+    EventKind.RECOVERY_RETRIED: "{who} is reconnecting to copy the state{why}",
+    EventKind.RECOVERY_DIGEST_ERROR: "{who} is copying part of the state again, because it arrived corrupted",
     EventKind.RECOVERY_ENDED: "{who} has copied the state in {seconds} s",
     EventKind.RANK_SUSPECTED: "{rank} may hang{why}",
-    EventKind.RANK_CLEARED: "{rank} has moved on",
+    EventKind.RANK_CLEARED: "{rank} is making progress again",
     EventKind.RANK_HUNG: "{rank} hangs{why}{culprit}",
     EventKind.GROUP_HELD: "{who} is held back{why}",
     EventKind.GROUP_LEFT_OUT: "{who} is left out{why}",
@@ -51,12 +51,12 @@ _SENTENCES = {
 # The evidence for these causes is in the protocol's own terms.
 PLAIN_CAUSES = {
     Cause.LINK_CLOSED: "its connection has closed",
-    Cause.SUPERSEDED: "it has been started again",
+    Cause.SUPERSEDED: "it was restarted",
     Cause.COLLECTIVE_FAILED: "a collective has failed",
-    Cause.NO_READY: "it does not answer",
+    Cause.NO_READY: "it is not responding",
     Cause.BROKEN_PATH: "it cannot reach another group",
-    Cause.CONTRADICTORY: "its state contradicts that of the others",
-    Cause.OUT_OF_STEP: "it is not at the step of the others",
+    Cause.CONTRADICTORY: "its state conflicts with that of the others",
+    Cause.OUT_OF_STEP: "it is at a different step than the others",
 }
 _TROUBLES = frozenset(
     {
@@ -88,9 +88,9 @@ def sentence(event: JobEvent) -> str:
     """Return what has happened, or "" if a later event will tell it."""
     text = _SENTENCES[event.kind]
     if event.kind is EventKind.RECOVERY_ENDED and event.outcome != RecoveryOutcome.DONE.word:
-        text = "{who} has not finished its copy of the state{why}"
+        text = "{who} did not finish copying the state{why}"
     elif event.kind is EventKind.ROUND_OPENED and event.cause is Cause.COLLECTIVE_FAILED:
-        text = "the groups connect to each other again{why}"
+        text = "the groups are reconnecting to each other{why}"
     elif event.is_node_lost and event.node:
         text = "{evidence}{action}"
     elif event.exit_code:
@@ -99,7 +99,7 @@ def sentence(event: JobEvent) -> str:
         # No workers ran in it. A job with automatic groups begins by closing such a rendezvous.
         text = ""
     elif event.kind is EventKind.QUORUM_CHANGED and not event.member_count:
-        text = "no group trains any more"
+        text = "no group is training any more"
     return text.format_map(_words_of(event))
 
 

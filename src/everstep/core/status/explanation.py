@@ -192,9 +192,7 @@ def _doubt(summary: Summary) -> str:
     """Say what evidence of the job's health is missing, or return "" if its steps come on time."""
     silence_s = summary["step_s_ago"]
     if silence_s is None or not summary.get("has_stepped", True):
-        return (
-            "No step of the running workers has been seen, so it is not known whether they train."
-        )
+        return "No step of the running workers has been seen, so it is not known whether they are training."
     usual = summary["usual_steps_per_s"]
     usual_s = 1 / usual if usual else 0.0
     if silence_s <= usual_s + NEWS_DELAY_S:
@@ -202,7 +200,7 @@ def _doubt(summary: Summary) -> str:
     last = f"The last step was {exact_span(silence_s)} ago"
     if not usual:
         return f"{last}, and it is not known yet how long one takes."
-    return f"{last}, which is longer than usual. The script may validate, save or hang."
+    return f"{last}, which is longer than usual. The script may be validating, saving or hung."
 
 
 def title(summary: Summary) -> str:

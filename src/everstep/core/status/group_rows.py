@@ -54,7 +54,7 @@ def group_row(
     if missed is not None:
         overrides = _missed_group_entries(missed, record, job, at)
     elif member is not None and (why_kept_out := member.get("kept_out_for")):
-        next_advice = ("it waits; the job continues without it",)
+        next_advice = ("it is waiting; the job continues without it",)
         overrides = {"why": why_kept_out, **as_entries(next_advice)}
     else:
         overrides = _overrides_if_stalled(record, member, job_id, job, at)
@@ -186,12 +186,12 @@ def _why(record: GroupRecord, job: Job) -> str:
             # waits for. Each is "" if it does not apply.
             return job["choice"] or job["waits"] or "it is ready"
         case GroupState.RIVAL:
-            return f"it trains apart from the others: {job['choice']}"
+            return f"it is training separately from the others: {job['choice']}"
         case GroupState.STARTING:
             failed = f"it failed ({record.failure}), and " if record.failure else ""
             return f"{failed}its processes are loading; its first step has not begun"
         case GroupState.RECOVERING:
-            return "it copies the model's state from the groups that train"
+            return "it is copying the model's state from the running groups"
         case GroupState.LEAVING | GroupState.LEFT:
             return _agent_report(job, record.name).get("why") or "it was asked to leave"
     return ""
@@ -213,7 +213,7 @@ def _how_to_start(record: GroupRecord, job_id: str, job: Job) -> Advice | None:
     if not report:
         # Only an agent's report tells the command that starts the group.
         return None
-    gone = "no `everstep run` looks after it: if nothing else starts it again, run this"
+    gone = "no `everstep run` manages it: if nothing else restarts it, run this"
     return advice(gone, " on its node or on another: `", report["command"], "`")
 
 
@@ -245,20 +245,22 @@ def _what_next(record: GroupRecord, member: Row | None, job: Job) -> str:
     """Return what happens next to the group by itself, or what the operator should do."""
     match record.state:
         case GroupState.FAILED if _has_agent(record, job):
-            return "`everstep run` is cleaning up, and will then say whether it restarts the group"
+            return (
+                "`everstep run` is cleaning up, and will then report whether it restarts the group"
+            )
         case GroupState.FAILED:
             return (
-                "no `everstep run` looks after it: if nothing else starts it again, repeat the "
-                "command that started it, on its node or on another"
+                "no `everstep run` manages it: if nothing else restarts it, repeat the command "
+                "that started it, on its node or on another"
             )
         case GroupState.RESTARTING:
-            return f"`everstep run` starts it again: {record.agent_action}"
+            return f"`everstep run` is restarting it: {record.agent_action}"
         case GroupState.SILENT:
             return "if it does not answer, the others continue without it"
         case GroupState.STARTING:
             return "it joins the others when its script begins the first step"
         case GroupState.WAITING if not job["waits"] and not job["choice"]:
-            return "it enters at the next step boundary"
+            return "it joins at the next step boundary"
         case GroupState.RECOVERING if member is not None and member["recovery"]:
             return progress(member["recovery"])
         case GroupState.LEFT:

@@ -61,14 +61,14 @@ def about_steps(summary: Mapping[str, Any]) -> list[str]:
             f", from group{'s' if len(groups) > 1 else ''} {', '.join(groups)}" if groups else ""
         )
         lines.append(
-            f"the job has diverged at step {diverged['step']:,}{origin}: its weights are not finite. "
-            "Go back to an earlier checkpoint (`everstep help diverged`)"
+            f"the job has diverged at step {diverged['step']:,}{origin}: its weights are not "
+            "finite. Roll back to an earlier checkpoint (`everstep help diverged`)"
         )
     if abort := summary.get("last_abort"):
         lines.append(f"latest abort, at step {abort['step']:,}: {abort['why']}")
     lines += summary.get("skipped", ())
     if summary.get("skips", 0) > 1:
-        lines.append(f"batches were skipped {summary['skips']} times in all")
+        lines.append(f"batches were skipped {summary['skips']} times in total")
     if summary.get("set_aside"):
-        lines.append(f"postponed until another group is back: {summary['set_aside']}")
+        lines.append(f"postponed until another group rejoins: {summary['set_aside']}")
     return lines

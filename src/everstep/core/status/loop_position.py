@@ -91,8 +91,8 @@ def about_counts(summary: Summary) -> list[str]:
     """Return a sentence on the two counts of steps, if they differ."""
     if (epoch := summary.get("resumed_epoch")) and not summary["uncounted_steps"]:
         return [
-            f"the script has resumed by itself at epoch {epoch:,}, and each earlier epoch counts as "
-            f"one step. So step {summary['step']:,} is not its number of updates"
+            f"the script resumed from its own checkpoint at epoch {epoch:,}, and each earlier "
+            f"epoch counts as one step. So step {summary['step']:,} is not its number of updates"
         ]
     if not summary.get("uncounted_steps"):
         return []
@@ -109,7 +109,7 @@ def about_replay(summary: Summary) -> str:
     if steps <= 0:
         return ""
     if steps == 1:
-        return "the job has resumed within an epoch, and computes 1 step again"
+        return "the job resumed mid-epoch, and repeats 1 step"
     return (
         f"the job has resumed within an epoch, and computes {steps:,} steps again before it "
         "advances. To resume at the batch, loop over `manager.enumerate(loader)`"

@@ -380,8 +380,8 @@ class Stragglers:
         if window.slowest_rank is not None and where != MODEL:
             where += f" on its rank {window.slowest_rank}"
         return (
-            f"it computes for {window.per_step_ms:.0f} ms a step, the others for "
-            f"{usual_ms:.0f} ms, and wait for it; the difference is in {where}"
+            f"it computes for {window.per_step_ms:.0f} ms per step, while the others take "
+            f"{usual_ms:.0f} ms and wait for it; the difference is in {where}"
         )
 
     def _median_of_others(self, own_ms: float) -> float:

@@ -87,7 +87,8 @@ class Saves:
         if self._missing is None or now < self._missing.since + patience_s:
             return self._why_nobody_saves
         return (
-            f"checkpoints are overdue, and none has been completed for "
+            "checkpoints are overdue, and none has been completed for "
             f"{span(now - self._known_good_at)}. Either the storage is slow, or the group that "
-            "writes them dies meanwhile, as when it lacks the host memory for a copy of its state"
+            "writes them dies during the save, for example because it lacks the host memory for a "
+            "copy of its state"
         )

@@ -232,10 +232,10 @@ def _job_state(
             return OverallState.TRAINING, replay
         is_copying = any(record.state is GroupState.RECOVERING for record in records)
         if is_copying and job["pace"]["step"] == 0:
-            return OverallState.STARTING, "the groups copy the initial state"
+            return OverallState.STARTING, "the groups are copying the initial state"
         missing = job["expected_groups"] - len(records)
         if missing > 0:
-            why = f"groups that have not come: {missing} of {job['expected_groups']}"
+            why = f"groups that have not connected: {missing} of {job['expected_groups']}"
             return OverallState.TRAINING, why
         return OverallState.TRAINING, ""
     does_world_restart = world is not None and world.state is GroupState.RESTARTING
@@ -245,7 +245,7 @@ def _job_state(
     on_their_way = (GroupState.STARTING, GroupState.RECOVERING, GroupState.WAITING)
     if any(record.state in on_their_way for record in records):
         return OverallState.STARTING, "no group has begun its first step yet"
-    why = "no group is training any more" if records else "no group has come yet"
+    why = "no group is training any more" if records else "no group has connected yet"
     return OverallState.NOT_TRAINING, why
 
 

@@ -12,31 +12,33 @@ from typing import NamedTuple
 from everstep.core.witnesses import outvoted, veterans_among
 
 _CAUSES = (
-    "the script usually has state of its own that changes the weights, such as a GradScaler, an "
-    "average or a counter: call manager.register() for it (`everstep help ema`). Or it has copied "
-    "weights that were changed for a moment: begin each iteration with manager.start_step(). Or an "
-    "update bypasses Everstep: wrap every module and optimizer that trains, and "
-    "manager.allreduce() a gradient that you compute yourself. Or each script changes gradients or "
-    "weights using its own random numbers or data: draw the same ones everywhere, from a generator "
-    "seeded with manager.current_step(). If the module may differ, give register_state_dict_fn "
-    "`lambda: module.state_dict()`. If none of these applies, test the machines' memory and GPUs."
+    "the usual cause is unregistered state that affects the weights, such as a GradScaler, a "
+    "moving average or a counter: call manager.register() for it (`everstep help ema`). Other "
+    "causes: (1) The group copied weights that were temporarily modified: begin each iteration "
+    "with manager.start_step(). (2) An update bypasses Everstep: wrap every module and optimizer "
+    "that trains, and call manager.allreduce() on gradients that you compute yourself. (3) Each "
+    "group changes gradients or weights using its own random numbers or data: use the same ones "
+    "everywhere, from a generator seeded with manager.current_step(). If the module is allowed to "
+    "differ, pass `lambda: module.state_dict()` to register_state_dict_fn. If none of these "
+    "applies, test the machines' memory and GPUs."
 )
 _NO_MAJORITY = (
-    "the replica groups {} train different models: {}. If a group has just returned, " + _CAUSES
+    "the replica groups {} train different models: {}. If a group has just rejoined, " + _CAUSES
 )
 _NEWCOMERS_DIFFER = (
-    "replica group {} has just returned or joined, and has other weights than those that have "
-    "trained without a break: {}. In that case " + _CAUSES
+    "replica group {} has just rejoined or joined, and has different weights than the groups that "
+    "kept training: {}. In that case " + _CAUSES
 )
 _SOME_DIFFER = (
-    "replica group {} has other weights than the majority: {}. The script takes a different branch "
-    "in that group, or memory or a GPU flips bits. If it happens there again, test the machine."
+    "replica group {} has different weights than the majority: {}. The script takes a different "
+    "branch in that group, or memory or a GPU flips bits. If it happens there again, test the "
+    "machine."
 )
 _ROUNDING = (
-    "the replica groups' weights differ by rounding: {}, {}. All groups will periodically take "
-    "over the weights of {}. If one group changes its weights temporarily, as for a validation, "
+    "the replica groups' weights differ by rounding: {}, {}. All groups will periodically copy "
+    "the weights of {}. If one group changes its weights temporarily, for example for validation, "
     "and undoes that by arithmetic, keep a clone and copy_() it back instead. Otherwise the "
-    "groups' hardware or libraries differ in the last bits, and you need not do anything."
+    "groups' hardware or libraries differ in the last bits, and no action is needed."
 )
 
 

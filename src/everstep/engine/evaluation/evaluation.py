@@ -77,7 +77,7 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
 def _warn_of_missing(member: MemberId) -> None:
     """Warn only once for each member, since a trainer evaluates several times in a row."""
     log.warning(
-        "evaluating the share of group %s, which is gone or did not answer", member.replica_id
+        "evaluating the share of group %s, which is down or did not answer", member.replica_id
     )
 
 
@@ -115,14 +115,14 @@ class Evaluation:
         """Return the sum over all batches. With n shares, each has every n-th batch."""
         if iter(loader) is loader:
             raise ConfigError(
-                "evaluate() may have to read batches again: give it a DataLoader or a list, since "
-                "no iterator can be read twice"
+                "evaluate() may have to read batches again: pass a DataLoader or a list, since an "
+                "iterator cannot be read twice"
             )
         # A plain DataLoader exposes its indices, so only a share's batches need to be loaded.
         indices = indices_of(loader)
         if indices is not None and isinstance(getattr(loader, "sampler", None), RandomSampler):
             raise ConfigError(
-                "each group would evaluate different samples: make the loader with shuffle=False"
+                "each group would evaluate different samples: create the loader with shuffle=False"
             )
         order = 0 if indices is None else xxhash.xxh3_64_intdigest(repr(indices).encode())
 

@@ -124,7 +124,7 @@ class HeldState:
         self._evictions_at_load = evictions
         if self.is_torn:
             raise RecoveryFailed(
-                "a new history was to begin with this process's weights, but an unfinished "
+                "the job was about to restart from this process's weights, but an unfinished "
                 "transfer of live state has overwritten some of them: restart this replica group"
             )
         self._tell_fetches()

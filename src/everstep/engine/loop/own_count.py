@@ -23,9 +23,9 @@ from everstep.monitor.script_line import script_line
 WARNING_AT_STEP = 3
 
 _WARNING = (
-    "%s: the job was at step %d when this script began, and the script has not asked for that. If "
-    "this loop counts by itself from the start, it will train too many steps, unless an older "
-    "group ends the job. Write `for step in manager.steps(n):`, or for epochs `for epoch in "
+    "%s: the job was at step %d when this script started, but the script has not read the current "
+    "step. If this loop keeps its own counter from 0, it will train too many steps, unless an "
+    "older group ends the job. Write `for step in manager.steps(n):`, or for epochs `for epoch in "
     "sampler.epochs(n):`"
 )
 

@@ -120,5 +120,5 @@ def _consequence() -> str:
     if has_agent:
         # Promise no step boundary here. The agent also sends the signal to the remaining ranks of a
         # group that has failed, and those never reach one. The agent's own log gives the reason.
-        return "this worker is asked to end"
+        return "this worker was asked to exit"
     return "this group leaves at the next step boundary"

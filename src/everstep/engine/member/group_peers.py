@@ -41,9 +41,9 @@ _CAUSE_TIMEOUT_S = 1.0
 _KEY_PREFIX = "group peers "
 
 _SCRIPTS_DIFFER = (
-    "the ranks of this replica group hold copies of one model, and their scripts differ: this "
-    "rank's next operation is {}. Call backward(), manager.allreduce() and step() on all ranks "
-    "alike, and freeze the same layers"
+    "the ranks of this replica group hold copies of one model, but their scripts differ: this "
+    "rank's next operation is {}. Call backward(), manager.allreduce() and step() in the same way "
+    "on all ranks, and freeze the same layers"
 )
 
 

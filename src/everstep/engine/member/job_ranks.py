@@ -28,18 +28,18 @@ _OLD_LIGHTHOUSE = (
     "older. Upgrade it, or number the groups from 0 with REPLICA_GROUP_ID and NUM_REPLICA_GROUPS"
 )
 _JOB_IS_FULL = (
-    "replica group {name} has no ranks in the job: other living groups hold all of its {size} "
-    "places. Drain one of them. For a job that may grow, start all groups with --nnodes MIN:MAX "
+    "replica group {name} has no ranks in the job: other live groups hold all of its {size} "
+    "slots. Drain one of them. For a job that may grow, start all groups with --nnodes MIN:MAX "
     "under --replica-groups auto, or with EVERSTEP_MAX_REPLICA_GROUPS"
 )
 _SIZE_UNKNOWN = (
-    "the job's world size is unknown, because no replica group was told how many there are. Give "
+    "the job's world size is unknown, because no replica group was told how many there are. Pass "
     "--num-replica-groups or set NUM_REPLICA_GROUPS; if the job may grow, also set "
     "EVERSTEP_MAX_REPLICA_GROUPS"
 )
 _SHARED = (
-    "replica groups {name} and {other} have the same manager.rank, and may train on the same data: "
-    "one has replaced the other while that was unreachable. Restart or drain one of them"
+    "replica groups {name} and {other} have the same manager.rank, and may train on the same "
+    "data: one has replaced the other while it was unreachable. Restart or drain one of them"
 )
 _SIZES_DIFFER = (
     "manager.world_size counts {own} replica groups here, but {other} in groups that were started "
@@ -191,7 +191,9 @@ class OwnNumbers:
 
     def _wait_for_answer(self) -> GroupNumber | None:
         # Like the first step, this outwaits a lighthouse that is down. The link logs the outage.
-        why = "until the lighthouse numbers the replica groups, which it does once all have come"
+        why = (
+            "until the lighthouse numbers the replica groups, which it does once all have connected"
+        )
         return self._wait(lambda _: True, math.inf, why)
 
     def _wait(

@@ -84,9 +84,9 @@ class LeaderAddress:
         if torch.distributed.is_initialized():
             return default_store()
         raise ConfigError(
-            f"the {group.size} ranks of this replica group have nowhere to meet: start them "
-            "with torchrun, or call torch.distributed.init_process_group() before the Manager "
-            "starts"
+            f"the {group.size} ranks of this replica group have no store for their rendezvous: "
+            "start them with torchrun, or call torch.distributed.init_process_group() before the "
+            "Manager starts"
         )
 
     @property

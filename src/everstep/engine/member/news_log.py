@@ -66,13 +66,13 @@ class NewsLog:
                 self._log.warning("%s", record.why)
             case JoinedWithinIteration():
                 self._log.warning(
-                    "a group has waited %d steps for the beginning of an iteration, and joins now. "
-                    "If your loop has several optimizers, let manager.current_step() say whose "
-                    "turn it is",
+                    "a group has waited %d steps for the beginning of an iteration, and joins "
+                    "now. If your loop has several optimizers, use manager.current_step() to "
+                    "choose which one steps",
                     record.steps,
                 )
             case Left():
-                consequence = "no other group stays, so the job ends"
+                consequence = "no other group remains, so the job ends"
                 if record.others_stay:
                     consequence = "the others continue"
                 announce(
@@ -83,18 +83,18 @@ class NewsLog:
                 )
             case LeftBehind():
                 self._log.warning(
-                    "%s. The others continue without this group. It catches up if it moves on "
-                    "within %.0f s, and is killed otherwise",
+                    "%s. The others continue without this group. It catches up if it makes "
+                    "progress within %.0f s, and is killed otherwise",
                     record.detail,
                     record.reprieve_s,
                 )
             case SteppedAside(setback=Setback.LATE):
                 self._log.info("this group drops out: %s", record.detail)
             case SteppedAside(stays_out=False):
-                self._log.warning("this group cannot join, and tries again: %s", record.detail)
+                self._log.warning("this group cannot join, and will retry: %s", record.detail)
             case SteppedAside():
                 self._log.error(
-                    "this group cannot join, and stays out until it is started again: %s",
+                    "this group cannot join, and will not retry until it is restarted: %s",
                     record.detail,
                 )
             case RoundOpened() | RoundDecided():

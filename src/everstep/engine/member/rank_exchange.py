@@ -75,7 +75,7 @@ class RankExchange:
         try:
             return runtime.group_peers.gather(value, check_wait, name=name)
         except _Interrupted:
-            raise StepInterrupted("this group has lost its place in the job") from None
+            raise StepInterrupted("this group is no longer a member of the job") from None
         except GroupFailed:
             # If another error has ended this group's part in the job, `check` raises that error.
             runtime.check()

@@ -261,8 +261,8 @@ class MemberRuntime:
                 # an upgrade resolves that, and this loop waits with it.
                 if not self._client.waits_for_upgrade:
                     raise LighthouseUnreachable(
-                        f"the link to {lighthouse} neither opened nor failed within the connect "
-                        "timeout; was this host paused?"
+                        f"the connection to {lighthouse} neither opened nor failed within the "
+                        "connect timeout; was this host paused?"
                     )
         except BaseException:
             self._client.close()

@@ -39,7 +39,7 @@ def end_stuck_script(reason: str, followers_place: str = "") -> None:
     # The timer ends the process even if one of the writes below blocks.
     _schedule_exit(STUCK_EXIT_TIMEOUT_S)
     place = followers_place or script_line(threading.main_thread()) or "the script"
-    write_line(logging.ERROR, f"{place}: {reason}. This process ends; its threads are here:")
+    write_line(logging.ERROR, f"{place}: {reason}. This process is exiting. Thread stacks:")
     faulthandler.dump_traceback(sys.__stderr__ or 2, all_threads=True)
     # This comes last, because it reads the script's source, perhaps from a file system that hangs.
     write_hang(f"another rank at {place}: {reason}" if followers_place else reason)

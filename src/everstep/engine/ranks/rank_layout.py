@@ -45,11 +45,11 @@ from everstep.settings.worker_environment import Grouping, grouping
 COMPARE_AFTER_STEPS = (1, 2, 3, 10, 100)
 
 _MAY_BE_SEVERAL_MODELS = (
-    "the {size} ranks of this replica group have different weights in {names}, and Everstep "
-    "averages nothing between them, since the script has a process group of its own. If each rank "
-    'holds the whole model, {size} models are trained: write ranks="copies" in '
-    "es.DistributedDataParallel(manager, model, ...), or start the job with --replica-groups auto. "
-    'If the ranks hold stages or shards, write ranks="parts" to silence this warning'
+    "the {size} ranks of this replica group have different weights in {names}, and Everstep does "
+    "not average across them, since the script has its own process group. If each rank holds the "
+    'whole model, {size} models are trained: write ranks="copies" in '
+    "es.DistributedDataParallel(manager, model, ...), or start the job with --replica-groups "
+    'auto. If the ranks hold stages or shards, write ranks="parts" to silence this warning'
 )
 _TAKEN_FOR_COPIES = (
     "%r has the same names and shapes on all %d ranks of this replica group, so they train one "
@@ -270,8 +270,8 @@ class RankLayout:
             return Replication.PARTS
         if odd_rank is not None:
             raise ConfigError(
-                f"ranks='copies', but {name!r} has other names or shapes on rank {odd_rank} than "
-                "on rank 0: build it the same way on all ranks, or write ranks='parts'"
+                f"ranks='copies', but {name!r} has different names or shapes on rank {odd_rank} "
+                "than on rank 0: build it the same way on all ranks, or write ranks='parts'"
             )
         if held.declared is None and grouping() is Grouping.AUTOMATIC and group_peers.rank == 0:
             log.warning(_TAKEN_FOR_COPIES, name, group_peers.size)
@@ -345,7 +345,7 @@ def _declared_replication(ranks: str | None, module: torch.nn.Module) -> Replica
         return None if ranks is None else Replication.COPIES
     if ranks == "copies":
         raise ConfigError(
-            f"ranks='copies', but this module has {why}: leave the argument out, or wrap a plain "
+            f"ranks='copies', but this module has {why}: remove the argument, or wrap a plain "
             "module"
         )
     return replication

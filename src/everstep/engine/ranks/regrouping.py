@@ -33,8 +33,8 @@ def start_again_as_groups() -> None:
     announce_note()
     threading.Event().wait(RESTART_TIMEOUT_S)
     raise ConfigError(
-        "this script needs replica groups, and its agent has not started it again with them: "
-        "add --replica-groups auto to `everstep run`"
+        "this script needs replica groups, but its agent did not restart it with them: add "
+        "--replica-groups auto to `everstep run`"
     )
 
 
@@ -50,8 +50,8 @@ def start_again_with_job_ranks(timeout_s: float = OTHER_RANKS_TIMEOUT_S) -> None
         return
     if not agent_notes.ask_for_job_ranks():
         raise ConfigError(
-            "this worker cannot write to its agent's directory, to ask for its rank in the whole job: "
-            "add --job-ranks to `everstep run`"
+            "this worker cannot write to its agent's directory to request its rank in the whole "
+            "job: add --job-ranks to `everstep run`"
         )
     start_again_as_groups()
     announce_note()

@@ -38,12 +38,12 @@ _POLL_S = 0.05
 _READ_BYTES = 1 << 20
 
 OUTLIVED = (
-    "the job has begun again since this process ran the part of its script before the loop. It "
-    "exits, so that its next start reads the newest checkpoint and meets the other groups"
+    "the job has restarted since this process ran the code before the training loop. It exits, so "
+    "that its next attempt reads the newest checkpoint and joins the other groups"
 )
 _SCRIPTS_DIFFER = (
-    "the replica groups make different collectives before the training loop: {}. Make the same "
-    "calls of torch.distributed on all ranks"
+    "the replica groups call different collectives before the training loop: {}. Make the same "
+    "torch.distributed calls on all ranks"
 )
 
 Reply = Known | Lacking | Mismatch
@@ -196,7 +196,7 @@ class Caller:
             self._log_after_s *= 2
             self._runtime.log.warning(
                 "waiting: for %s to reach %s; %d of %d groups have started%s",
-                "all ranks, and rank 0 in any case," if self._needs_rank_zero else "all ranks",
+                "all ranks, or at least rank 0," if self._needs_rank_zero else "all ranks",
                 operation.name if operation.name == END.name else f"the script's {operation.name}",
                 here,
                 max(here, self._expected),

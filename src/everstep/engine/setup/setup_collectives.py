@@ -26,16 +26,16 @@ _OLD_LIGHTHOUSE = (
 )
 _TOO_LARGE = (
     "the collectives before the training loop are too large: their results are kept for groups "
-    f"that return, up to {RECORD_BYTES_MAX >> 30} GiB. Do not broadcast the weights yourself, "
+    f"that rejoin, up to {RECORD_BYTES_MAX >> 30} GiB. Do not broadcast the weights yourself, "
     "since es.DistributedDataParallel does that, and let each rank read large data from a file"
 )
 _NOT_RECORDED = (
-    "%s: the script makes a collective here that it did not make at the job's start (%s). The "
+    "%s: the script calls a collective here that it did not call at the job's start (%s). The "
     "other groups are training, so only the ranks of this group take part"
 )
 _SKIPPED = (
-    "the script has left out a collective that it made at the job's start (%s). If that was one "
-    "of several with the same shape, the others may have got the wrong results: make the same "
+    "the script skipped a collective that it called at the job's start (%s). If that was one of "
+    "several with the same shape, the others may have received the wrong results: call the same "
     "collectives at every start"
 )
 

@@ -17,9 +17,9 @@ Load = Callable[[dict[str, object]], object]
 # This returns pairs: a tensor that has moved on since the last step, and its value at that step.
 Rollback = Callable[[], Iterable[tuple[torch.Tensor, torch.Tensor]]]
 
-_NAME_IS_TAKEN = "{!r} is registered already; give the second object a name of its own"
+_NAME_IS_TAKEN = "{!r} is already registered; give the second object a different name"
 _WHICH_IS_REPLACED = (
-    "the script wraps another {name} during the training, and has several already. Pass name= with "
+    "the script wraps another {name} during training, and already has several. Pass name= with "
     "the one that it replaces ({taken}), or with a new name"
 )
 
@@ -93,7 +93,7 @@ class Registry:
         for taken in filter(self.parts.__contains__, [name, *numbered]):
             optimizer = self.wrapped_optimizers.get(taken)
             if wrapped is (self.parts[taken].owner if optimizer is None else optimizer.inner):
-                raise ConfigError(f"this {name} is registered already, as {taken!r}: wrap it once")
+                raise ConfigError(f"this {name} is already registered as {taken!r}: wrap it once")
         candidates = (f"{name}_{number}" for number in itertools.count(2))
         numbered.append(next(it for it in candidates if it not in self.parts))
         return numbered[-1]

@@ -117,15 +117,15 @@ class WrappedModules:
                 continue
             if not self._reducers:
                 raise ConfigError(
-                    "nothing averages the gradients over the replica groups: wrap the model, "
+                    "the gradients are not averaged over the replica groups: wrap the model, "
                     "model = es.DistributedDataParallel(manager, model)"
                 )
             raise ConfigError(
                 f"the optimizer steps a parameter of shape {tuple(parameter.shape)} that no "
                 "DistributedDataParallel averages, so the replica groups would drift apart: wrap "
-                "the module that it belongs to as well (a loss with weights of its own, say), with "
-                "a name of its own. If it is a master weight whose gradient the script sets, leave "
-                "its .grad None until the es.Optimizer is made"
+                "the module that it belongs to as well (for example, a loss with learnable "
+                "weights), under a different name. If it is a master weight whose gradient the "
+                "script sets, leave its .grad None until the es.Optimizer is created"
             )
 
     def refuse_early_step(self, optimizer: torch.optim.Optimizer) -> None:

@@ -28,9 +28,9 @@ from everstep.monitor.script_line import script_line
 from everstep.settings.config import JoinMode
 
 _ELSEWHERE = (
-    "after step {step}, its script is not where the others' scripts are: {line} begins {own}, "
+    "after step {step}, its script is out of sync with the other groups: {line} begins {own}, "
     "while they begin {theirs}. Call backward() and manager.allreduce in all groups at the same "
-    "step: let manager.current_step() decide when, not the script's own counter. Begin each "
+    "step: use manager.current_step() to decide when, not the script's own counter. Begin each "
     "iteration with manager.start_step()"
 )
 

@@ -20,7 +20,9 @@ _REDUCE_OPS = {"avg": ReduceOp.SUM, "sum": ReduceOp.SUM, "min": ReduceOp.MIN, "m
 def checked_reduce_op(tensor: torch.Tensor, op: str) -> ReduceOp:
     """Return the collective's operation for the script's `op`, or raise ConfigError."""
     if op not in _REDUCE_OPS:
-        raise ConfigError(f"op={op!r} is no reduction; use one of {', '.join(_REDUCE_OPS)}")
+        raise ConfigError(
+            f"op={op!r} is not a supported reduction; use one of {', '.join(_REDUCE_OPS)}"
+        )
     if op == "avg" and not (tensor.is_floating_point() or tensor.is_complex()):
         raise ConfigError(
             f"the average of a {tensor.dtype} tensor cannot be stored as {tensor.dtype}; "

@@ -25,7 +25,7 @@ _OVERRULED = (
     "this group's script would step with %s. The settings of group %s are used instead, since it "
     "has been in the job longest. Compute such settings from manager.current_step(): the script's "
     "own counter starts over when a group restarts. Call manager.register() for a scheduler that "
-    "is no LRScheduler of torch's"
+    "is not a torch LRScheduler"
 )
 
 

@@ -150,7 +150,9 @@ class Diagnosis:
             samples = {it for batch in busy_with for it in samples_of(batch)}
         why = sendable_text(f"{type(error).__name__}: {error}")
         if samples:
-            runtime.log.warning("this rank ends with %s: %s", self._trackers.describe(samples), why)
+            runtime.log.warning(
+                "this rank is exiting with %s: %s", self._trackers.describe(samples), why
+            )
         runtime.note_own_death(Death(runtime.view().member, why, batch_of(samples)))
         return has_read_failed or bool(samples)
 

@@ -15,9 +15,9 @@ from everstep.engine.reductions.buckets import local_part
 from everstep.engine.suspects.probes import AttemptProbes, are_finite, totals_by_device
 
 _DIVERGED = (
-    "the job has diverged at step %d: the gradients of %s were not finite, and now the weights are "
-    "not. Go back with `everstep rollback STEP`, and skip such steps with es.Optimizer(..., "
-    "skip_nonfinite=True) (`everstep help bad-data`)"
+    "the job has diverged at step %d: the gradients of %s were not finite, and now neither are "
+    "the weights. Roll back with `everstep rollback STEP`, and skip such steps with "
+    "es.Optimizer(..., skip_nonfinite=True) (`everstep help bad-data`)"
 )
 
 

@@ -43,7 +43,7 @@ class ResolutionLog:
             postponed = [it for it in resolution.unreadable if it.remedy is Remedy.POSTPONE]
             lines += [f"postponed: {self._loss(it)}" for it in postponed[:FAULTS_LOGGED_MAX]]
         if new := resolution.set_aside - self._set_aside:
-            lines.append(f"postponed until another group is back: {self._describe(new)}")
+            lines.append(f"postponed until another group rejoins: {self._describe(new)}")
         self._set_aside = resolution.set_aside
         lines += [
             f"group {it.replica_id} is left out: {why}" for it, why in resolution.left_out.items()
@@ -68,11 +68,9 @@ class ResolutionLog:
             for it in resolution.skips[:1]
         ]
         named += [f". The data: {self._loss(it)}" for it in resolution.given_up[:1]]
-        return f"the job cannot make step {step}: {resolution.stop}{''.join(named)}"
+        return f"the job cannot complete step {step}: {resolution.stop}{''.join(named)}"
 
     def script_ends(self, runtime: MemberRuntime) -> None:
         if self._set_aside and self._is_main():
-            text = (
-                "not trained on: %s. A group has died with this batch, and none was back to try it"
-            )
+            text = "not trained on: %s. A group died on this batch, and no group rejoined in time to retry it"
             runtime.log.warning(text, self._describe(self._set_aside))

@@ -76,7 +76,7 @@ class ExactSteps:
         elif trainer.args.include_num_input_tokens_seen not in ("no", False):
             raise ConfigError(
                 "exact=True with include_num_input_tokens_seen needs transformers 5.3 or newer: "
-                "upgrade it, or switch that setting off"
+                "upgrade it, or disable that setting"
             )
 
     @property

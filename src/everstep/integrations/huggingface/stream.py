@@ -47,10 +47,9 @@ _WORKER_SETTINGS = (
     "multiprocessing_context",
     "prefetch_factor",
 )
-_START_OVER = "set ignore_data_skip=True for one start, to read the stream from its beginning"
+_START_OVER = "set ignore_data_skip=True for one run, to read the stream from its beginning"
 _EMPTY = (
-    "the training stream has no sample: give the Trainer a dataset whose __iter__ begins again at "
-    "each call"
+    "the training stream is empty: give the Trainer a dataset whose __iter__ restarts on each call"
 )
 
 log = logging.getLogger("everstep")
@@ -95,7 +94,7 @@ class StreamLoader(ShardedLoader[int]):
             return
         if getattr(self.dataset, "_distributed", None) is not None:
             raise ConfigError(
-                "Everstep divides the stream among the processes: leave split_dataset_by_node() out"
+                "Everstep divides the stream among the processes: remove split_dataset_by_node()"
             )
         try:
             first = [*itertools.islice(self.dataset, 1)]
@@ -246,9 +245,9 @@ class StreamLoader(ShardedLoader[int]):
         if self._first_sample and int(state["first_sample"]) not in (0, self._first_sample):
             self._first_sample = int(state["first_sample"])
             log.warning(
-                "this process's stream begins with another sample than the job's. If its order "
-                "differs, some samples are trained on twice, and some never: give shuffle() and "
-                "interleave_datasets() the same seed in all processes"
+                "this process's stream begins with a different sample than the job's. If its "
+                "order differs, some samples are trained on twice, and some never: give shuffle() "
+                "and interleave_datasets() the same seed in all processes"
             )
         super().load_state_dict(state)
         self._parts = state["parts"]

@@ -24,13 +24,13 @@ _REPEATS_FIT = (
 _REFUSED = {"BatchSizeFinder": _REPEATS_FIT, "LearningRateFinder": _REPEATS_FIT}
 _REFUSED_WITH_GROUPS = {
     "SpikeDetection": (
-        "Lightning cannot load its state, so no group could get it. Remove it. To skip batches that "
-        "give NaN, write EverstepStrategy(skip_nonfinite=True)"
+        "Lightning cannot load its state, so no group could recover it. Remove it. To skip "
+        "batches that produce NaN, write EverstepStrategy(skip_nonfinite=True)"
     )
 }
 # This is not refused, since it trains as long as no group returns.
 _LOTTERY_TICKET = (
-    "ModelPruning resets the weights to a copy that no checkpoint holds, so a group that returns "
+    "ModelPruning resets the weights to a copy that no checkpoint holds, so a rejoining group "
     "will differ from the others, and fail. Pass use_lottery_ticket_hypothesis=False"
 )
 # A ModelCheckpoint decides by these too, and they are not among what it loads.
@@ -67,7 +67,7 @@ def keep_saved_config(trainer: Any) -> None:
             path = os.path.join(trainer.log_dir, callback.config_filename)
             if cli.get_filesystem(path).isfile(path):  # type: ignore[union-attr]
                 callback.already_saved = True
-                log.info("%s exists, and stays as it is", path)
+                log.info("%s already exists and is not overwritten", path)
 
 
 # ---- a group returns

@@ -36,7 +36,7 @@ def described(world: JobSettings) -> str:
         ranks = "ranks" if workers > 1 else "rank"
         return f"each node is a replica group of {workers} {ranks}"
     if workers == 1:
-        return "the only worker is the only replica group, so nothing trains on when it fails"
+        return "the only worker is the only replica group, so training stops when it fails"
     return f"each of the {workers} workers is a replica group"
 
 

@@ -96,8 +96,8 @@ def where_to_meet(options: ParsedOptions, node_rank: int | None, machine: Machin
     """
     if options.failover and options.no_failover and _have_equal_precedence(options):
         raise ConfigError(
-            f"{options.named('failover')} and {options.named('no_failover')} contradict each "
-            "other; give one"
+            f"{options.named('failover')} and {options.named('no_failover')} conflict; specify "
+            "only one"
         )
     first, *others = _rdzv_endpoints(options)
     endpoints = _endpoints_at(options, first, node_rank, machine)
@@ -106,8 +106,8 @@ def where_to_meet(options: ParsedOptions, node_rank: int | None, machine: Machin
     if not endpoints.has_agreed_port or endpoints.is_alone:
         if others:
             raise ConfigError(
-                f"{options.named('rdzv_endpoint')} names several nodes, and this job has only one: "
-                "give --nnodes, or one address"
+                f"{options.named('rdzv_endpoint')} names several nodes, and this job has only "
+                "one: pass --nnodes, or one address"
             )
         return endpoints
     assert endpoints.lighthouse is not None
@@ -144,12 +144,12 @@ def _failover(options: ParsedOptions, *, has_several_endpoints: bool) -> Failove
     if options.no_failover or options.is_given("failover"):
         if has_several_endpoints:
             raise ConfigError(
-                f"{options.named('rdzv_endpoint')} names several nodes, which needs failover: give "
-                "one address, or leave failover on"
+                f"{options.named('rdzv_endpoint')} names several nodes, which needs failover: "
+                "give one address, or enable failover"
             )
         if options.discovery_dir:
             raise ConfigError(
-                f"{options.named('discovery_dir')} needs failover: leave it out, or leave failover on"
+                f"{options.named('discovery_dir')} needs failover: omit it, or enable failover"
             )
         return Failover.OFF
     # The user has made no choice, so the default depends on the kind of job.
@@ -173,7 +173,7 @@ def _rdzv_endpoints(options: ParsedOptions) -> list[str]:
         return [text]
     name = options.named("rdzv_endpoint")
     if options.rdzv_backend not in ("c10d", "everstep"):
-        raise ConfigError(f"{name} names several nodes: give --rdzv-backend c10d too")
+        raise ConfigError(f"{name} names several nodes: pass --rdzv-backend c10d too")
     entries = [unquoted(entry) for entry in text.removesuffix(",").split(",")]
     if any(entry.isdecimal() for entry in entries):
         raise ConfigError(f"{name}={text}: write a host before each port")
@@ -186,8 +186,8 @@ def _rdzv_endpoints(options: ParsedOptions) -> list[str]:
     are_loopback = [is_loopback(address.host) for address in parsed]
     if any(are_loopback) and not all(are_loopback):
         raise ConfigError(
-            f"{name}={text} names this machine by a loopback address, which other nodes "
-            "cannot reach: give its name in the network"
+            f"{name}={text} names this machine by a loopback address, which other nodes cannot "
+            "reach: use its network hostname"
         )
     hosts = [
         "127.0.0.1" if address.host == "localhost" else address.host.lower() for address in parsed
@@ -211,7 +211,7 @@ def _endpoints_at(
     if backend not in DEFAULT_PORTS:
         raise ConfigError(
             f"{options.named('rdzv_backend')}={backend} is not supported; use one of "
-            f"{', '.join(DEFAULT_PORTS)}, or run `everstep lighthouse` and give --lighthouse "
+            f"{', '.join(DEFAULT_PORTS)}, or run `everstep lighthouse` and pass --lighthouse "
             "HOST:PORT"
         )
     is_static = backend == "static"
@@ -221,8 +221,8 @@ def _endpoints_at(
     if options.standalone or (is_static and nodes_max == 1 and not has_address):
         if nodes_max > 1:
             raise ConfigError(
-                f"{options.named('standalone')} is one node, and {options.named('nnodes')} asks "
-                f"for {nodes_max}; leave one of them out"
+                f"{options.named('standalone')} means one node, but {options.named('nnodes')} "
+                f"asks for {nodes_max}; remove one of them"
             )
         return ALONE
     if endpoint.lower().startswith(("http://", "https://")):
@@ -251,8 +251,8 @@ def _at_given_lighthouse(options: ParsedOptions, endpoint: str, node_rank: int |
     )
     if backend == "everstep" and endpoint and lighthouse_url(endpoint) != endpoints.lighthouse:
         raise ConfigError(
-            f"{options.named('lighthouse')} and --rdzv-endpoint are two lighthouses; give one "
-            "of them"
+            f"{options.named('lighthouse')} and --rdzv-endpoint both specify a lighthouse; "
+            "specify only one"
         )
     # A script without replica groups may expect the workers' store at `--master-port`, as under
     # torchrun. So if that option is given with the static backend, node 0 opens the store on that

@@ -42,7 +42,7 @@ _ADVICE_BY_PATTERN = (
     # This is a backslash within double quotes, or a bare value that is no number and no boolean.
     (
         r"""=\s*(?:"[^"]*\\|(?!(?:[-+.\d]+|true|false)\s*(?:#|$))[^\s"'\[{])""",
-        "Write a text, a time or a path in single quotes, as in '10s'",
+        "Write a string, a duration or a path in single quotes, as in '10s'",
     ),
 )
 
@@ -68,8 +68,7 @@ def _with_ranks(conf: RawOption | None, assignment: RawOption) -> RawOption:
     settings = option_kinds.SETTINGS.parse(conf.value, "--rdzv-conf") if conf else {}
     if spelling.word(settings.get("ranks", ranks)) != ranks:
         raise ConfigError(
-            f"{named}={ranks} and --rdzv-conf ranks={settings['ranks']} contradict each other; "
-            "give one"
+            f"{named}={ranks} and --rdzv-conf ranks={settings['ranks']} conflict; specify only one"
         )
     return (conf or assignment)._replace(value={**settings, "ranks": ranks})
 
@@ -92,7 +91,9 @@ def toml_table(text: str, where: str) -> object:
         # A script's argument 3e-4 must not become 0.0003.
         return _as_text(tomllib.loads(text, parse_float=str))
     except (tomllib.TOMLDecodeError, RecursionError) as error:
-        raise ConfigError(f"{where} is no TOML: {error}{_advice(text, str(error))}") from error
+        raise ConfigError(
+            f"{where} is not valid TOML: {error}{_advice(text, str(error))}"
+        ) from error
 
 
 def _advice(text: str, reason: str) -> str:

@@ -72,7 +72,7 @@ def group_ids(
         else:
             raise ConfigError(
                 f"the nodes of a replica group ({options.named('nnodes')}: {nodes_min} to "
-                f"{nodes_max}) must call it by one name: give --replica-group-id (or "
+                f"{nodes_max}) must use the same group name: pass --replica-group-id (or "
                 "REPLICA_GROUP_ID), the same on each of them"
             )
     if not name:
@@ -128,14 +128,14 @@ def _groups_on_node(options: ParsedOptions) -> int:
     count = options.replica_groups
     if count == AUTO and name:
         raise ConfigError(
-            "--replica-groups=auto numbers the groups by itself, and "
-            f"{options.named('replica_group_id')} names this group {name}: leave one of them out"
+            "--replica-groups=auto numbers the groups automatically, but "
+            f"{options.named('replica_group_id')} names this group {name}: remove one of them"
         )
     if count is None or count == AUTO:
         return 1 if name else 0
     if count == 0 and name:
         raise ConfigError(
-            f"--replica-group-id={name} and --replica-groups=0 contradict each other; give one"
+            f"--replica-group-id={name} and --replica-groups=0 conflict; specify only one"
         )
     return count
 
@@ -239,8 +239,8 @@ def placement_in_group(
     is_number_the_rank = options.is_given("node_rank") and ranks in ("", "infrastructure")
     if is_number_the_rank and options.node_rank >= nodes_max:
         raise ConfigError(
-            f"{options.named('node_rank')}={options.node_rank} is beyond the {nodes_max} nodes of "
-            f"{options.named('nnodes')}: nodes are numbered from 0"
+            f"{options.named('node_rank')}={options.node_rank} is out of range for the "
+            f"{nodes_max} nodes of {options.named('nnodes')}: nodes are numbered from 0"
         )
     return node
 

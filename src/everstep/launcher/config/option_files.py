@@ -69,7 +69,7 @@ def ft_file(path: str, may_lack_section: bool) -> dict[str, Written]:
     if section is None:
         if table and not may_lack_section:
             raise ConfigError(
-                f"{where} has no section {SECTION}, at any depth: add one, or give "
+                f"{where} has no section {SECTION}, at any depth: add one, or pass "
                 "--ignore-missing-fault-tol-cfg"
             )
         if not may_lack_section:
@@ -124,7 +124,7 @@ def _table_values(
             continue
         # Two spellings, such as `max-restarts` and `max_restarts`, name the same option.
         if found.get(name, written) != written:
-            log.warning("%s has %s twice; the last one counts", where, key)
+            log.warning("%s has %s twice; the last one is used", where, key)
         found[name] = written
     return found
 
@@ -162,7 +162,7 @@ def _one_value(name: str, value: object, where: str) -> Written | None:
         # This option is accepted but ignored, so a placeholder can stand for its value.
         return "(a list or table)"
     if name in BY_NAME and BY_NAME[name].is_secret:
-        raise ConfigError(f"{where} must be one text, not a list or a table")
+        raise ConfigError(f"{where} must be a string, not a list or a table")
     shape = "list" if isinstance(value, list) else "table"
     if _are_texts(value.values() if isinstance(value, dict) else value):
         raise ConfigError(f"{where} is {value!r}; give {kind.expected}")
@@ -214,7 +214,9 @@ def _read_text(path: str, where: str) -> str:
         return spelling.decoded(content)
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"{where} is no text in line {line}: save it as UTF-8") from error
+        raise ConfigError(
+            f"{where} has invalid characters in line {line}: save it as UTF-8"
+        ) from error
 
 
 def _parse_yaml(text: str, where: str) -> object:
@@ -240,7 +242,7 @@ def _parse_yaml(text: str, where: str) -> object:
             seen = set()
             for key in (key.value for key, _ in node.value if isinstance(key, yaml.ScalarNode)):
                 if key in seen:
-                    log.warning("%s has %s twice; the last one counts", where, key)
+                    log.warning("%s has %s twice; the last one is used", where, key)
                 seen.add(key)
             table = merged | super().construct_mapping(node, deep)
             if not node.flow_style:
@@ -265,6 +267,6 @@ def _parse_yaml(text: str, where: str) -> object:
         if re.search(r"[\[{][^\n\]}]*\$\{", text):
             reason += "; within brackets or braces, put quotes around ${NAME}"
         if re.search(r"(?m)^ *\t", text):
-            reason += "; indent with blanks, not with tabs"
-        raise ConfigError(f"{where} is no YAML: {reason}") from error
+            reason += "; indent with spaces, not with tabs"
+        raise ConfigError(f"{where} is not valid YAML: {reason}") from error
     return {} if not found or _is_null(found) else found

@@ -129,7 +129,7 @@ def _doubt_about_sections(limits: Mapping[str, float | None]) -> str:
         has_stray_marks = re.search(r"^[-{\['\"]|[:=]$", name)
         if has_other_section or has_own_limit or has_stray_marks:
             return (
-                f"{name!r} is taken as the name of one section. Write timeouts as "
+                f"{name!r} is treated as the name of one section. Write timeouts as "
                 "NAME:SECONDS,NAME:SECONDS"
             )
     return ""
@@ -149,7 +149,7 @@ def _folder_or_url(text: str) -> str:
     if not is_url:
         return cleaned
     if protocol.lower() in ("http", "https", "memory"):
-        raise ValueErrorWithHint(f"nodes cannot write a file for each other at {protocol}://")
+        raise ValueErrorWithHint(f"nodes cannot share files at {protocol}://")
     return f"{protocol.lower()}://{rest}"
 
 
@@ -168,7 +168,7 @@ def _health_check(text: str) -> str:
     if cleaned in (*shell_commands.WORDS_FOR_ON, *shell_commands.WORDS_FOR_UNSET, "quick"):
         return ""
     if re.match(r"https?://", cleaned):
-        raise ValueErrorWithHint("to ask a URL, write `curl --fail URL`")
+        raise ValueErrorWithHint("to check a URL, write `curl --fail URL`")
     if re.fullmatch(r"[\d.]+ ?(s|m|min|h)?", cleaned):
         raise ValueErrorWithHint("it has no interval: it runs at the start and after each failure")
     program = cleaned.partition(" ")[0]
@@ -185,7 +185,7 @@ def _doubt_about_health_check(command: str) -> str:
         return "the program `false` excludes this node. To turn the checks off, write off"
     # This is no refusal: a node that lacks the program may lack a mount, and should be excluded.
     if command not in ("", OFF) and shell_commands.lacks_program(command):
-        return "its first word is no program on this machine. Give a command, on or off"
+        return "its first word is not a program on this machine. Give a command, on or off"
     return ""
 
 
@@ -236,8 +236,8 @@ def warn_of_script_arguments(arguments: tuple[str, ...], where: str, *, is_from_
         variable = re.search(r"(?<!\$)\$[{(]?([A-Z][A-Z\d_]+)\b", argument)
         if variable and is_from_file:
             log.warning(
-                "%s: the script gets $%s as these letters. To have it replaced, give the script "
-                "and its arguments on the command line",
+                "%s: the script gets $%s literally. To expand it, pass the script and its "
+                "arguments on the command line",
                 where,
                 variable[1],
             )
@@ -257,7 +257,7 @@ def _is_list_with_commas(text: str) -> bool:
 
 
 NODES = Kind(f"a number of nodes, or MIN:MAX, from 1 to {NODES_MAX}", _nodes)
-COUNT_OR_AUTO = Kind("a whole number, 0 or more, or auto", _count_or_auto)
+COUNT_OR_AUTO = Kind("an integer, 0 or more, or auto", _count_or_auto)
 RANKS = spelling.listed("local ranks: 0,1,2", _ranks)
 STREAMS = Kind(
     "0 (none), 1 (stdout), 2 (stderr), 3 (both), or one of these for each local rank: 0:1,1:2",

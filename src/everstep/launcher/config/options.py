@@ -107,7 +107,7 @@ class ParsedOptions(TorchrunOptions, EverstepOptions, FtLauncherOptions):
             return None
         if option.is_secret and not isinstance(self.raw(option.name).value, str):
             # The usual error message would print the secret value.
-            raise ConfigError(f"{self.named(option.name)} must be one text, not a list or a table")
+            raise ConfigError(f"{self.named(option.name)} must be a string, not a list or a table")
         return option.kind.parse(self.raw(option.name).value, self.named(option.name))
 
 
@@ -224,9 +224,9 @@ def _check_that_nodes_can_meet(options: ParsedOptions, environ: Mapping[str, str
     )
     if rank and size != "1" and not has_meeting_option:
         raise ConfigError(
-            f"RANK={rank} and WORLD_SIZE={size} are set, and nothing says where the nodes meet: "
-            "give --nnodes, --node-rank, --master-addr and --master-port, or --standalone if this "
-            "node is alone"
+            f"RANK={rank} and WORLD_SIZE={size} are set, but no rendezvous endpoint is specified: "
+            "pass --nnodes, --node-rank, --master-addr and --master-port, or --standalone if this "
+            "is the only node"
         )
 
 

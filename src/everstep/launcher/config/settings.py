@@ -170,7 +170,7 @@ def job_settings(options: ParsedOptions, machine: Machine) -> JobSettings:
     """
     for name in ("lighthouse", "token_file", "tls_ca", "discovery_dir"):
         if options.is_given(name) and not getattr(options, name):
-            raise ConfigError(f"{options.named(name)} is empty: give it a value, or leave it out")
+            raise ConfigError(f"{options.named(name)} is empty: give it a value, or omit it")
     if re.match(r"\w+://[^/@]*:[^/@]*@", options.discovery_dir or ""):
         raise ConfigError(
             f"{options.named('discovery_dir')} has a password, which logs and the status would show: "
@@ -265,11 +265,11 @@ def _max_restarts(options: ParsedOptions) -> int:
     if options.restart_on_hang and options.no_step_watch:
         raise ConfigError(
             f"{options.named('restart_on_hang')} needs the step counting that "
-            f"{options.named('no_step_watch')} turns off; give one of them"
+            f"{options.named('no_step_watch')} turns off; specify only one"
         )
     if options.hang_timeout is not None and not options.restart_on_hang:
         raise ConfigError(
-            f"{options.named('hang_timeout')} says when --restart-on-hang acts: give that too"
+            f"{options.named('hang_timeout')} requires --restart-on-hang: pass that too"
         )
     if options.restart_on_hang and not options.is_given("max_restarts"):
         return RESTARTS_ON_HANG
@@ -299,8 +299,7 @@ def _run_as(options: ParsedOptions) -> RunAs:
         return RunAs.SCRIPT
     if options.module and options.no_python:
         raise ConfigError(
-            f"{options.named('module')} and {options.named('no_python')} contradict each other; "
-            "give one"
+            f"{options.named('module')} and {options.named('no_python')} conflict; specify only one"
         )
     if options.no_python:
         return RunAs.COMMAND
@@ -311,13 +310,13 @@ def _rendezvous_conf(options: ParsedOptions) -> RendezvousConf:
     """Parse `--rdzv-conf`. A missing key defaults to the equivalent option, such as --tls-ca."""
     if spelling.word(options.rdzv_conf.get("store_type", "tcp")) != "tcp":
         raise ConfigError(
-            f"{options.named('rdzv_conf')}: nodes meet at a lighthouse, so leave store_type out"
+            f"{options.named('rdzv_conf')}: the rendezvous uses a lighthouse, so remove store_type"
         )
     conf = rendezvous_conf(options.rdzv_conf)
     if conf.group and options.has_explicit_groups:
         raise ConfigError(
             f"--rdzv-conf group={conf.group}: each replica group already has its own rendezvous, "
-            "so leave it out"
+            "so omit it"
         )
     ranks = conf.ranks
     if not ranks and options.ft_use_infra_group_rank is not None:

@@ -22,7 +22,7 @@ def check_expanded_size(root: yaml.Node, where: str) -> None:
     if size_of(root) - len(sizes) > ALIASED_VALUES_MAX:
         raise ConfigError(
             f"{where} has aliases (*name) that expand to more than {ALIASED_VALUES_MAX:,} values: "
-            "nest them less deeply, or put the options into a file of their own"
+            "nest them less deeply, or put the options into a separate file"
         )
 
 

@@ -62,7 +62,7 @@ class SlurmNode:
                 check=False,
             )
         except subprocess.TimeoutExpired:
-            raise OSError(f"scontrol has not ended within {TIMEOUT_S:g} s") from None
+            raise OSError(f"scontrol did not finish within {TIMEOUT_S:g} s") from None
         if result.returncode:
             raise OSError(" ".join((result.stderr or result.stdout).split()))
 
@@ -104,7 +104,7 @@ def _scheduled_node(settings: JobSettings) -> ScheduledNode:
     if not spelling.variable(environment, "KUBERNETES_SERVICE_HOST"):
         raise ConfigError(
             f"{option}: neither Slurm nor Kubernetes has started this agent, so there is no "
-            "scheduler to tell; leave the option out"
+            "scheduler to notify; remove the option"
         )
     if not settings.options.node_name:
         raise ConfigError(
@@ -130,7 +130,7 @@ def _cordon(node: ScheduledNode, settings: JobSettings, target: LinkTarget) -> N
     if excluded_earlier >= settings.options.cordon_nodes:
         log.warning(
             "this node is not cordoned, because the job has excluded %d before it (%s=%d); if the "
-            "fault is the machine's, run `%s`",
+            "machine is faulty, run `%s`",
             excluded_earlier,
             settings.options.named("cordon_nodes"),
             settings.options.cordon_nodes,

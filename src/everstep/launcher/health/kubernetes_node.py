@@ -121,7 +121,7 @@ class KubernetesNode:
             server_time = email.utils.parsedate_to_datetime(response.headers["Date"])
         except (http.client.HTTPException, ValueError) as error:
             raise OSError(
-                f"{self.host} does not answer like a Kubernetes API server: {error!r}"
+                f"{self.host} does not respond like a Kubernetes API server: {error!r}"
             ) from error
         if response.status == http.client.CONFLICT:
             raise _Conflict(answer.get("message"))

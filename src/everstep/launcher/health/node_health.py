@@ -170,7 +170,7 @@ def gpus(devices: Sequence[str] = ()) -> Iterator[Finding]:
         return
     except subprocess.TimeoutExpired:
         remedy = "reset the driver, or restart this machine"
-        yield Finding("GPUs", "nvidia-smi does not answer", remedy, is_fatal=True)
+        yield Finding("GPUs", "nvidia-smi is not responding", remedy, is_fatal=True)
         return
     if answer.returncode:
         lines = (answer.stdout + answer.stderr).strip().splitlines()
@@ -212,7 +212,7 @@ def _one_gpu(row: list[str], recovery_action: str) -> Finding:
     detail = name
     remedy = ""
     if is_broken:
-        detail = f"{name}, {errors} memory errors that were not corrected"
+        detail = f"{name}, {errors} uncorrected memory errors"
         remedy = "keep this machine out of jobs, and have the GPU checked"
     elif slowdown == "Active":
         remedy = "the GPU is throttled: check its cooling and power"

@@ -17,9 +17,9 @@ def check_start(settings: JobSettings) -> None:
     task = slurm_task(settings.environment)
     if task.is_in_batch_script:
         log.warning(
-            "this agent runs in no step of Slurm job %s, so `#SBATCH --signal` does not reach it, "
-            "and the work since the last checkpoint may be lost at the time limit: write "
-            "`srun everstep run ...`",
+            "this agent is not running in a step of Slurm job %s, so `#SBATCH --signal` does not "
+            "reach it, and the work since the last checkpoint may be lost at the time limit: "
+            "write `srun everstep run ...`",
             task.job,
         )
     workers = settings.workers_on_node

@@ -82,7 +82,7 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
         except CannotListen as error:
             if not endpoints.hosts_only_if_free or endpoints.lighthouse is None:
                 raise ConfigError(
-                    f"{error.problem}: give another --master-port or --rdzv-endpoint"
+                    f"{error.problem}: use a different --master-port or --rdzv-endpoint"
                 ) from error
             # `hosts_only_if_free` means that another agent on this machine may have started the
             # lighthouse first. Assume that the port belongs to that lighthouse, and connect to it.
@@ -183,7 +183,7 @@ def finish_hosting(hosted: Hosted, target: LinkTarget) -> None:
             local_lighthouses.keep_report(target.credentials.job_id, report)
         except ConfigError as error:
             # This must not change the exit code, since the job may have ended well.
-            log.warning("how this job went is not kept for `everstep report`: %s", error)
+            log.warning("this job's history cannot be saved for `everstep report`: %s", error)
 
 
 def wait_for_other_nodes(hosted: Hosted) -> None:
@@ -194,8 +194,8 @@ def wait_for_other_nodes(hosted: Hosted) -> None:
     """
     if not _wait_for_disconnects(hosted, DISCONNECT_TIMEOUT_S):
         log.info(
-            "this node has finished, and other nodes are still at work: their lighthouse stays "
-            "here for at most %.0f s",
+            "this node has finished, and other nodes are still running: their lighthouse keeps "
+            "running here for at most %.0f s",
             LINGER_TIMEOUT_S,
         )
         _wait_for_disconnects(hosted, LINGER_TIMEOUT_S)

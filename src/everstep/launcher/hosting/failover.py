@@ -309,7 +309,9 @@ def _nodes_file(settings: JobSettings) -> NodesFile | None:
 
 def _log_how_new_machines_find_job(settings: JobSettings) -> None:
     if (file := _nodes_file(settings)) is not None:
-        log.info("new machines find this job through %s, whichever nodes have gone", file.url)
+        log.info(
+            "new machines find this job through %s, even if its original nodes are lost", file.url
+        )
     elif not is_loopback(settings.endpoints.lighthouse_bind):
         addresses = (*settings.endpoints.given, *_scheduler_addresses(settings))
         hosts = dict.fromkeys(host for host, _ in map(host_and_port, addresses))
@@ -327,7 +329,7 @@ def _wait_for_address(settings: JobSettings, find_address: Callable[[], str | No
     warn_at = time.monotonic() + WARN_AFTER_S
     has_warned = False
     while (address := find_address()) is None:
-        why = "its name is unknown, or no route leads there"
+        why = "its hostname cannot be resolved, or there is no route to it"
         if time.monotonic() >= deadline:
             raise _unreachable(settings, why)
         if time.monotonic() >= warn_at and not has_warned:
@@ -380,7 +382,7 @@ def _wait_for_leader(node: FailoverNode, settings: JobSettings) -> ClusterView:
 def _warn_of_waiting(settings: JobSettings, why: str, deadline: float) -> None:
     where = ",".join(settings.endpoints.given)
     left_s = deadline - time.monotonic()
-    log.warning("no lighthouse at %s yet (%s); it is tried for %.0f s more", where, why, left_s)
+    log.warning("no lighthouse at %s yet (%s); retrying for another %.0f s", where, why, left_s)
 
 
 def _unreachable(settings: JobSettings, why: str) -> LighthouseUnreachable:
@@ -389,5 +391,5 @@ def _unreachable(settings: JobSettings, why: str) -> LighthouseUnreachable:
     return LighthouseUnreachable(
         f"no lighthouse at {','.join(settings.endpoints.given)} ({why}): start the job's node "
         "there, or correct --rdzv-endpoint. If that node is dead but the job is still running, "
-        "add a living node to --rdzv-endpoint, after a comma"
+        "add a running node to --rdzv-endpoint, after a comma"
     )

@@ -42,13 +42,13 @@ def log_which_node_is_needed(settings: JobSettings) -> None:
         # Either the lighthouse runs outside of the agents, or this is the job's only node.
         asks_for_failover = settings.options.failover or settings.options.discovery_dir
         if asks_for_failover and endpoints.lighthouse is not None:
-            log.info("failover is off, since this job has a lighthouse of its own")
+            log.info("failover is off, since this job has a standalone lighthouse")
         return
     # The message below is for a job of several nodes without failover. With failover, the answer
     # depends on the current voters, so ClusterNews logs it.
     if endpoints.is_alone or endpoints.failover is not Failover.OFF:
         return
-    remedy = "give --failover on three or more nodes"
+    remedy = "pass --failover on three or more nodes"
     # At this point, automatic groups are not yet listed in `settings.replica_groups`.
     are_groups_automatic = not settings.replica_groups
     # With automatic groups, failover is the default from three nodes on, and needs no option.
@@ -56,8 +56,8 @@ def log_which_node_is_needed(settings: JobSettings) -> None:
         remedy = "use three or more nodes"
     host, _ = host_and_port(endpoints.given[0])
     log.info(
-        "this job needs the node %s: if that dies, the others wait until it is back. To avoid "
-        "that, %s, or run `everstep lighthouse` elsewhere and give --lighthouse",
+        "this job needs the node %s: if it fails, the others wait until it is back. To avoid "
+        "that, %s, or run `everstep lighthouse` elsewhere and pass --lighthouse",
         host,
         remedy,
     )
@@ -149,7 +149,7 @@ class ClusterNews:
         has_found_cluster = bool(view.cluster)
         if is_news and has_found_cluster:
             self._logged_why_leaderless = why
-            log.warning("no lighthouse leads: %s", why)
+            log.warning("the lighthouse has no leader: %s", why)
 
     def _log_voters(self, leader: Peer, voters: tuple[str, ...]) -> None:
         text = (
@@ -171,4 +171,4 @@ class ClusterNews:
         except ConfigError as error:
             if not self._has_warned_of_disk:
                 self._has_warned_of_disk = True
-                log.warning("this machine cannot remember the job's other nodes: %s", error)
+                log.warning("this machine cannot save the list of the job's other nodes: %s", error)

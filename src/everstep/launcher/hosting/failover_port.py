@@ -121,6 +121,6 @@ def _cannot_listen(bind: str, port: int, error: OSError) -> ConfigError:
     # Python appends the address to the error, and our message has it already.
     why = str(error.strerror).partition(" (while")[0].lower()
     return ConfigError(
-        f"cannot listen on {bind} port {port} ({why}): give another --master-port or "
+        f"cannot listen on {bind} port {port} ({why}): use a different --master-port or "
         "--rdzv-endpoint"
     )

@@ -135,7 +135,8 @@ class Notifier:
         self._outage_since = None
         if position_before != self._last_answer.turn:
             log.debug(
-                "if the lighthouse goes, this agent's turn to tell is %d", self._last_answer.turn
+                "if the lighthouse is lost, this agent's position in the notification order is %d",
+                self._last_answer.turn,
             )
         for alarm in self._last_answer.alarms:
             self._send(alarm, explained(self._last_answer.summary, self._target))
@@ -190,10 +191,10 @@ class Notifier:
         if outage_s < OUTAGE_GRACE_S + position * HOUR_S:
             return
         self._outage_reported_at = now
-        title = f"the lighthouse has been gone for {explanation.exact_span(outage_s)}"
+        title = f"the lighthouse has been unreachable for {explanation.exact_span(outage_s)}"
         advice = (
-            "Groups that train continue, but no failure is handled, and no group joins, until the "
-            "lighthouse is back. Start it, or the node that ran it, again."
+            "Running groups keep training, but no failure is handled, and no group joins, until "
+            "the lighthouse is back. Restart it, or the node that ran it."
         )
         if isinstance(self._hosted(), FailoverNode):
             # Under failover, `_last_error` already names the missing nodes and the remedy. That
@@ -265,7 +266,7 @@ class Notifier:
         how = {CODE_OK: "has finished", CODE_DRAINED: "was stopped"}.get(
             self._exit_code, "has failed"
         )
-        alarm = Alarm(AlarmCause.ENDED, f"the job {how} on a node that has no lighthouse to ask")
+        alarm = Alarm(AlarmCause.ENDED, f"the job {how} on a node that cannot reach the lighthouse")
         self._send(alarm, self._compose_body(self._why_ended, self._last_error))
 
 

@@ -191,7 +191,7 @@ class WatchedProcess:
             self.is_reaped = True
         if result is None:
             _log.warning(
-                "process %d ended, and its exit status was taken by another part of this process",
+                "process %d exited, and its exit status was collected by another part of this process",
                 self.pid,
             )
             return ExitStatus()
@@ -298,7 +298,7 @@ def _kill_until_group_is_empty(leader: int) -> None:
                 os.killpg(leader, signal.SIGKILL)
         time.sleep(GROUP_POLL_S)
     _log.warning(
-        "processes of worker %d's group are still there %g s after SIGKILL",
+        "processes of worker %d's group are still running %g s after SIGKILL",
         leader,
         GROUP_END_TIMEOUT_S - CLEANER_GRACE_S,
     )

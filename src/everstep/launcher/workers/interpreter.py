@@ -192,7 +192,7 @@ def _send_go(interpreter: Interpreter, cpus: frozenset[int], fds: Descriptors) -
         os.kill(interpreter.pid, signal.SIGCONT)
         socket.send_fds(interpreter.channel, [script.GO], [fds.launch_file, *fds.streams])
     except OSError as error:
-        raise WorkerNotStarted(f"a starting worker has ended: {error}") from error
+        raise WorkerNotStarted(f"a worker exited during startup: {error}") from error
 
 
 def _expect(interpreter: Interpreter, expected: bytes, timeout_s: float) -> None:
@@ -205,12 +205,12 @@ def _expect(interpreter: Interpreter, expected: bytes, timeout_s: float) -> None
     try:
         message = interpreter.channel.recv(script.MESSAGE_BYTES_MAX)
     except OSError as error:
-        raise WorkerNotStarted(f"a starting worker has ended: {error}") from error
+        raise WorkerNotStarted(f"a worker exited during startup: {error}") from error
     if message.startswith(script.PROBLEM):
         raise WorkerNotStarted(message.removeprefix(script.PROBLEM).decode(errors="replace"))
     if message != expected:
         raise WorkerNotStarted(
-            "the process ended before it reached the script; its stderr may say why"
+            "the process exited before it reached the script; its stderr may say why"
         )
 
 

@@ -206,7 +206,7 @@ class MemoryKeeper:
             text = f"resuming from the in-memory checkpoint of step {step:,}; {steps} repeated"
             self._log(name, Log(text))
         elif choice.reason:
-            text = f"the script resumes by itself, and not from memory: {choice.reason}"
+            text = f"the script resumes from its own checkpoint, if any, and not from memory: {choice.reason}"
             self._log(name, Log(text, is_warning=True))
 
     def _log(self, name: str, line: Log) -> None:

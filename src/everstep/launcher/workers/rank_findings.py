@@ -32,14 +32,14 @@ def pass_on_finding(
     report = functools.partial(RankReport, rank=name, detail=event.detail)
     match event:
         case Suspected(clock=clock):
-            log.warning("%s may hang: %s", name, event.detail)
+            log.warning("%s may be hung: %s", name, event.detail)
             age_s = time.monotonic() - clock.since
             client.report(report(news=RankNews.SUSPECTED, section=clock.section, age_s=age_s))
         case Cleared():
             log.info("%s: %s", name, event.detail)
             client.report(report(news=RankNews.CLEARED))
         case RankHung(clock=clock):
-            log.debug("%s %s; it is ended by signal %d", name, event.cause, event.signal)
+            log.debug("%s %s; terminating it with signal %d", name, event.cause, event.signal)
             hung = report(
                 news=RankNews.HUNG,
                 section=clock.section,

@@ -137,14 +137,14 @@ class StepWatch:
         try:
             probe.open()
         except OSError as error:
-            log.warning("the steps of %s are not watched: %s", name, error)
+            log.warning("the steps of %s are not monitored: %s", name, error)
             return
         self._ranks[name] = _Rank(number, monitor_id, probe, steps_file)
         collective_probe = CollectiveProbe(number, mapping)
         try:
             collective_probe.open(probe.requests_fd)
         except OSError as error:
-            log.warning("the collectives of %s are not watched: %s", name, error)
+            log.warning("the collectives of %s are not monitored: %s", name, error)
         else:
             self.collectives.add(number, collective_probe)
 
@@ -329,7 +329,7 @@ class StepWatch:
         was_stalled = self._stall is not None and not self._stall.has_no_limit
         if stall is None:
             if self._stall is not None and was_stalled:
-                detail = f"the steps continue, after a pause of {self._stall.for_s:.0f} s"
+                detail = f"steps resumed after a pause of {self._stall.for_s:.0f} s"
                 log.info("%s", detail)
                 self._client.report(RankReport(news=RankNews.CLEARED, rank=suspect, detail=detail))
             self._has_logged_stacks = False
@@ -343,11 +343,11 @@ class StepWatch:
         # BUSY_S if they are busy, since busy ranks probably do useful work.
         if not self._has_logged_stacks and (not stall.is_busy or stall.for_s >= BUSY_S):
             self._has_logged_stacks = True
-            then = "Nothing is ended (--restart-on-hang would restart the workers)"
+            then = "No action is taken (--restart-on-hang would restart the workers)"
             if self._restarts_on_hang:
-                then = "If this lasts, the workers are restarted (--restart-on-hang)"
+                then = "If this continues, the workers are restarted (--restart-on-hang)"
             if self._round.size > 1:
-                then += ". These ranks may wait for another node: `everstep why` compares all nodes"
+                then += ". These ranks may be waiting for another node: `everstep why` compares all nodes"
             log.warning("%s. %s\n%s", detail, then, stall.stacks.rstrip())
         elif is_new_stall:
             log.info("%s", detail)
@@ -395,7 +395,7 @@ def with_plugin(environment: dict[str, str], scratch: Path) -> dict[str, str]:
                 f"[torch.backends]\nsteps = {_PLUGIN}:load\n"
             )
     except OSError as error:
-        log.warning("a program's steps are not watched: %s", error)
+        log.warning("a program's steps are not monitored: %s", error)
         return environment
     paths = filter(None, (environment.get("PYTHONPATH"), str(folder)))
     return environment | {"PYTHONPATH": os.pathsep.join(paths)}

@@ -140,7 +140,7 @@ class StoreHost:
             if self._process is not process:
                 return
             self._process = None
-        self._on_end(f"the workers' store ended: exit code {code}")
+        self._on_end(f"the workers' store exited: exit code {code}")
 
     def listen(self, group: str, host: str, port: int) -> socket.socket:
         """Return a listening socket for the group's store. Raises ConfigError if binding fails."""
@@ -164,8 +164,8 @@ class StoreHost:
                     # Python appends the address to the error, and our message has it already.
                     why = str(error.strerror).partition(" (while")[0]
                     raise ConfigError(
-                        f"the workers' store cannot listen on {host} port {port}: {why}; give "
-                        "another --master-port, --master-addr or --local-addr"
+                        f"the workers' store cannot listen on {host} port {port}: {why}; use a "
+                        "different --master-port, --master-addr or --local-addr"
                     ) from error
             time.sleep(BIND_RETRY_S)
 

@@ -114,9 +114,9 @@ def request_in_turn(
         except (OSError, http.client.HTTPException) as error:
             if may_have_arrived and not may_repeat:
                 raise LighthouseUnreachable(
-                    f"no answer from {url} ({describe_error(error)}), so it is unknown whether the "
-                    f"request has arrived: check with `{target.command('status')}` before you "
-                    "repeat it, and leave that address out if it stays silent"
+                    f"no answer from {url} ({describe_error(error)}), so it is unknown whether "
+                    f"the request has arrived: check with `{target.command('status')}` before you "
+                    "repeat it, and remove that address if it remains unresponsive"
                 ) from error
             reasons.append(describe_error(error))
             if isinstance(error, ConnectionRefusedError):
@@ -145,7 +145,7 @@ def _check_status(status: int, text: str, url: str, path: str) -> None:
         raise ConfigError(not_a_lighthouse_message(url))
     if text == NO_SUCH_ROUTE and path.startswith("/api/v1/force-lead"):
         # Only an agent that takes part in failover has this route.
-        raise ConfigError(f"the lighthouse at {url} has no failover, so it leads already")
+        raise ConfigError(f"the lighthouse at {url} has no failover, so it is already the leader")
     if text == NO_SUCH_ROUTE:
-        raise ConfigError(f"the lighthouse at {url} does not know this request: upgrade it")
+        raise ConfigError(f"the lighthouse at {url} does not support this request: upgrade it")
     raise ConfigError(text or f"HTTP {status}")

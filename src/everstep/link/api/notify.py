@@ -96,7 +96,10 @@ class Sender:
         if self._queue.qsize() < QUEUED_MAX:
             self._queue.put(notification)
         else:
-            log.warning("not notified that %s: the send queue is full", notification.alarm.title)
+            log.warning(
+                "could not send the notification that %s: the send queue is full",
+                notification.alarm.title,
+            )
 
     def end(self) -> None:
         """Have the thread end after the notifications that are left. This never blocks."""
@@ -123,7 +126,11 @@ class Sender:
             except NotDelivered as error:
                 if error.is_retryable and self._wait_for_retry(retries_done, error.retry_after_s):
                     continue
-                log.warning("not notified that %s: the receiver of --notify %s", title, error)
+                log.warning(
+                    "could not send the notification that %s: the receiver of --notify %s",
+                    title,
+                    error,
+                )
             else:
                 log.info("notified that %s", title)
             return
@@ -242,7 +249,7 @@ def _post(url: str, content: dict[str, Any]) -> None:
         error.close()
         is_temporary = error.code >= 500 or error.code == http.client.TOO_MANY_REQUESTS
         raise NotDelivered(
-            f"answers HTTP {error.code}",
+            f"returned HTTP {error.code}",
             is_retryable=is_temporary,
             retry_after_s=_retry_after_s(error.headers.get("Retry-After", "")),
         ) from None
@@ -254,7 +261,7 @@ def _post(url: str, content: dict[str, Any]) -> None:
     except (OSError, ValueError, http.client.HTTPException) as error:
         # The request was sent and may have been accepted, so a retry could notify twice.
         raise NotDelivered(
-            f"gives no answer ({type(error).__name__})", is_retryable=False
+            f"did not respond ({type(error).__name__})", is_retryable=False
         ) from None
 
 
@@ -291,10 +298,10 @@ def _run_command(command: str, text: str) -> None:
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
         raise NotDelivered(
-            f"has not ended within {SEND_TIMEOUT_S:g} s", is_retryable=False
+            f"did not finish within {SEND_TIMEOUT_S:g} s", is_retryable=False
         ) from None
     if process.returncode:
-        raise NotDelivered(f"ends with exit code {process.returncode}", is_retryable=False)
+        raise NotDelivered(f"failed with exit code {process.returncode}", is_retryable=False)
 
 
 # ---- the text

@@ -142,8 +142,8 @@ def kept_report(job_id: str | None) -> str:
     if newest is None or not newest.exists():
         name = f"job {job_id}" if job_id is not None else "job of yours"
         raise ConfigError(
-            f"no {name} runs or has ended here: "
-            "set EVERSTEP_LIGHTHOUSE, or give --lighthouse HOST:PORT"
+            f"no {name} is running or has finished here: set EVERSTEP_LIGHTHOUSE, or pass "
+            "--lighthouse HOST:PORT"
         )
     return newest.read_text(encoding="utf-8")
 
@@ -229,7 +229,7 @@ def _folder() -> Path:
     is_open_to_others = status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid() or is_open_to_others:
         raise ConfigError(
-            f"{folder} must be a directory that is yours alone: remove it, or set TMPDIR to another"
+            f"{folder} must be a directory that only you can access: remove it, or set TMPDIR to another"
         )
     return folder
 

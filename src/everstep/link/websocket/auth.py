@@ -135,9 +135,9 @@ def check_answer(token: bytes | None, challenge: Challenge, answer: Answer) -> A
     """Check a client's Answer to our challenge."""
     if not are_compatible(answer.version, challenge.version):
         detail = (
-            f"the lighthouse speaks protocol version {challenge.version}, "
-            f"the client version {answer.version}: "
-            "they must be at most one release of everstep apart; upgrade the older one"
+            f"the lighthouse uses protocol version {challenge.version}, the client version "
+            f"{answer.version}: they must be at most one release of everstep apart; upgrade the "
+            "older one"
         )
         return Refused(RefusalCode.BAD_VERSION, detail)
     if token is not None:
@@ -227,8 +227,8 @@ _TOKEN_WRONG = (
     "compare EVERSTEP_TOKEN_FILE with the lighthouse's --token-file"
 )
 _SERVER_HAS_NO_TOKEN = (
-    "a job token is configured here, but the lighthouse asks for none: "
-    "start it with --token-file, or check EVERSTEP_LIGHTHOUSE"
+    "a job token is configured here, but the lighthouse does not require one: start it with "
+    "--token-file, or check EVERSTEP_LIGHTHOUSE"
 )
 _SERVER_UNPROVEN = (
     "the lighthouse could not prove that it knows the job token: check EVERSTEP_LIGHTHOUSE"

@@ -164,7 +164,7 @@ class LinkClient(Generic[MessageT]):
         self._thread.join(timeout_s)
         if not self._thread.is_alive():
             return True
-        log.warning("link cut: it did not close in time")
+        log.warning("connection aborted: it did not close in time")
         self.call(self._cancel_all_tasks)
         self._thread.join(CLOSE_TIMEOUT_S)
         return False
@@ -253,7 +253,7 @@ class LinkClient(Generic[MessageT]):
                 first_wait.restart()
             is_busy_at_start = error.code is RefusalCode.BUSY and not self._has_ever_opened
             self._log_no_link(
-                f"the lighthouse refuses this process ({error.code.value}): {error}",
+                f"the lighthouse rejected this process ({error.code.value}): {error}",
                 is_warning=not is_busy_at_start,
             )
         except (aiohttp.ClientError, OSError, asyncio.TimeoutError, RemoteProtocolError) as error:

@@ -80,7 +80,9 @@ def not_a_lighthouse_message(url: str) -> str:
     """
     page = addresses.as_page(url)
     if page is None:
-        return f"what answers at {url} is no lighthouse: check the port, and the path if it has one"
+        return (
+            f"the server at {url} is not a lighthouse: check the port, and the path if it has one"
+        )
     lighthouse = option_words(lighthouse=addresses.shortest(page.lighthouse))
     return (
         f"{url} is the dashboard of a job, not the lighthouse's own address: give {lighthouse}, "
@@ -222,7 +224,7 @@ def client_tls_context(target: LinkTarget) -> ssl.SSLContext | None:
         return pem_files.trusting(target.tls_ca)
     except OSError as error:  # includes ssl.SSLError
         raise ConfigError(
-            f"tls_ca {target.tls_ca} is no readable file of PEM certificates: {error}"
+            f"tls_ca {target.tls_ca} is not a readable file of PEM certificates: {error}"
         ) from error
 
 
@@ -230,9 +232,9 @@ def describe_error(error: BaseException | None) -> str:
     """Return the error in words, for the log and for LighthouseUnreachable."""
     match error:
         case aiohttp.WSServerHandshakeError(status=503):
-            return "the lighthouse has no room for another link (HTTP 503)"
+            return "the lighthouse has reached its connection limit (HTTP 503)"
         case aiohttp.WSServerHandshakeError(status=status):
-            return f"what answers there is no lighthouse (HTTP {status})"
+            return f"the server there is not a lighthouse (HTTP {status})"
         case aiohttp.ClientConnectorCertificateError(certificate_error=cause):
             return f"its certificate is not trusted: {cause}"
         case ssl.SSLCertVerificationError():

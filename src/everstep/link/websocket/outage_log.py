@@ -48,7 +48,7 @@ class OutageLog:
             self._warn_of_loss_at = None
             self._has_warned_of_loss = True
             log.warning(
-                "the lighthouse at %s is gone (%s). This process continues, and connects again "
+                "the lighthouse at %s is unreachable (%s). This process continues, and reconnects "
                 "when it is back; until then no failure is handled",
                 target.url,
                 reason,

@@ -134,7 +134,9 @@ class LinkServer:
             # through its visitor's browser.
             raise web.HTTPForbidden(text="browsers may not connect to this address")
         if len(self._connections) >= LINKS_MAX:
-            raise web.HTTPServiceUnavailable(text=f"{LINKS_MAX} links are open; this is the limit")
+            raise web.HTTPServiceUnavailable(
+                text=f"{LINKS_MAX} connections are open; this is the limit"
+            )
         websocket = web.WebSocketResponse(
             timeout=CLOSE_GRACE_S,
             compress=False,
@@ -148,7 +150,8 @@ class LinkServer:
             is_upgrade = False
         if not is_upgrade:
             raise web.HTTPUpgradeRequired(
-                text="this address speaks WebSocket\n", headers={"Upgrade": "websocket"}
+                text="this address accepts only WebSocket connections\n",
+                headers={"Upgrade": "websocket"},
             )
         try:
             await websocket.prepare(request)
@@ -249,7 +252,7 @@ class LinkServer:
                 RefusalCode.BAD_CONFIG, f"this server does not serve the role {answer.role}"
             )
         if not self._is_leading():
-            return Refused(RefusalCode.BUSY, "another lighthouse leads")
+            return Refused(RefusalCode.BUSY, "another lighthouse is the leader")
         listener, _ = self._roles[answer.role]
         refusal: Refused | None = listener.admit(answer.job_id)
         if refusal is not None:
@@ -284,7 +287,7 @@ class LinkServer:
 
     async def _read(self, link: "_Link", websocket: web.WebSocketResponse) -> str:
         """Pass on every message until the link ends. Return why it ended."""
-        why = f"not a word within {self._first_message_timeout_s:g} s"
+        why = f"no message received within {self._first_message_timeout_s:g} s"
         first_message_timer = asyncio.get_running_loop().call_later(
             self._first_message_timeout_s, self._drop, link, why
         )
@@ -372,7 +375,7 @@ class _Link:
             return True
         unsent_bytes = self.transport.get_write_buffer_size()
         if unsent_bytes > SEND_BYTES_MAX:
-            self.why_closed = f"it does not read: {unsent_bytes} bytes are queued for it"
+            self.why_closed = f"it is not reading: {unsent_bytes} bytes are queued for it"
             return False
         self.transport.write(frame)
         return True

@@ -45,11 +45,13 @@ class Traffic(Generic[MessageT]):
         """
         outbox = self._outbox
         if outbox is None:
-            return "the link is down"
+            return "the connection is down"
         if len(outbox) >= QUEUE_MESSAGES_MAX:
             # Give up this link with its queue. The client then connects again.
             self._outbox = None
-            reason = f"{QUEUE_MESSAGES_MAX} messages wait already: the lighthouse does not read"
+            reason = (
+                f"{QUEUE_MESSAGES_MAX} messages are already queued: the lighthouse is not reading"
+            )
             call(lambda: self._request_end(reason))
             return reason
         outbox.append(frame)

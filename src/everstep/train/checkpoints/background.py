@@ -77,7 +77,7 @@ class BackgroundSave:
         if self._rank == 0 and not self._has_warned_late:
             self._has_warned_late = True
             took_s = time.monotonic() - self._started_at
-            log.warning("%s is late, after %.0f s: %s", self._description, took_s, why)
+            log.warning("%s is still not finished after %.0f s: %s", self._description, took_s, why)
 
     @property
     def _description(self) -> str:
@@ -102,7 +102,7 @@ class BackgroundSave:
             # The save was cancelled, or it has timed out and `_on_timeout` reports that.
             pass
         except NotReadable as error:
-            self._report_failure(str(error), outcome="is of no use")
+            self._report_failure(str(error), outcome="is unusable")
         except Exception as error:
             # No exception may escape this thread. The failure is logged, and training goes on.
             is_expected_error = isinstance(error, EverstepError)

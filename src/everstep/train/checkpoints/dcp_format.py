@@ -316,7 +316,7 @@ def _member_of_enum(owner: object, name: object) -> object:
     """Stand in for `getattr`, by which early releases of Python 3.11 pickle an enum's member."""
     if isinstance(owner, enum.EnumMeta) and isinstance(name, str) and name in owner.__members__:
         return owner.__members__[name]
-    raise pickle.UnpicklingError(f"the attribute {name!r} does not belong into torch's index")
+    raise pickle.UnpicklingError(f"the attribute {name!r} is not allowed in torch's index")
 
 
 class _IndexUnpickler(pickle.Unpickler):
@@ -329,7 +329,7 @@ class _IndexUnpickler(pickle.Unpickler):
         if (module, name) == ("builtins", "getattr"):
             return _member_of_enum
         if (module, name) not in _INDEX_NAMES:
-            raise pickle.UnpicklingError(f"{module}.{name} does not belong into torch's index")
+            raise pickle.UnpicklingError(f"{module}.{name} is not allowed in torch's index")
         return super().find_class(module, name)
 
 

@@ -34,13 +34,13 @@ def doubt(storage: Storage, ownership: Ownership, steps: Sequence[int]) -> None:
 
     call_with_timeout(mark, TIMEOUT_S)
     for step in steps:
-        what = f"the checkpoint of step {step} may hold the weights that differ"
+        what = f"the checkpoint of step {step} may contain the mismatched weights"
         if step in marked:
             log.warning("%s, so no job will resume from it", what)
         else:
             log.error(
-                "%s, but %s takes no note of that. If the job ends before its next checkpoint, "
-                "use `everstep rollback STEP` to resume from an earlier one",
+                "%s, but this could not be recorded in %s. If the job ends before its next "
+                "checkpoint, use `everstep rollback STEP` to resume from an earlier one",
                 what,
                 storage.url,
             )

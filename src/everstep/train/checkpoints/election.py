@@ -62,7 +62,7 @@ class Elections:
 
         call_with_timeout(elect, TIMEOUT_S)
         if not results:
-            log.error("step %d is not saved: %s does not answer", step, self._storage.url)
+            log.error("step %d is not saved: %s is not responding", step, self._storage.url)
         return results[0] if results else Election.BUSY
 
     def withdraw(self) -> None:

@@ -63,7 +63,7 @@ def _allocate(size: int, *, may_pin: bool) -> deque[torch.Tensor]:
             if not may_pin:
                 raise
             may_pin = False
-            log.warning("a checkpoint's copy is slower, since no memory can be pinned: %s", error)
+            log.warning("copying a checkpoint is slower, since no memory can be pinned: %s", error)
     return blocks
 
 

@@ -167,7 +167,7 @@ class Ownership:
         if owner and not is_resumed and not agent_notes.is_own_history(owner.history):
             log.warning(
                 "another job, or an earlier attempt of this one, has written to %s (since %s). "
-                "This one takes the directory over; if that one still runs, it moves to a "
+                "This one takes the directory over; if that one is still running, it moves to a "
                 "subdirectory",
                 self._storage.url,
                 format_time(owner.made_at),
@@ -189,8 +189,8 @@ class Ownership:
         # The subfolder tells the other groups of this history where to save.
         self._claim_subfolder(owner.number)
         log.warning(
-            "%s belongs to another job, which still trains (its lighthouse is at %s). This job "
-            "saves into %s: to resume it later, give its Checkpointer that directory",
+            "%s belongs to another job, which is still training (its lighthouse is at %s). This "
+            "job saves into %s: to resume it later, give its Checkpointer that directory",
             self._storage.url,
             url,
             self._storage.url_of(self.fallback_subfolder),
@@ -273,8 +273,8 @@ class Ownership:
             if self._is_first_rank and subfolder not in self._known_subfolders:
                 self._known_subfolders.add(subfolder)
                 log.warning(
-                    "another job saves to the same directory, into %s. Give each job a directory "
-                    "of its own: after a restart both would resume from the same checkpoint",
+                    "another job saves to the same directory, into %s. Give each job its own "
+                    "directory: after a restart both would resume from the same checkpoint",
                     self._storage.url_of(subfolder),
                 )
 

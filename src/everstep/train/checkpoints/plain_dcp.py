@@ -23,8 +23,8 @@ _CANNOT_RESUME = (
     "torch.distributed.checkpoint.format_utils dcp_to_torch {checkpoint} final.pt"
 )
 _IS_NOT_LOADED = (
-    "%s holds a checkpoint that no Checkpointer has saved, and that is not loaded. To start from "
-    "its weights, call torch.distributed.checkpoint.load() before the loop"
+    "%s holds a checkpoint that was not saved by a Checkpointer, so it is not loaded. To start "
+    "from its weights, call torch.distributed.checkpoint.load() before the loop"
 )
 
 log = logging.getLogger("everstep")

@@ -60,7 +60,7 @@ def _rehearse(storage: Storage, folder: str, rank: int) -> None:
     sizes = storage.list(folder)
     are_listed = sizes.get(data) == sizes.get(index) == len(_CONTENT)
     if not are_listed or storage.read(f"{folder}/{data}", 1, 2) is None:
-        raise StorageFailed("the storage does not show a file as it has just been written")
+        raise StorageFailed("a file that was just written could not be read back unchanged")
 
 
 def find_probe(storage: Storage, start_id: str, *, rank: int, leader_url: str) -> Storage:
@@ -86,9 +86,9 @@ def _storage_with(probe: str, storage: Storage, rank: int, leader_url: str) -> S
             "file system, or a URL such as s3://bucket/run"
         )
     log.warning(
-        "the ranks of this group name different directories for checkpoints: %s on rank %d, %s on "
-        "rank 0. The directory of rank 0 is used. A directory whose name contains the current time "
-        "will not be found after a restart",
+        "the ranks of this group specify different directories for checkpoints: %s on rank %d, %s "
+        "on rank 0. The directory of rank 0 is used. A directory whose name contains the current "
+        "time will not be found after a restart",
         storage.url,
         rank,
         leader_url,
@@ -101,7 +101,7 @@ def delete_probe(storage: Storage, start_id: str, rank: int = 0) -> None:
     try:
         _delete_files(storage, start_id, rank)
     except StorageFailed as error:
-        log.warning("%s. If that stays so, old checkpoints will pile up", error)
+        log.warning("%s. If this persists, old checkpoints will pile up", error)
 
 
 def _delete_files(storage: Storage, start_id: str, rank: int) -> None:

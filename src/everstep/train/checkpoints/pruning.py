@@ -140,8 +140,8 @@ class Pruner:
             if proof is not None and proof.history == self._ownership.history:
                 continue
             log.warning(
-                "another job saves to the same directory: there is %s, and this job is at step %d. "
-                "Give each a directory of its own, or one may resume from the other's checkpoint",
+                "another job saves to the same directory: there is %s, and this job is at step "
+                "%d. Give each its own directory, or one may resume from the other's checkpoint",
                 checkpoint.url,
                 newest,
             )
@@ -260,7 +260,7 @@ class Pruner:
         if isinstance(error.__cause__, PermissionError):
             self._may_abort_uploads = False
         log.warning(
-            "%s. So the parts that a killed save has uploaded may stay, and be billed. Allow "
+            "%s. Parts uploaded by an interrupted save may remain and be billed. Allow "
             "s3:ListBucketMultipartUploads and s3:AbortMultipartUpload, or give the bucket the "
             "lifecycle rule AbortIncompleteMultipartUpload",
             error,
@@ -321,7 +321,7 @@ def _verify(checkpoint: Checkpoint, on_progress: Callable[[], None]) -> bool:
     try:
         checkpoint.check(on_progress)
     except Damaged as damage:
-        log.error("%s is damaged: %s. It is left where it is", checkpoint.url, damage)
+        log.error("%s is damaged: %s. It is left in place", checkpoint.url, damage)
         checkpoint.note_damage(str(damage))
         return False
     return True

@@ -201,7 +201,7 @@ class Checkpoint:
         """Raise Damaged if the index is corrupt, or a data file is missing or cut short."""
         for place in self._index.metadata.storage_data.values():
             if self.size_by_file.get(place.relative_path, 0) < place.offset + place.length:
-                raise Damaged(f"{place.relative_path} is missing or cut short")
+                raise Damaged(f"{place.relative_path} is missing or truncated")
 
     def check(self, on_progress: Callable[[], None]) -> None:
         """Read the whole checkpoint, and raise Damaged if any part is missing or corrupt."""

@@ -133,8 +133,10 @@ class _Choice:
             )
         if self._damages:
             return _Proposal(
-                error=f"{self._damages[0]}, and no older checkpoint is whole. Restore one, or use "
-                "another directory to begin at step 0"
+                error=(
+                    f"{self._damages[0]}, and no older checkpoint is intact. Restore one, or use "
+                    "another directory to begin at step 0"
+                )
             )
         # All that are left are doubted. The job begins anew only if it never had another one.
         if self._seen and not self._seen[oldest := min(self._seen)].is_first:
@@ -163,9 +165,11 @@ class _Choice:
             why = _DOUBTED if standing.is_doubted else describe_nonfinite(standing.nonfinite or ())
             log.warning("%s is skipped: %s", self._url(step), why)
         if later:
-            log.warning("to resume from the newest all the same: %s", self._command(max(later)))
+            log.warning(
+                "to resume from the newest checkpoint anyway: %s", self._command(max(later))
+            )
         if nonfinite := self._seen.get(chosen, Standing()).nonfinite:
-            text = "%s in %s, and the job resumes from it all the same"
+            text = "%s in %s, and the job resumes from it anyway"
             log.warning(text, describe_nonfinite(nonfinite), self._url(chosen))
 
     def _standings(self) -> Iterator[tuple[int, Standing]]:
@@ -180,7 +184,7 @@ class _Choice:
 
     def _note_damage(self, step: int, damage: str) -> None:
         self._damages.append(f"{self._url(step)} is damaged: {damage}")
-        log.error("%s. It is left where it is, and the one before is tried", self._damages[-1])
+        log.error("%s. It is left in place; trying the previous checkpoint", self._damages[-1])
         Checkpoint.at(self._storage, self._places[step], step).note_damage(damage)
 
     def _url(self, step: int) -> str:
@@ -200,7 +204,7 @@ def _candidates(
     newest = next(steps, None)
     if expected_step is not None and (newest is None or newest < expected_step):
         raise RecoveryFailed(
-            f"the job was to begin at step {expected_step}, but {storage.url} has no checkpoint of "
+            f"the job must resume at step {expected_step}, but {storage.url} has no checkpoint of "
             "that step. All replica groups must see the same directory. Restart this group"
         )
     if newest is not None:

@@ -91,8 +91,8 @@ class CheckpointFolder:
         if skip_steps and not _has_position_in_data(chosen):
             raise ConfigError(
                 f"{chosen.url} has no es.DistributedSampler or es.ShardedLoader, and Everstep "
-                "cannot skip the data of a loader of the script's own. Leave out --skip-steps, and "
-                "let the script skip those batches"
+                "cannot skip the data of the script's own loader. Remove --skip-steps, and skip "
+                "those batches in the script"
             )
         storage.delete(f"{chosen.folder}/{files.LEFT_OUT}")
         rollback = Rollback(files.VERSION, chosen.index_digest, skip_steps)
@@ -132,8 +132,11 @@ class CheckpointFolder:
         complete = (it for it in nearest_first if Checkpoint.at(self._storage, "", it).is_complete)
         shown = sorted(itertools.islice(complete, _STEPS_SHOWN_MAX))
         if not shown:
-            return "It has no other either: --folder takes the directory that es.Checkpointer was given"
-        return f"The nearest are of the steps {', '.join(map(str, shown))}"
+            return (
+                "It has no other checkpoints either: --folder takes the directory that "
+                "es.Checkpointer was given"
+            )
+        return f"The nearest checkpoints are at steps {', '.join(map(str, shown))}"
 
     def _set_aside_after(self, step: int, say: Callable[[str], None]) -> None:
         storage = self._storage
@@ -198,17 +201,18 @@ def leave_out_data(
     if not by_source:
         raise ConfigError(
             "`everstep rollback --skip-steps` needs an es.DistributedSampler or es.ShardedLoader "
-            "that is made before the first step. Make it earlier, or roll back without that option"
+            "that is created before the first step. Create it earlier, or roll back without that "
+            "option"
         )
     if not is_first_rank:
         return
     file = f"{files.step_folder(subfolder, step)}/{files.LEFT_OUT}"
     lines = []
     for name, left_out in by_source.items():
-        text = f"for --skip-steps {skip_steps}, {name!r} leaves out {left_out.summary}"
+        text = f"for --skip-steps {skip_steps}, {name!r} skips {left_out.summary}"
         log.warning("%s (listed in %s)", text, storage.url_of(file))
         lines += [f"# {text}", *left_out.details]
     try:
         storage.put(file, "".join(f"{line}\n" for line in lines).encode())
     except StorageFailed as error:
-        log.warning("%s; the data are left out all the same", error)
+        log.warning("%s; the data is skipped anyway", error)

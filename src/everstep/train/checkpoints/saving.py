@@ -219,7 +219,7 @@ class Saving:
             self._storage.put(backup, self._read(METADATA), self._make_room)
         nonfinite = sorted({path for receipt in receipts for path in receipt.nonfinite})
         if nonfinite:
-            text = "%s in %s. It displaces no finite checkpoint"
+            text = "%s in %s. It does not replace any checkpoint with finite weights"
             log.warning(text, describe_nonfinite(nonfinite), self.url)
         keep_every = self._writer.keep_every
         proof = Proof(

@@ -54,7 +54,7 @@ class Schedule:
         if is_kept or latest_save is None or latest_save.is_over:
             return True
         if time.monotonic() - self._overdue_since >= WARN_OVERDUE_S:
-            latest_save.warn_late("the next one is due, and waits for it")
+            latest_save.warn_late("the next one is due, and is waiting for it")
         return False
 
     def begin_interval(self) -> None:

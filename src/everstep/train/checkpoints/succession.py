@@ -24,9 +24,9 @@ from everstep.train.checkpoints.reading import Checkpoint
 from everstep.train.checkpoints.storage import Storage
 
 _CANNOT_TELL = (
-    "two jobs have saved to {folder}, and this command does not tell which of them to continue. To "
-    'continue the one at step {step}, write es.Checkpointer(manager, "{subfolder}"). For the other '
-    "one, move that subdirectory out of {folder}"
+    "two jobs have saved to {folder}, and this command does not identify which of them to "
+    'continue. To continue the one at step {step}, write es.Checkpointer(manager, "{subfolder}"). '
+    "For the other one, move that subdirectory out of {folder}"
 )
 
 

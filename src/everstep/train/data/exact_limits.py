@@ -15,14 +15,16 @@ log = logging.getLogger("everstep")
 _NOT_COVERED = "exact=True does not cover %s (`everstep help exact`)"
 _BUFFER = (
     "{name}, a buffer that each forward pass changes. Its value depends on which batches a group "
-    "computes. In place of BatchNorm, use GroupNorm or LayerNorm"
+    "computes. Instead of BatchNorm, use GroupNorm or LayerNorm"
 )
-_SYNC_BATCH_NORM = "SyncBatchNorm, whose result depends on which batches are computed side by side"
+_SYNC_BATCH_NORM = (
+    "SyncBatchNorm, whose result depends on which batches are computed at the same time"
+)
 _UNSEEDED = (
     "dropout in this loop, which takes all batches of a step before its first forward pass. Compute "
     "the i-th of them within `with sampler.seeded(i):`"
 )
-_HARDWARE = "other hardware: the job has begun on {job}, and this rank has {own}"
+_HARDWARE = "different hardware: the job started on {job}, and this rank has {own}"
 
 
 class ExactLimits:

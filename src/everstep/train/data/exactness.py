@@ -21,9 +21,13 @@ from everstep.train.data.sampler_progress import SamplerProgress, Share
 log = logging.getLogger("everstep")
 
 _HELP = "(`everstep help exact`)"
-_LACKS_BLOCKS = "it lacks batches, as after a group's failure. An exact job repeats such a step"
+_LACKS_BLOCKS = (
+    "batches are missing, for example after a group's failure. An exact job repeats such a step"
+)
 _FOLLOWS_ABORT = "the step of an earlier optimizer is repeated, and so is this one"
-_LEFT_EARLY = "the script has left an epoch early in which a step had aborted, so it may have made a step less"
+_LEFT_EARLY = (
+    "the script left an epoch early in which a step had aborted, so it may have run one step fewer"
+)
 _OTHER_OPTION = (
     "the sampler has {own} in this group, and {job} in the others: start all with the same script"
 )
@@ -82,7 +86,9 @@ class Exactness:
     def step_decided(self, *, is_committed: bool, has_blocks: bool) -> None:
         iteration = self._engine.iteration
         if iteration.has_left_course:
-            self.lose("it has resumed within an iteration, and the script has taken another course")
+            self.lose(
+                "it resumed in the middle of an iteration, and the script took a different code path"
+            )
         if has_blocks and iteration.is_replay:
             self._outcome = _Outcome.REPLAYED
         elif has_blocks:

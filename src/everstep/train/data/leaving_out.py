@@ -41,7 +41,7 @@ def leave_out_samples(
     steps, size = _steps_and_size(steps, recent_sizes)
     count = steps * (progress.global_batch_size or size)
     if not count:
-        return LeftOut("nothing, since the latest steps have not drawn from it", [])
+        return LeftOut("nothing, since the latest steps have not read from it", [])
     stream = progress.stream
     listed = stream.block(0, min(count, INDICES_MAX))
     first_epoch, first = divmod(listed[0], progress.length)
@@ -50,7 +50,7 @@ def leave_out_samples(
     details = [str(index) for index in order.indices(listed)]
     if count > len(listed):
         details.append(f"and {count - len(listed)} more")
-    span = f"from place {first} in epoch {first_epoch} to place {last} in epoch {last_epoch}"
+    span = f"from position {first} in epoch {first_epoch} to position {last} in epoch {last_epoch}"
     return LeftOut(f"{count} samples, {span}", details)
 
 

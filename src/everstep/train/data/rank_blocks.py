@@ -29,9 +29,9 @@ from everstep.train.data.sampler_progress import (
 _DIGEST_MASK = (1 << 63) - 1
 
 _SHARES_BATCHES = (
-    "the model has DTensors and no FSDP2, so it is taken to be tensor parallel, and all %d ranks "
-    "of a replica group draw the same batches. If each needs its own, give es.DistributedSampler "
-    "shard=(rank, ranks). To silence this warning, give it (0, 1) there"
+    "the model has DTensors and no FSDP2, so it is assumed to be tensor parallel, and all %d "
+    "ranks of a replica group read the same batches. If each needs its own, pass shard=(rank, "
+    "ranks) to es.DistributedSampler. To silence this warning, pass shard=(0, 1)"
 )
 
 

@@ -40,9 +40,9 @@ _SUPPORTED = (
 # These options raise ConfigError, with the remedy that is given here. Only two values are accepted:
 # None, and a process group for which `_spans_all_members` is True.
 _REFUSED = {
-    "mixed_precision": "leave it out, and run the forward pass within torch.autocast(...)",
-    "device_mesh": "leave it out. The gradients are averaged over all replica groups",
-    "process_group": "leave it out. The gradients are averaged over all replica groups",
+    "mixed_precision": "omit it, and run the forward pass within torch.autocast(...)",
+    "device_mesh": "omit it. The gradients are averaged over all replica groups",
+    "process_group": "omit it. The gradients are averaged over all replica groups",
 }
 
 
@@ -66,11 +66,11 @@ def parse_options(options: Mapping[str, Any], module: torch.nn.Module) -> DdpOpt
     unknown = sorted(options.keys() - {*_IGNORED, *_SUPPORTED, *_REFUSED})
     if unknown:
         raise ConfigError(
-            f"es.DistributedDataParallel has nothing like {', '.join(unknown)}: leave it out"
+            f"es.DistributedDataParallel does not support {', '.join(unknown)}: omit it"
         )
     for name, remedy in _REFUSED.items():
         if options.get(name) is not None and not _spans_all_members(options[name]):
-            raise ConfigError(f"es.DistributedDataParallel cannot take this {name}: {remedy}")
+            raise ConfigError(f"es.DistributedDataParallel does not support this {name}: {remedy}")
 
     # torch has two options for buffers. If both are given, `forward_sync_buffers` counts.
     shares_buffers = True
@@ -103,8 +103,8 @@ def _bucket_bytes(megabytes: object) -> int | None:
 def check_reduce_dtype(dtype: object) -> None:
     if dtype not in (None, torch.bfloat16, torch.float16, torch.float32):
         raise ConfigError(
-            f"reduce_dtype cannot be {dtype!r}: "
-            "use torch.bfloat16, torch.float16 or torch.float32, or leave it out"
+            f"reduce_dtype cannot be {dtype!r}: use torch.bfloat16, torch.float16 or "
+            "torch.float32, or omit it"
         )
 
 
@@ -123,7 +123,7 @@ def dtype_of_hook(state: object, hook: object) -> torch.dtype | None:
         raise ConfigError(
             f"Everstep cannot run the hook {getattr(hook, '__name__', hook)}, since it must be "
             "able to repeat a reduction after a failure: pass torch's bf16_compress_hook or "
-            "fp16_compress_hook itself, or leave register_comm_hook() out"
+            "fp16_compress_hook itself, or remove register_comm_hook()"
         )
     if state is not None and not _spans_all_members(state):
         raise ConfigError(

@@ -25,7 +25,7 @@ WORTH_SPARING_BYTES = 25 << 20
 
 _NOT_UNDONE = (
     "the buffer %s keeps what the aborted step may have written to it: the first step had left it "
-    "unchanged, so it was taken for frozen. Later aborts restore it"
+    "unchanged, so it was assumed to be frozen. Later aborts restore it"
 )
 
 log = logging.getLogger("everstep")

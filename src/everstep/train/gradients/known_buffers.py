@@ -24,9 +24,9 @@ from everstep.train.gradients.frozen_buffers import version_of
 
 _CHECKSUM_MASK = (1 << 62) - 1
 _UNSEEN_WRITE = (
-    "the ranks have made one forward pass with different buffers, since the script has written to "
-    "one by way of `.data`. From now on each pass begins with a broadcast, which makes the GPUs "
-    "wait. Write to the buffer itself instead, within torch.no_grad()"
+    "the ranks ran one forward pass with different buffers, since the script wrote to one through "
+    "`.data`. From now on each pass begins with a broadcast, which makes the GPUs wait. Write to "
+    "the buffer itself instead, within torch.no_grad()"
 )
 
 log = logging.getLogger("everstep")

@@ -60,8 +60,8 @@ PASSES_WITHOUT_STEP = (
 BFLOAT16_TERMS_MAX = 256
 _SUMS_IN_BFLOAT16 = (
     "the gradients of %d replica groups are added up in bfloat16, which may round the later terms "
-    "away and make the average too small. Give es.DistributedDataParallel "
-    "reduce_dtype=torch.float32, or make fewer and larger groups"
+    "away and make the average too small. Pass reduce_dtype=torch.float32 to "
+    "es.DistributedDataParallel, or use fewer and larger groups"
 )
 
 # The newest reducer of each module.
@@ -243,8 +243,8 @@ class Reducer:
         if keys_to_report:
             self._engine.script_differs(
                 f"{', '.join(keys_to_report[:4])}: not in every replica group's module. Build the "
-                "module the same way in all groups; if the script changes it later, for example by "
-                "pruning, let manager.current_step() decide when"
+                "module the same way in all groups; if the script changes it later, for example "
+                "by pruning, use manager.current_step() to decide when"
             )
 
     def _forget_failed_backward_pass(self) -> None:
@@ -430,8 +430,8 @@ class Reducer:
             self._may_overlap = False
             if backward.launched:
                 why = (
-                    "a gradient came in parts, and the first part had already been reduced; from "
-                    "now on the reduction waits for the end of the backward pass"
+                    "a gradient arrived in parts, and the first part had already been reduced; "
+                    "from now on the reduction waits for the end of the backward pass"
                 )
                 self._engine.report_error(RuntimeError(why))
         backward.arrived.add(id(parameter))
@@ -455,9 +455,9 @@ class Reducer:
         uses_sampler_steps = self._engine.step_so_far.batches_handed_out > 0
         if uses_sampler_steps and self.passes > 0:
             raise ConfigError(
-                "the gradients of this step are averaged already: with steps(), call backward() "
-                "once for each batch, before you take the next one. If a batch has several losses, "
-                "add them up first"
+                "the gradients of this step are already averaged: with steps(), call backward() "
+                "once for each batch, before you take the next one. If a batch has several "
+                "losses, add them up first"
             )
         self._reduce_rest()
         self.has_averaged_unlike_ddp = not (self.was_wrapper_called or self.is_wrapper_hidden)

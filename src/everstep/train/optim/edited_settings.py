@@ -59,9 +59,9 @@ class EditedSettings:
             hidden = len(unused) - SETTINGS_SHOWN_MAX
             more = f" and {hidden} more" if hidden > 0 else ""
             log.warning(
-                "these settings of the script are not used, because those of %s count: %s%s. To "
-                "change one, set it after manager.start_step(). If the script does that already, "
-                "ignore this warning (`everstep help resume`)",
+                "these settings of the script are not used, because those of %s take precedence: "
+                "%s%s. To change one, set it after manager.start_step(). If the script does that "
+                "already, ignore this warning (`everstep help resume`)",
                 "the checkpoint" if is_from_checkpoint else "the running job",
                 ", ".join(unused[:SETTINGS_SHOWN_MAX]),
                 more,

@@ -35,7 +35,7 @@ def check_optimizer(optimizer: Any) -> None:
     if not hasattr(optimizer, "optim"):
         raise ConfigError(
             "this ZeroRedundancyOptimizer would step within backward(), before the replica groups "
-            "have agreed on the step: leave overlap_with_ddp out"
+            "have agreed on the step: remove overlap_with_ddp"
         )
 
 
@@ -55,9 +55,9 @@ def check_schedulers(schedulers: Iterable[Any]) -> None:
         is_found = isinstance(scheduler, torch.optim.lr_scheduler.LRScheduler)
         register = "" if is_found else 'call manager.register("scheduler", scheduler), '
         raise ConfigError(
-            f"{kind}.step() needs `{required[0]}`, so es.Optimizer cannot call it: leave it out of "
-            f"schedulers=[...], {register}and call scheduler.step({required[0]}) yourself. Give it "
-            "the same value in all groups, such as a loss from manager.evaluate()"
+            f"{kind}.step() needs `{required[0]}`, so es.Optimizer cannot call it: remove it from "
+            f"schedulers=[...], {register}and call scheduler.step({required[0]}) yourself. Give "
+            "it the same value in all groups, such as a loss from manager.evaluate()"
         )
 
 

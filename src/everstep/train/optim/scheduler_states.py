@@ -45,17 +45,15 @@ _GOES_ON = (
 _NEXT_CYCLE = "the script's %s begins a new cycle, since the job's ran as long as the one before it"
 _BEGINS_ANEW = (
     "the schedule of the script's %s begins at count 0, since the job's state has no such "
-    "scheduler with the same settings. If it should continue, and the script does not see to that, "
-    "step it to the job's count once (`everstep help schedulers`)"
+    "scheduler with the same settings. If it should continue, and the script does not handle "
+    "that, step it to the job's count once (`everstep help schedulers`)"
 )
 _NOT_MADE = (
-    "the job's state has a %s at count %d, and this script has made none with the same settings "
-    "in time. Unless that schedule is over, make the scheduler before the loop, or as soon as "
-    "manager.current_step() is at or past its first step (`everstep help schedulers`)"
+    "the job's state has a %s at count %d, but this script did not create one with the same "
+    "settings in time. Unless that schedule is over, create the scheduler before the loop, or as "
+    "soon as manager.current_step() is at or past its first step (`everstep help schedulers`)"
 )
-_CANNOT_BE_SAVED = (
-    "the script's %s is no part of the job's state, so its schedule begins anew after a restart: %s"
-)
+_CANNOT_BE_SAVED = "the script's %s is not part of the job's state, so its schedule starts over after a restart: %s"
 
 log = logging.getLogger("everstep")
 

@@ -18,12 +18,13 @@ import torch
 from everstep.train.optim.scheduler_states import FollowedScheduler, SchedulerStates, are_equal
 
 _WRONG_PACE = (
-    "the script's scheduler.step() after an aborted step was %s. That is not so now, and the "
-    "schedule may be off by that call. Call scheduler.step() only after a step that has committed, "
-    "as in `if optimizer.step():`, or give es.Optimizer schedulers=[...] for a call after each"
+    "the script's scheduler.step() after an aborted step was %s. That pattern has changed, and "
+    "the schedule may be off by that call. Call scheduler.step() only after a step that has "
+    "committed, as in `if optimizer.step():`, or pass schedulers=[...] to es.Optimizer to call it "
+    "after every step"
 )
 _UNDONE = "undone, since the script seemed to call it after every step"
-_KEPT = "kept, since the script seemed to call it only now and then"
+_KEPT = "kept, since the script seemed to call it only occasionally"
 
 log = logging.getLogger("everstep")
 

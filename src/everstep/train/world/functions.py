@@ -25,7 +25,7 @@ from everstep.train.world.world_group import WorldGroup
 _OTHER_NUMBER = (
     "init_process_group() is given {name}={given}, but that is {own} in this job. Call "
     "es.init_process_group() before the script reads RANK and WORLD_SIZE, and let `everstep run` "
-    "start the processes, in place of torch.multiprocessing"
+    "start the processes, instead of torch.multiprocessing"
 )
 _SUBGROUP = (
     "after es.init_process_group(), dist.new_group() can only have all ranks, or the {} of one "

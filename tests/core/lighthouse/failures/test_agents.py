@@ -99,7 +99,7 @@ def test_silence_is_a_doubt_first_and_a_suspicion_at_the_timeout() -> None:
     assert watched.expire(1.75) == [Doubt(A)]
     assert watched.is_doubted(A)
     assert watched.next_deadline() == 2.0
-    assert watched.expire(2.0) == [Suspicion(A, Cause.SILENT, "nothing heard for 2 s")]
+    assert watched.expire(2.0) == [Suspicion(A, Cause.SILENT, "no heartbeat received for 2 s")]
     assert not watched.is_doubted(A)
 
 

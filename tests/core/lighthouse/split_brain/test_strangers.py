@@ -332,7 +332,7 @@ def test_people_are_told_who_is_missed_since_when_and_the_command_that_gives_it_
     job.do("start a'", "wait 30")
     told = job.actors["a'"].replica.waiting_for
     assert told == job.status["waits"]
-    assert "group b may hold the job's state, and has been missed since 01:01:05 UTC" in told
+    assert "group b may hold the job's state, and has been unreachable since 01:01:05 UTC" in told
     assert "`everstep drain b --job job --lighthouse host:1`" in told
     assert [(missed["group"], missed["for_s"]) for missed in job.status["missed"]] == [("b", 30.0)]
 

@@ -30,7 +30,7 @@ def judged(
 def test_the_first_round_of_a_pair_is_free_and_the_second_in_a_row_is_not() -> None:
     paths = BrokenPaths(PAUSE_S)
     assert not judged(paths, (A, C))
-    why = f"{C} and {A} do not reach each other; {C} makes way, for 10 s"
+    why = f"{C} and {A} cannot reach each other; {C} is evicted for 10 s"
     assert judged(paths, (C, A), (A, C), now=5.0) == {C: why}
 
 

@@ -56,9 +56,9 @@ GONE_STATES = ("", "Z", "X", "x")
 FROZEN_AFTER_S = 300.0
 
 _FROZEN = (
-    "it has held the GIL for {seconds:.0f} s, while another group's failure was to be handled. On a "
-    "GPU that happens if its memory is full: torch frees its cache, which waits for a reduction with "
-    "the dead group. Leave more memory free"
+    "it held the GIL for {seconds:.0f} s while another group's failure was being handled. On a "
+    "GPU this happens when memory is full: torch frees its cache, which waits for a reduction "
+    "with the dead group. Leave more memory free"
 )
 
 
@@ -147,7 +147,9 @@ class Agents:
         # normally closes after the last message. A forked child may keep the link open, so the wait
         # has a timeout.
         self._detector.expect_end(
-            peer.member, "it ended without a Goodbye", now + self._state.config.leave_grace_s
+            peer.member,
+            "it exited without notifying the lighthouse",
+            now + self._state.config.leave_grace_s,
         )
         return out
 
@@ -233,7 +235,7 @@ class Agents:
             return self._judge_silent_member(peer, now) if not peer.unvouched else []
         if process_state in STOPPED_STATES:
             self._detector.forget(peer.member)
-            why = f"it is silent, and its process is stopped (state {process_state})"
+            why = f"it is unresponsive, and its process is stopped (state {process_state})"
             return self._rounds.suspect(peer.member, Cause.SILENT, why, now)
         if process_state in GONE_STATES:
             return self._worker_ended(WorkerEnded(worker, "its process is gone"), now)

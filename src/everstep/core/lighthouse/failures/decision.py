@@ -76,8 +76,8 @@ def count_round(view: RoundView) -> Pending | Lost | Won:
     if view.may_return and all(m in view.departed for m in survivors):
         first = next(iter(view.may_return))
         return Pending(
-            "only members that are leaving the job have answered with the state; "
-            f"others may come back, {first} among them"
+            "only members that are leaving the job have answered with the state; others may "
+            f"reconnect, {first} among them"
         )
     for proposal in view.proposals:
         if proposal.id > view.current.id and _may_be_running(proposal, survivors, view):

@@ -78,7 +78,7 @@ class FailureRounds:
             return self._add_evidence(member, cause, now)
         # A joiner that is in no proposal yet can be evicted without a round.
         if member not in state.quorums.known_members:
-            return evict(state, member, "contact was lost while it waited to join: " + detail)
+            return evict(state, member, "contact was lost while it was waiting to join: " + detail)
         out = note_suspect(state, member, cause, detail)
         if not state.quorums.is_current(member):
             return out + self._evict_proposed_joiner(member, detail, now)
@@ -228,7 +228,9 @@ class FailureRounds:
             "round": str(state.suspicions.round.id),
             "members": len(silent),
         }
-        return [Log("all were silent; the others get as long to come back", fields)]
+        return [
+            Log("all members were unresponsive; the others get the same time to reconnect", fields)
+        ]
 
     def _follow_adoption(self, report: Report) -> list[Effect]:
         """If the answer shows that a proposal was adopted, extend the round to that quorum."""

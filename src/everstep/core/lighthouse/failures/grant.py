@@ -142,13 +142,13 @@ def _make_joiner_without_state(state: JobState, member: MemberId) -> None:
 
 def _why_left_out(state: JobState, member: MemberId, cause: Cause | None) -> str:
     if cause is Cause.WARMING_UP:
-        return "its first steps are slow: the others continue, and it joins them when it is done"
+        return "its first steps are slow: the others continue, and it will join them afterwards"
     if cause is Cause.BROKEN_PATH:
         # Some members cannot reach each other, so this group may have to stay out for a while.
         pause = state.paths.pause_of(member.replica_id)
         if pause is not None:
             return pause.why
-    return "left out of the quorum that survived a failure"
+    return "evicted from the quorum that survived a failure"
 
 
 def abandon_founding(state: JobState) -> list[Effect]:

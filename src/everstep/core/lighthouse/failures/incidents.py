@@ -241,8 +241,8 @@ def _without_survivors(failed: WorkersFailed, knows_checkpoint: bool) -> str:
         return f"no other group is left, so {who} resumes from the newest checkpoint"
     # The group may have saved after its last heartbeat, or without Everstep.
     return (
-        f"no other group is left and no checkpoint is known, so {who} begins again at step 0 "
-        "unless it finds one"
+        f"no other group is left and no checkpoint is known, so {who} restarts from step 0 unless "
+        "it finds one"
     )
 
 

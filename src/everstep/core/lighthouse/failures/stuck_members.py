@@ -116,6 +116,6 @@ class StuckMembers:
             return []
         state.suspicions.note_progress(member)
         return [
-            *clear_suspicion(self._state, member, "it moves on"),
+            *clear_suspicion(self._state, member, "it is making progress again"),
             *self._rounds.notice_again(member),
         ]

@@ -66,7 +66,7 @@ def drop_quorums(state: JobState, hello: Hello, now: float) -> list[Effect]:
     why = f"{hello.report.member} knows quorum {hello.report.newest}, which the journal never had"
     for member in state.quorums.known_members:
         state.holders.note_missed(member.replica_id, now, served)
-    closing = close_links(state, "the lighthouse's journal is out of date: say Hello again")
+    closing = close_links(state, "the lighthouse's journal is out of date: reconnect")
     state.forget_history()
     return [state.persist(), Log("journal is out of date", {"why": why}), *closing]
 

@@ -218,8 +218,10 @@ class Strangers:
         if state.quorums.current is None and not is_history_about_to_begin:
             # End the process. If it were evicted, it would found a new history itself, with the
             # stale weights that it has in memory.
-            return Refused(RefusalCode.JOB_ENDED, "the job ended while this group was away"), []
-        detail = f"the job has continued without the state of {member}; it recovers and joins again"
+            return Refused(
+                RefusalCode.JOB_ENDED, "the job ended while this group was disconnected"
+            ), []
+        detail = f"the job has continued without the state of {member}; it will recover and rejoin"
         out: list[Effect] = [of_member(EventKind.MEMBER_EVICTED, member, evidence=detail)]
         incarnation = state.new_incarnation(out)  # may append a Persist to `out`
         return Refused(RefusalCode.EVICTED, detail, member, incarnation), out

@@ -28,7 +28,7 @@ def branch_to_adopt(state: JobState, now: float) -> tuple[Branch | None, str]:
         # The current quorum stays if no stranger is left. It also stays while any member in the
         # record may still reconnect.
         if not strangers or not _are_all_members_overdue(state, now):
-            reason = "the lighthouse waits for the groups of the newest quorum that it knows"
+            reason = "the lighthouse is waiting for the groups of the newest known quorum"
             return None, _explain_wait(state, now, reason)
     branch = newest_branches(strangers)[0]
     quorum = quorum_of(state, branch)
@@ -52,11 +52,14 @@ def branch_to_adopt(state: JobState, now: float) -> tuple[Branch | None, str]:
     # from that checkpoint, so wait a while for a first joiner. The wait is of use only if the
     # strangers' quorum is in the record: strangers.py lets a checkpoint overrule only such a state.
     if is_in_record and not state.joiners and now < first_came_at + state.config.join_timeout_s:
-        return None, "the lighthouse waits, as a restarted group may bring a later checkpoint"
+        return (
+            None,
+            "the lighthouse is waiting, because a restarted group may have a newer checkpoint",
+        )
     # If the record does not know the strangers' quorum, it may lack later quorums too. A member of
     # such a later quorum may still connect, with a newer state.
     if not is_in_record and _may_newer_state_come(state, quorum, now):
-        reason = "the lighthouse has lost its record; a group with newer state may yet connect"
+        reason = "the lighthouse has lost its record; a group with newer state may still connect"
         return None, reason
     return branch, ""
 
@@ -138,8 +141,8 @@ def adopt_branch(state: JobState, branch: Branch, now: float) -> list[Effect]:
     # The record may not have known the strangers' incarnations, so a waiting joiner may have been
     # given one of the same numbers. Evicting a joiner gives it a new incarnation.
     for joiner in state.joiners:
-        out += evict_without_event(state, joiner, "the lighthouse takes over a running job")
-    out += old_record.close_links(state, "the lighthouse takes over a running job: say Hello again")
+        out += evict_without_event(state, joiner, "the lighthouse is taking over a running job")
+    out += old_record.close_links(state, "the lighthouse is taking over a running job: reconnect")
     # The ids of future quorums and rounds must be higher than all that the strangers know.
     for hello in hellos:
         old_record.advance_ids_past(state, hello)

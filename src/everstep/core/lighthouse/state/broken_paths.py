@@ -178,15 +178,15 @@ class BrokenPaths:
             pause_s = min(2 * self._pauses[name].pause_s, PAUSE_MAX_S)
         why = (
             f"it and {other.replica_id} could not reach each other, though both reach the "
-            f"lighthouse; it is let in again {pause_s:g} s after it was left out: "
-            "check the network between them"
+            f"lighthouse; it may rejoin {pause_s:g} s after its eviction: check the network "
+            "between them"
         )
         self.begin_pause(name, pause_s, why, now)
         self._reported_at_step = {
             pair: step for pair, step in self._reported_at_step.items() if name not in pair
         }
         return (
-            f"{member} and {other} do not reach each other; {member} makes way, for {pause_s:g} s"
+            f"{member} and {other} cannot reach each other; {member} is evicted for {pause_s:g} s"
         )
 
 

@@ -117,9 +117,8 @@ class FailedBuilds:
         error = failed.error[:ERROR_CHARS_MAX]
         whose = "" if failed.reporter == member else f"group {failed.reporter.replica_id}: "
         why = (
-            f"the groups cannot connect while it is among them ({whose}{error}); "
-            f"it is let in again {record.pause_s:g} s after it was left out: "
-            "check its network and its log"
+            f"the groups cannot connect while it is in the quorum ({whose}{error}); it may rejoin "
+            f"{record.pause_s:g} s after its eviction: check its network and its log"
         )
         return BlamedMember(member, record.pause_s, why)
 

@@ -17,8 +17,8 @@ from everstep.core.types import MemberId
 
 LISTED_NAMES_MAX = 8
 DAY_S = 86_400
-JUST_BEGUN = "the lighthouse has just started or moved, and waits to hear from the groups"
-NOTHING_YET = "nothing yet; a group that is alive connects again within seconds"
+JUST_BEGUN = "the lighthouse has just started or moved, and is waiting for the groups to reconnect"
+NOTHING_YET = "nothing yet; a group that is alive reconnects within seconds"
 
 
 class Rival(msgspec.Struct, frozen=True):
@@ -137,22 +137,23 @@ def describe_missed(state: JobState, now: float) -> str:
     since = _time_of_day(config, max(missed.values()))
     if len(names) == 1:
         return (
-            f"group {names[0]} may hold the job's state, and has been missed since {since}. "
+            f"group {names[0]} may hold the job's state, and has been unreachable since {since}. "
             f"{how_to_give_up(state, names[0], now)}"
         )
     return (
-        f"groups {_listed(names)} may hold the job's state, and have been missed since {since}. "
-        "Bring their processes back if they may still be alive: restarting a group discards the "
-        "state that it holds. For each group that is gone for good, run a command like "
-        f"`{_command(config, 'drain', names[0])}`. {_about_the_state(state, now)}"
+        f"groups {_listed(names)} may hold the job's state, and have been unreachable since "
+        f"{since}. Restore the connection to their processes if they may still be alive: "
+        "restarting a group discards the state that it holds. For each group that is permanently "
+        f"lost, run a command like `{_command(config, 'drain', names[0])}`. "
+        f"{_about_the_state(state, now)}"
     )
 
 
 def how_to_give_up(state: JobState, group: str, now: float) -> str:
     return (
-        "Bring its process back if it may still be alive: restarting the group discards the state "
-        "that it holds. If it is gone for good, "
-        f"`{_command(state.config, 'drain', group)}` stops the wait for it. "
+        "Restore the connection to its process if it may still be alive: restarting the group "
+        "discards the state that it holds. If it is permanently lost, "
+        f"`{_command(state.config, 'drain', group)}` stops waiting for it. "
         f"{_about_the_state(state, now)}"
     )
 
@@ -166,7 +167,7 @@ def _about_the_state(state: JobState, now: float) -> str:
 
 def how_to_begin_anew(config: JobConfig) -> str:
     return (
-        f"`{_command(config, 'new-history')}` discards all that the groups have in memory, and the "
+        f"`{_command(config, 'new-history')}` discards the in-memory state of all groups, and the "
         "job resumes from its newest checkpoint, or from step 0 without one"
     )
 
@@ -175,8 +176,8 @@ def choice(config: JobConfig, rivals: Sequence[Rival]) -> str:
     """Return the sentences that name each state, and the command that keeps it."""
     states = [_describe_rival(config, rival) for rival in rivals]
     return (
-        f"the job has {len(rivals)} states, and none is overwritten until you choose the one to "
-        f"keep: {'; '.join(states)}. The other groups then take it over. "
+        f"the job has {len(rivals)} conflicting states, and none is overwritten until you choose "
+        f"the one to keep: {'; '.join(states)}. The other groups then copy it. "
         f"{how_to_begin_anew(config)}"
     )
 
@@ -188,14 +189,12 @@ def choice_of_job(config: JobConfig, ours: Course, twin: Twin) -> str:
         options = {**config.options, "lighthouse": address}
         keep = everstep_command("keep", course.group, job=config.job_id, **options)
         groups = "1 group" if course.groups == 1 else f"{course.groups} groups"
-        return (
-            f"has gone from step {course.start_step:,} to {course.step:,} with {groups} (`{keep}`)"
-        )
+        return f"has trained from step {course.start_step:,} to {course.step:,} with {groups} (`{keep}`)"
 
     return (
-        "two jobs have this name and endpoint, and both halt until you keep one. This one "
-        f"{describe(ours, config.address)}. The other {describe(twin.course, twin.address)}. All "
-        "nodes then join the job that you keep"
+        "two jobs have this name and endpoint, and both are paused until you choose one to keep. "
+        f"This one {describe(ours, config.address)}. The other "
+        f"{describe(twin.course, twin.address)}. All nodes then join the job that you keep"
     )
 
 

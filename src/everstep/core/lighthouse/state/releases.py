@@ -18,8 +18,8 @@ from everstep.core.types import Log, MemberId, RefusalCode
 # to its old checkpoint. So it gets this refusal instead.
 OUTLIVED = Refused(
     RefusalCode.JOB_ENDED,
-    "this group was kept out because the job's workers ran another release, and they are gone now: "
-    "start it again, so that it resumes from their newest checkpoint",
+    "this group was rejected because the job's workers ran a different release. They have now "
+    "exited: restart this group so that it resumes from their newest checkpoint",
 )
 
 
@@ -39,7 +39,8 @@ def why_kept_out(peer: Peer, job_releases: tuple[str, ...] | None) -> str:
     releases = peer.hello.releases
     if _has_mixed_releases(peer):
         return (
-            f"the ranks of this group run Everstep {_format(releases)}: install one release on all"
+            f"the ranks of this group run Everstep {_format(releases)}: install the same release "
+            "on all of them"
         )
     if job_releases is None or releases == job_releases:
         return ""
