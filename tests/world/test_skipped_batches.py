@@ -27,6 +27,16 @@ def test_the_ranks_that_skip_are_named_at_once_and_the_one_that_does_not_trains_
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize("skips", [{1: 9, 2: 9}, {1: 3, 2: 9}])
+def test_ranks_that_skip_the_last_batch_of_an_epoch_are_named_too(start, tmp_path, skips):
+    source = FRAME + CONVERTED + LOOP.format(skips=skips)
+    job = start("--max-restarts=0", script(tmp_path, source), groups=3)
+    codes_of(job)
+    assert "ranks 1-2 skipped more batches than the other ranks" in job.log
+    assert steps_in("model.pt") == {20.0}
+
+
+@pytest.mark.soak
 def test_ranks_that_skip_equally_many_batches_at_different_places_keep_working(start, tmp_path):
     job = start(script(tmp_path, FRAME + CONVERTED + LOOP.format(skips={0: 9, 1: 3}))).wait()
     assert "died" not in job.log

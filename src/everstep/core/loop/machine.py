@@ -65,6 +65,8 @@ class SinceVote:
     has_gradients: bool = False
     # The script has reduced a tensor of its own.
     has_reduction: bool = False
+    # `manager.enumerate()` has run out, and the script has made no step with its last batch.
+    has_skipped_last_batch: bool = False
 
 
 class LoopMachine:
@@ -490,6 +492,8 @@ class LoopMachine:
     def batches_end(self) -> None:
         """Note that the loop over an epoch's batches has run out."""
         self.is_between_epochs = True
+        if self.phase is Phase.RUNNING and self.position.call and not self.offset.steps:
+            self.since_vote.has_skipped_last_batch = True
         if self.position.is_after_batches is False:
             self._leave_replay()
         if self.phase not in OFF_POSITION:

@@ -17,7 +17,7 @@ copies.py uses the same class to compare the ranks of one replica group.
 import secrets
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -35,7 +35,11 @@ from everstep.engine.divergence.findings import (
     rounding_difference,
     when_last_equal,
 )
-from everstep.engine.divergence.first_difference import differing_columns, first_difference
+from everstep.engine.divergence.first_difference import (
+    differing_columns,
+    first_difference,
+    text_digest,
+)
 from everstep.engine.divergence.optimizer_settings import settings_of, take_over_settings
 from everstep.engine.divergence.rounding import differs_by_rounding
 from everstep.engine.divergence.watched import WatchedParameters
@@ -54,6 +58,15 @@ _WORD_BYTES = 8
 _SETTINGS_MASK = (1 << 62) - 1
 # This stands for None when members exchange step numbers.
 _NO_STEP = -1
+_SKIPPED_LAST_BATCH = "skipped its last batch"
+
+
+class ScriptDifference(NamedTuple):
+    """How the scripts of members that have issued different collectives differ."""
+
+    odd_ranks: list[int]
+    skipped_last_batch: list[MemberId]
+    description: str
 
 
 class Comparison:
@@ -341,9 +354,14 @@ class Comparison:
         return max(self._equal_at, earlier_step if self._first_step <= earlier_step else _NO_STEP)
 
     def find_odd_scripts(
-        self, group: ProcessGroupWithVotes, members: Sequence[MemberId], operation: str
-    ) -> tuple[list[int], str]:
-        """Return the ranks whose script differs from the majority's, and a sentence that says how.
+        self,
+        group: ProcessGroupWithVotes,
+        members: Sequence[MemberId],
+        operation: str,
+        *,
+        has_skipped_last_batch: bool,
+    ) -> ScriptDifference:
+        """Find the ranks whose script differs from the majority's.
 
         Call this after the members have issued different collectives. `operation` names the one
         that this member has issued. Scripts are compared by that, and by which parameters they
@@ -355,11 +373,20 @@ class Comparison:
             for watched in self._parameters.look_again().watched
         ]
         names = [member.replica_id for member in members]
-        rows, what = first_difference(group, [*own, f"{operation} next"], names)
+        own.append(f"{operation} next")
+        # A further entry needs no further collective, which members of release 0.6 would not make.
+        if has_skipped_last_batch:
+            own.append(_SKIPPED_LAST_BATCH)
+        rows, what = first_difference(group, own, names)
+        skipped = text_digest(_SKIPPED_LAST_BATCH)
         by_age = sorted(range(len(rows)), key=lambda rank: members[rank].incarnation)
         # In a tie, `most_common` returns the row that it saw first, which is the oldest member's.
         ((common, _),) = Counter(rows[rank] for rank in by_age).most_common(1)
-        return [rank for rank, row in enumerate(rows) if row != common], what
+        return ScriptDifference(
+            odd_ranks=[rank for rank, row in enumerate(rows) if row != common],
+            skipped_last_batch=[members[rank] for rank, row in enumerate(rows) if skipped in row],
+            description=what,
+        )
 
     def level(
         self, group: ProcessGroupWithVotes, source: int = 0, piece_bytes: int = PIECE_BYTES

@@ -4,7 +4,7 @@ comparison.py uses this to tell the user how the members' models or scripts diff
 a list with a text for each parameter. The members exchange a *row* of digests, one for each text.
 """
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Sequence
 
 import torch
 import xxhash
@@ -15,17 +15,21 @@ from everstep.collectives.votes import ProcessGroupWithVotes
 TEXT_BYTES = 400
 
 
+def text_digest(text: str) -> int:
+    """Return the digest that stands for this text in a row. It fits into a signed 64-bit integer."""
+    return xxhash.xxh3_64_intdigest(text.encode()) >> 1
+
+
 def first_difference(
     group: ProcessGroupWithVotes, own: Sequence[str], names: Sequence[str]
-) -> tuple[list[Hashable], str]:
+) -> tuple[list[tuple[int, ...]], str]:
     """Exchange lists of texts that are known to differ among the members.
 
     `own` is this member's list, and `names` has the members' names in the order of their ranks.
     Return each member's list as a row of digests, and a sentence about the first difference.
     """
     longest = int(group.allgather(torch.tensor([len(own)], device="cpu")).max())
-    # The shift makes a digest fit into a signed 64-bit integer.
-    digests = [xxhash.xxh3_64_intdigest(text.encode()) >> 1 for text in own]
+    digests = [text_digest(text) for text in own]
     own_row = digests + [0] * (longest - len(own))
     rows = group.allgather(torch.tensor(own_row, device="cpu")).tolist()
     # The digests show the first position at which the lists differ. Only the texts at that position

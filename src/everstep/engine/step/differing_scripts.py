@@ -83,11 +83,13 @@ def blame_odd_script(
         # This always raises.
         along.blame(operation)
     group = runtime.process_group
-    odd_ranks, what = comparison.find_odd_scripts(group, quorum.member_ids, operation)
+    odd_ranks, skipped_last_batch, what = comparison.find_odd_scripts(
+        group, quorum.member_ids, operation, has_skipped_last_batch=skipped.has_skipped_last_batch
+    )
     text = f"the scripts of the replica groups differ after step {runtime.view().step}: {what}. "
     remedy = _HOW_TO_KEEP_SCRIPTS_ALIKE
     # The members that have skipped batches are the odd ones even if they are the majority.
-    if ahead := skipped.furthest_ahead(quorum.member_ids):
+    if ahead := skipped.furthest_ahead(quorum.member_ids, skipped_last_batch):
         odd_ranks = [quorum.member_ids.index(member) for member in ahead]
         text = f"{skipped.name(ahead)} skipped more batches than the other ranks, and {text}"
         remedy = REMEDY

@@ -8,6 +8,7 @@ it runs out of batches first, and the members' collectives differ (differing_scr
 from collections.abc import Sequence
 
 from everstep.core.hangs.collectives import name_ranks
+from everstep.core.loop.machine import LoopMachine
 from everstep.core.types import MemberId
 from everstep.engine.member.runtime import MemberRuntime
 from everstep.engine.reductions.header import Contributions
@@ -24,7 +25,8 @@ _SKIPPED = f"%s skipped a batch: step %d had batch %d there, and batch %d on oth
 class SkippedBatches:
     """Compares this rank's batch index with those of the same rank in the other groups."""
 
-    def __init__(self, runtime: MemberRuntime) -> None:
+    def __init__(self, runtime: MemberRuntime, loop: LoopMachine) -> None:
+        self._loop = loop
         self._runtime = runtime
         # By how many batches each member was ahead in the latest step. This is empty if none was.
         self._leads: dict[MemberId, int] = {}
@@ -46,9 +48,19 @@ class SkippedBatches:
                 index = indices[skippers[0]]
                 self._runtime.log.warning(_SKIPPED, self.name(skippers), step, index, lowest)
 
-    def furthest_ahead(self, members: Sequence[MemberId]) -> list[MemberId]:
+    @property
+    def has_skipped_last_batch(self) -> bool:
+        """Whether this rank has just skipped the last batch of an epoch. No header shows that."""
+        return self._loop.since_vote.has_skipped_last_batch
+
+    def furthest_ahead(
+        self, members: Sequence[MemberId], skipped_last_batch: Sequence[MemberId]
+    ) -> list[MemberId]:
         """Return those of the members that run out of batches first, unless all do so together."""
-        leads = {member: self._leads[member] for member in members if member in self._leads}
+        known = self._leads or dict.fromkeys(members, 0)
+        leads = {member: known[member] for member in members if member in known}
+        for member in leads.keys() & skipped_last_batch:
+            leads[member] += 1
         longest = max(leads.values(), default=0)
         ahead = [member for member, lead in leads.items() if lead == longest]
         return ahead if len(ahead) < len(leads) else []

@@ -112,7 +112,7 @@ class Stepper:
         self._contribution = contribution
         self._loop = loop
         self._inquiry = inquiry
-        self._skipped = SkippedBatches(runtime)
+        self._skipped = SkippedBatches(runtime, loop)
         self.use_for_learners(NoLearners(runtime, recovery))
 
         # These belong to the current attempt. `_begun` is None between two attempts.
