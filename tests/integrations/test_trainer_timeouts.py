@@ -21,6 +21,7 @@ def work_alone(place, is_main, step):
     if place == os.environ["PLACE"] and is_main and step == 30:
         time.sleep(14)
 
+timeout_s = int(os.environ.get("TIMEOUT", 0))
 model = Net(4, 1)
 data = [{"x": torch.randn(4)} for _ in range(400)]
 """
@@ -29,8 +30,8 @@ SCRIPTS = {
 from accelerate import Accelerator, InitProcessGroupKwargs
 from everstep.integrations.accelerate import prepare
 
-timeout = datetime.timedelta(seconds=int(os.environ["TIMEOUT"]))
-accelerator = Accelerator(kwargs_handlers=[InitProcessGroupKwargs("gloo", timeout=timeout)])
+handler = InitProcessGroupKwargs("gloo", timeout=datetime.timedelta(seconds=timeout_s))
+accelerator = Accelerator(kwargs_handlers=[handler] if timeout_s else [])
 prepare(accelerator, min_replicas=2)
 optimizer = torch.optim.SGD(model.parameters())
 model, optimizer, loader = accelerator.prepare(model, optimizer, torch.utils.data.DataLoader(data, 4))
@@ -55,7 +56,7 @@ class Evaluates(TrainerCallback):
 
 arguments = TrainingArguments(
     os.environ["TMPDIR"], use_cpu=True, report_to=[], save_strategy="no",
-    ddp_timeout=int(os.environ["TIMEOUT"]),
+    **({"ddp_timeout": timeout_s} if timeout_s else {}),
 )
 trainer = Trainer(model=model, args=arguments, train_dataset=data, callbacks=[Evaluates()])
 prepare(trainer, min_replicas=2)
@@ -83,6 +84,15 @@ def test_the_others_wait_for_a_main_process_that_evaluates(spawn, tmp_path, trai
 )
 def test_a_group_is_evicted_at_the_timeout_that_applies(spawn, tmp_path, place, options, limit_s):
     agent = start(spawn, tmp_path, "accelerate", *options, PLACE=place, TIMEOUT="11")
+    expect_eviction(agent, limit_s)
+
+
+@pytest.mark.parametrize("trainer", SCRIPTS)
+def test_a_script_that_chooses_no_timeout_keeps_the_learned_one(spawn, tmp_path, trainer):
+    expect_eviction(start(spawn, tmp_path, trainer, PLACE="outside"), 10)
+
+
+def expect_eviction(agent, limit_s):
     wait_until(lambda: "no progress" in stderr_of(agent) or not agent.is_alive(), DEADLINE_S)
     assert f"(timeout {limit_s}.0 s)" in stderr_of(agent)
     agent.kill(signal.SIGTERM)

@@ -29,7 +29,6 @@ from everstep.train.sampler import DistributedSampler
 _ENDLESS_EPOCHS = 1 << 40
 # Weights that have diverged are saved under this name, where no trainer looks for a checkpoint.
 NOT_FINITE = "not-finite"
-_DEFAULT_TIMEOUTS_S = {"nccl": 600.0, "gloo": 1800.0}
 
 log = logging.getLogger("everstep")
 
@@ -84,7 +83,7 @@ def make_manager(
     If the model `is_sharded`, the workers stay as they are: it may not fit into a smaller group.
 
     `timeout_s` is what the script has given its trainer for collectives, and applies outside of
-    training steps. The default is torch's.
+    training steps. Without one, the learned timeouts apply there too.
     """
     script_chooses_lighthouse_or_group = any(
         arguments.get(name) is not None for name in PLACE_ARGUMENTS
@@ -94,7 +93,7 @@ def make_manager(
     default_backend = "nccl" if device.type == "cuda" else "gloo"
     manager = Manager(**{"backend": default_backend, **arguments})
     engine_of(manager).declare(Trait.IS_TRAINER, Trait.MAY_CATCH_UP)
-    engine_of(manager).set_trainer_timeout(timeout_s or _DEFAULT_TIMEOUTS_S[default_backend])
+    engine_of(manager).set_trainer_timeout(timeout_s)
     return manager
 
 

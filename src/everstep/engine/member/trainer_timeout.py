@@ -2,7 +2,8 @@
 
 Under torchrun, the other ranks wait that long for a main process that evaluates or uploads. While
 the script loads a batch, and from its forward pass to the step's end, the learned timeouts apply.
-A timeout that the user has given to Everstep wins in both cases.
+A timeout that the user has given to Everstep wins in both cases. A script that has chosen no timeout
+keeps the learned ones throughout, so that a hang costs it no more than in earlier releases.
 """
 
 import time
@@ -13,6 +14,15 @@ from everstep.monitor.beats import here
 
 # This much time outside of a step is small against every learned timeout.
 SHORT_S = 1.0
+# torch and the trainers give the default process group one of these if the script chooses none.
+_DEFAULT_GROUP_TIMEOUTS_S = (600.0, 1800.0)
+
+
+def chosen_timeout_s(of_trainer_s: float | None, of_default_group_s: float) -> float | None:
+    """Return the longer of the timeouts that the script has chosen, or None if there is none."""
+    if not of_default_group_s or of_default_group_s in _DEFAULT_GROUP_TIMEOUTS_S:
+        return of_trainer_s
+    return max(of_trainer_s or 0.0, of_default_group_s)
 
 
 class TrainerTimeout:
