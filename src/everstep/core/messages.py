@@ -585,6 +585,16 @@ class Persist(msgspec.Struct, frozen=True):
     record: "JournalRecord"
 
 
+class FailedRun(msgspec.Struct, frozen=True):
+    """The failure that has ended a run of the job. The first three fields are its Incident's."""
+
+    why: str
+    exit_code: int
+    incident_number: int
+    # These are the nonces of that run's agents. The agents of a later run have other ones.
+    agents: tuple[str, ...]
+
+
 class JournalRecord(msgspec.Struct, frozen=True):
     """All that the lighthouse must remember of a job. Each record replaces the previous one."""
 
@@ -634,6 +644,8 @@ class JournalRecord(msgspec.Struct, frozen=True):
     # The main rank has come to the end of its loop at this step, and has then finished its script.
     main_left_loop_at: int | None = None
     has_main_finished: bool = False
+    # This is kept until the next history begins, for agents that have missed the news.
+    failed_run: FailedRun | None = None
 
 
 class Tell(msgspec.Struct, frozen=True):

@@ -15,7 +15,7 @@ import msgspec
 from everstep.core.error_kinds import ErrorKind
 from everstep.core.lighthouse.lighthouse import LighthouseMachine, LinkMessage
 from everstep.core.lighthouse.state.job_config import JobConfig
-from everstep.core.messages import LinkClosed, SendToNodes
+from everstep.core.messages import JournalRecord, LinkClosed, Persist, SendToNodes
 from everstep.core.rendezvous.node_messages import (
     EndOrder,
     EndVerdict,
@@ -107,6 +107,8 @@ class Node:
                 return
             if next(self._verdicts) == self.misses_verdict:
                 self.disconnect()
+                if self.job.restarts_after_missed_verdict:
+                    self.job.restart_lighthouse()
             elif isinstance(message, EndOrder):
                 self.knows_job_is_complete |= message.verdict is EndVerdict.COMPLETE
                 has_joined = bool(self._alive) and self.job.has_joined.get(self, False)
@@ -251,6 +253,9 @@ class JobEnd:
         self._endings = {group: list(words) for group, words in endings.items()}
         self._agenda = []
         self._lighthouse_type = lighthouse_type
+        self._record = None
+        # The lighthouse restarts while a node that has missed a verdict is reconnecting.
+        self.restarts_after_missed_verdict = False
         self.nodes = {}
         self.restart_lighthouse()
         self.nodes = {group: Node(self, group) for group in "012"}
@@ -270,7 +275,7 @@ class JobEnd:
         # What was sent on a link with a lower number is lost.
         self.born = next(self.numbers)
         self._lighthouse = self._lighthouse_type(
-            JobConfig(job_id="job", lighthouse=f"life{self.born}", history="h")
+            JobConfig(job_id="job", lighthouse=f"life{self.born}", history="h"), self._record
         )
         self._lighthouse.start(self.now)
         # A real one finds the job's history in its journal, and does all this by itself.
@@ -320,6 +325,9 @@ class JobEnd:
 
     def _did(self, effects):
         for effect in effects:
+            if isinstance(effect, Persist) and effect.record.failed_run is not None:
+                stored = msgspec.json.encode(effect.record)
+                self._record = msgspec.json.decode(stored, type=JournalRecord)
             if isinstance(effect, SendToNodes):
                 for node in self.nodes.values():
                     if node.link in effect.links:

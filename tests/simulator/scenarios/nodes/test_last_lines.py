@@ -82,11 +82,12 @@ def test_a_node_that_misses_a_verdict_still_ends(story, seeds):
     miss_each_verdict(story, seeds)
 
 
-def miss_the_failure(story, *lighthouse_type):
+def miss_the_failure(story, *lighthouse_type, restarts=False):
     endings, codes = STORIES[story]
     for seed, group in itertools.product(range(4), "012"):
         job = JobEnd(seed, endings, *lighthouse_type)
         job.nodes[group].misses_verdict = 1
+        job.restarts_after_missed_verdict = restarts
         found = job.run()
         reasons = {node.why_job_failed for node in job.nodes.values()}
         if found != codes or len(reasons) > 1 or job.now > 120.0:
@@ -96,8 +97,17 @@ def miss_the_failure(story, *lighthouse_type):
 @pytest.mark.parametrize(
     "story", ["the main rank is killed in its last save", "all exit on purpose"]
 )
-def test_a_node_that_misses_the_jobs_failure_gets_its_cause_when_it_reconnects(story):
-    miss_the_failure(story)
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_node_that_misses_the_jobs_failure_gets_its_cause_when_it_reconnects(story, restarts):
+    miss_the_failure(story, restarts=restarts)
+
+
+def test_a_lighthouse_that_forgets_the_failure_when_it_restarts_is_caught():
+    def without_record(config, _record):
+        return SabotagedLighthouse(config)
+
+    with pytest.raises(Violation, match="the nodes exit with"):
+        miss_the_failure("the main rank is killed in its last save", without_record, restarts=True)
 
 
 class _TellsTheFailureOnce(IncidentLines):
@@ -116,9 +126,12 @@ def test_a_lighthouse_that_does_not_repeat_the_failure_is_caught():
         miss_the_failure("the main rank is killed in its last save", _ForgetsTheFailure)
 
 
-def test_the_next_run_of_a_failed_job_is_not_told_of_that_failure():
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_next_run_of_a_failed_job_is_not_told_of_that_failure(restarts):
     job = JobEnd(0, {"0": ["exits with 3", "finishes"]})
     assert job.run() == [93, 93, 93]
+    if restarts:
+        job.restart_lighthouse()
     job.nodes = {group: Node(job, group) for group in "012"}
     assert job.run() == [0, 0, 0]
 

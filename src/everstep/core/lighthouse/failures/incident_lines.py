@@ -12,7 +12,7 @@ import msgspec
 
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.worker_book import WorkerBook
-from everstep.core.messages import Effect, SendToNodes
+from everstep.core.messages import Effect, FailedRun, SendToNodes
 from everstep.core.pause import Pause, afterword, how_others_went_on
 from everstep.core.rendezvous.node_messages import Incident, WorkersFailed
 from everstep.core.types import NO_ROUND, BoundedDict, FailureRound
@@ -50,6 +50,10 @@ class IncidentLines:
         self._sent = 0
         # For each agent that has ever connected, by its nonce: the incident that has ended its job.
         self._job_failures: dict[str, Incident | None] = BoundedDict(AGENTS_MAX)
+        if (run := state.failed_run) is not None:
+            failure = Incident(run.why, run.exit_code, number=run.incident_number)
+            for nonce in run.agents:
+                self._job_failures[nonce] = failure
 
     def add(self, line: Line) -> None:
         self._held.append(line)
@@ -111,8 +115,11 @@ class IncidentLines:
         self._held.clear()
         out = [*held, self._send(Incident(why, exit_code))]
         failure = Incident(why, exit_code, number=self._sent)
-        for nonce, earlier in list(self._job_failures.items()):
-            self._job_failures[nonce] = earlier or failure
+        agents = tuple(nonce for nonce, earlier in self._job_failures.items() if earlier is None)
+        for nonce in agents:
+            self._job_failures[nonce] = failure
+        if agents:
+            out.append(self._state.note_failed_run(FailedRun(why, exit_code, self._sent, agents)))
         return out
 
     def agent_connected(self, link: int, nonce: str) -> list[Effect]:

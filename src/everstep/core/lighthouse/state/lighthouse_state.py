@@ -16,7 +16,7 @@ from everstep.core.lighthouse.state.job_config import JobConfig
 from everstep.core.lighthouse.state.quorums import Quorums
 from everstep.core.lighthouse.state.roster import Peer, Roster
 from everstep.core.lighthouse.state.suspicions import Suspicions
-from everstep.core.messages import Effect, JournalRecord, Persist
+from everstep.core.messages import Effect, FailedRun, JournalRecord, Persist
 from everstep.core.types import (
     BoundedDict,
     Member,
@@ -102,6 +102,7 @@ class JobState:
         # These are journalled because the main rank's node often hosts the lighthouse, too.
         self.main_left_loop_at = record.main_left_loop_at
         self.has_main_finished = record.has_main_finished
+        self.failed_run = record.failed_run
 
     def _skip_ids_that_may_be_used(self) -> None:
         """Skip the epochs and incarnations that may have been issued since the record was written.
@@ -244,6 +245,10 @@ class JobState:
         self.has_main_finished = has_finished
         return [self.persist()]
 
+    def note_failed_run(self, failed_run: FailedRun) -> Effect:
+        self.failed_run = failed_run
+        return self.persist()
+
     # ---- quorums
 
     def current_suspects(self) -> tuple[MemberId, ...]:
@@ -261,6 +266,7 @@ class JobState:
         # A job that resumes from a checkpoint has made steps in an earlier run.
         self.has_stepped = self.has_stepped or start_step > 0
         self.has_main_finished = False
+        self.failed_run = None
         if start_step != self.main_left_loop_at:
             self.main_left_loop_at = None
         return first
@@ -367,6 +373,7 @@ class JobState:
             has_stepped=self.has_stepped,
             main_left_loop_at=self.main_left_loop_at,
             has_main_finished=self.has_main_finished,
+            failed_run=self.failed_run,
         )
         return Persist(record)
 
