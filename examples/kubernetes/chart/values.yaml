@@ -48,6 +48,7 @@ tokenSecret: ""
 
 # A group's Job fails once it has lost this many pods, or its containers have ended this often with
 # an error. That ends a job that gets nowhere. Raise it for nodes that are often preempted.
+# An excluded node uses up one retry with `cordonNodes`, and otherwise one at each restart.
 retries: 20
 # How long Kubernetes waits before it replaces the pods of a node that it has found to be lost.
 lostNodeSeconds: 30

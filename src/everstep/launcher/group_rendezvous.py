@@ -254,7 +254,8 @@ class GroupRendezvous(NodeClient):
         """Return the message that this node is excluded, with the command that admits it again."""
         node = self._settings.node.machine_name
         admit = self.target.command("nodes", "admit", node)
-        return f"this node is left out of the job ({why}): repair it, then run `{admit}`"
+        # Other nodes quote this message, so it names the node.
+        return f"node {node} is excluded from the job ({why}): repair it, then run `{admit}`"
 
     def _send_event(self, event: Event) -> None:
         if not self._is_leaving:

@@ -73,7 +73,7 @@ ROWS = {
     "A worker freezes, or its machine or network is lost.": ("freezes", "node is killed"),
     "A C call holds the GIL for over 2 s.": NO_FAILURE,
     "The training thread hangs.": ("hangs",),
-    "A returning group compiles in its first steps.": NO_FAILURE,
+    "A rejoining group compiles in its first steps.": NO_FAILURE,
     "A collective fails, and all groups are alive.": "an unchanged script raises, and no group fails",
     "The network splits.": ("node is cut off",),
     "Two groups cannot reach each other, but both reach the lighthouse.": "needs real hosts",
@@ -86,7 +86,7 @@ ROWS = {
 
 
 def test_every_failure_of_the_manual_is_tried_here_or_has_a_reason():
-    manual = (ROOT / "docs/guides/troubleshooting.md").read_text()
+    manual = (ROOT / "docs/reference/failures.md").read_text()
     table = manual.partition("| failure | noticed after |")[2].partition("\n\n")[0]
     assert re.findall(r"^\| (.+?) \|", table, flags=re.MULTILINE) == list(ROWS)
     tried = {fault for faults in ROWS.values() if isinstance(faults, tuple) for fault in faults}
@@ -221,7 +221,9 @@ def test_a_first_start_is_described_at_intervals_and_is_not_ended(spawn, tmp_pat
     options = ("--no-standby", "--ft-learned-timeout-floor", "0.2", "--hang-timeout", "0.5")
     path = script(tmp_path, "import threading\nthreading.Event().wait()\n", "train.py")
     agent = start(spawn, tmp_path, lighthouse, *options, "--restart-on-hang", path)
-    wait_for(agent, r"(?s)(no optimizer step in the first \d+ s: rank 0 is at train.py:2.*){3}")
+    wait_for(
+        agent, r"(?s)(no optimizer step seen in the first \d+ s: rank 0 is at train.py:2.*){3}"
+    )
     text = everstep(spawn, tmp_path, "why", "--lighthouse", lighthouse.url, "--job", "plain")
     assert "RUNNING" in text
     assert "stack of rank 0" in text

@@ -92,6 +92,7 @@ def test_a_timeout_excludes_the_node_of_the_missing_rank_and_not_the_one_that_wa
     assert faulty.wait(DEADLINE_S) == 92
     healthy.kill(signal.SIGTERM)
     healthy.wait(DEADLINE_S)
+    assert "node node1 is excluded from the job" in stderr_of(faulty)
     assert "nodes admit node0" not in stderr_of(healthy)
 
 

@@ -18,7 +18,8 @@ when its workers have, but sends an EndReport and waits. This is rule G15 of doc
 
 If rank 0 of a converted script ends by itself while the others train on, the job fails at once.
 
-Only the main rank's progress is journalled. The agents repeat their reports on each new link.
+Only the main rank's progress and the job's failure are journalled. The agents repeat their reports
+on each new link.
 """
 
 from collections.abc import Iterable
@@ -50,6 +51,10 @@ _UNFINISHED = "the main rank has not finished its script"
 _LOST_IN_LOOP = (
     "the training has ended, and the main rank has not reported the end of its last iteration. What "
     "it does there, such as a save, may be missing (`everstep help after the loop`)"
+)
+_IF_RANK_ZERO_IS_NOT_NEEDED = (
+    "If the script leaves no work to rank 0, give it an es.Checkpointer, and test `manager.is_main` "
+    "after its loop"
 )
 _CANNOT_RERUN = (
     f"{_UNFINISHED}, and the script's last lines cannot run again with the final state (`everstep "
@@ -282,7 +287,10 @@ class Completion:
             if failure := _failure_by_choice(report, last_step):
                 return self._fail(failure)
         if not has_left_loop:
-            return self._fail(JobFailure(_LOST_IN_LOOP, CODE_FAILED))
+            why = _LOST_IN_LOOP
+            if any(report.needs_group_zero for report in reports):
+                why += f". {_IF_RANK_ZERO_IS_NOT_NEEDED}"
+            return self._fail(JobFailure(why, CODE_FAILED))
         mains = [report.group for report in reports if report.is_main]
         closed = max(report.closed_managers for report in reports if report.step == last_step)
         return self._rerun(mains, closed, last_step, now)

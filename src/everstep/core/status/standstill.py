@@ -174,7 +174,10 @@ def _is_hang(stall: Row) -> bool:
 
 def before_first_step(for_s: float, where: str) -> str:
     """Say where the ranks are while nobody knows how long their first step may take."""
-    return f"no optimizer step in the first {for_s:.0f} s: {where}"
+    return (
+        f"no optimizer step seen in the first {for_s:.0f} s: {where}. "
+        "Steps in child processes, as under mp.spawn, are not counted"
+    )
 
 
 def _sentence(stall: Row) -> str:
