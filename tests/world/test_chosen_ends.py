@@ -107,6 +107,7 @@ def test_after_rank_0_is_drained_the_job_succeeds_if_another_rank_does_its_work(
     assert sorted(codes_of(job)) == [code, code, 92], job.log
     assert (tmp_path / "exported").exists() == (code == 0)
     assert ("nobody ran code under `rank == 0`" in job.log) == (code == 0)
+    assert ("test `manager.is_main` after its loop" in job.log) == (code == 1)
 
 
 @soak
@@ -127,6 +128,27 @@ for own_epochs, _ in enumerate(manager.epochs(0, 10**9), 1):
 """
     job = start(script(tmp_path, FRAME + CONVERTED + source))
     assert codes_of(job) == [code], job.log
+
+
+@soak
+@pytest.mark.parametrize(("every", "code"), [(5, 0), (10**9, 93)])
+def test_a_checkpoint_resets_that_count_in_a_loop_without_epochs(start, tmp_path, every, code):
+    source = f"""
+es.Checkpointer(manager, "checkpoints", every_steps={every})
+for own_steps, _ in enumerate(manager.steps(0, 10**9)):
+    step()
+    threading.Event().wait(0.02)
+    is_due = dist.get_rank() == 0 and own_steps == 20
+    if is_due and any(is_first(f"raised {{number}}") for number in range(3)):
+        raise TypeError("a rare bug")
+    is_done = torch.tensor(float(is_due))
+    dist.all_reduce(is_done, dist.ReduceOp.MAX)
+    if is_done:
+        break
+"""
+    job = start(script(tmp_path, FRAME + CONVERTED + source))
+    assert codes_of(job) == [code], job.log
+    assert (tmp_path / "raised 2").exists()
 
 
 @soak

@@ -55,6 +55,7 @@ from everstep.engine.reductions.reduction_log import Reduction, TensorReduction
 from everstep.engine.reductions.sample_sources import SampleSources
 from everstep.engine.reductions.step_result import EndedAttempt, StepResult
 from everstep.engine.reductions.uneven_passes import Announcement, UnevenPasses
+from everstep.engine.save_points import SavePoints
 from everstep.engine.saves import Saves
 from everstep.engine.script_loop import ScriptLoop
 from everstep.engine.session import Session, connect
@@ -66,7 +67,6 @@ from everstep.engine.step.stepper import Stepper
 from everstep.engine.step_warnings import StepWarnings
 from everstep.engine.suspects.diagnosis import Diagnosis
 from everstep.engine.suspects.suspicion import Suspicion
-from everstep.engine.whole_epochs import WholeEpochs
 from everstep.errors import CannotTrain, ConfigError, GroupDrained
 from everstep.monitor.beats import here
 from everstep.monitor.error_file import is_failure
@@ -164,7 +164,7 @@ class Engine:
             ),
             self.last_lines,
             self.warnings,
-            WholeEpochs(self._machine, participant),
+            SavePoints(self._machine, participant, live_state),
             self._own_handler,
         ):
             self.listeners.add(listener)

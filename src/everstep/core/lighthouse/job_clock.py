@@ -15,8 +15,8 @@ The job *stands still* if the groups that do not fail cannot train by themselves
 ends nothing, not even while the others load their data or validate for an hour.
 
 There are two exceptions to the first row. If the main rank makes the same mistake three times in a
-row, without a whole epoch in between, nobody would ever save. And a converted script that is
-refused on some ranks as the job begins must not train on the others.
+row, without a whole epoch or a checkpoint in between, nobody would ever save. And a converted script
+that is refused on some ranks as the job begins must not train on the others.
 
 The counts are not journalled. A lighthouse that takes over begins to count anew.
 """

@@ -58,7 +58,7 @@ def attempt_for_clock(
         is_certain=gone.has_programming_error or is_out_of_memory,
         is_of_main=_is_of_main(gone),
         is_mistake=gone.has_mistake,
-        has_passed_error=error is not None and error.note.has_run_whole_epoch,
+        has_passed_error=error is not None and error.note.has_passed_save_point,
         cannot_rejoin=cannot_rejoin,
     )
 

@@ -42,8 +42,8 @@ class ScriptNote(msgspec.Struct, frozen=True, kw_only=True):
     was_signalled: bool = False
     # This is rank 0 of a converted script, and no drain or signal can have made it end.
     is_rank_zero_by_itself: bool = False
-    # This process has run an epoch from its start to its end.
-    has_run_whole_epoch: bool = False
+    # This process has run an epoch from its start to its end, or has trained up to a checkpoint.
+    has_passed_save_point: bool = False
     # These describe the moment of the script's exception: the job's step, whether the script was
     # reading or holding a batch that Everstep knows of, and whether its forward pass had begun.
     raised_in_step: int = 0

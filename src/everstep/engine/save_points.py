@@ -1,0 +1,56 @@
+"""Tells the agent once this process has passed the place where its script saves.
+
+That is known once Everstep or a trainer saves a checkpoint, or the process has run a whole epoch,
+including the code at the epoch's end. An error that it raises later does not keep the job from
+saving (core/lighthouse/job_clock.py).
+"""
+
+import math
+import time
+
+from everstep.core.loop.machine import LoopMachine
+from everstep.engine.loop.listeners import DecidedStep, Listener, Order
+from everstep.engine.participant import Participant
+from everstep.engine.state.live_state import LiveState
+
+
+class SavePoints(Listener):
+    """Follows the checkpoints, `manager.epochs()` and a sampler's `epochs()`."""
+
+    order = Order.REPORTS
+
+    def __init__(
+        self, machine: LoopMachine, participant: Participant, live_state: LiveState
+    ) -> None:
+        self._machine = machine
+        self._participant = participant
+        self._live_state = live_state
+        self._first_step_at = math.inf
+        self._has_seen_start = False
+        self._has_trained_from_start = False
+        self._has_told_agent = False
+
+    def step_decided(self, step: DecidedStep) -> None:
+        if self._has_told_agent or not step.result.committed:
+            return
+        # A group that joins at the start of an epoch passes no boundary there.
+        is_at_start = self._machine.kind.is_range and not self._machine.position.call
+        self._has_trained_from_start |= self._has_seen_start or is_at_start
+        # Loading a checkpoint sets `saved_at` too, but that comes before the first step.
+        self._first_step_at = min(self._first_step_at, time.monotonic())
+        saved_at = self._live_state.checkpoints.saved_at
+        has_saved = saved_at is not None and saved_at > self._first_step_at
+        # A Checkpointer saves in the oldest group, which is not that of a restarted rank 0.
+        if has_saved or step.result.saves:
+            self._tell_agent()
+
+    def at_boundary(self) -> None:
+        if self._has_told_agent or not self._machine.kind.is_epoch:
+            return
+        self._has_seen_start = True
+        if self._has_trained_from_start:
+            self._tell_agent()
+
+    def _tell_agent(self) -> None:
+        self._has_told_agent = True
+        self._participant.session.runtime.steps_file.note(has_passed_save_point=True)
