@@ -9,6 +9,7 @@ command for several nodes, run twice on this machine. Both jobs have the same
 
 Both jobs start anew after every few blocks. How much memory malloc returns to the kernel in each
 step differs from process to process, and the page faults that follow can outweigh Everstep's cost.
+Timing begins when the launcher's standbys have imported torch, which they do once after a start.
 
 Then one of three groups with a small model is killed at random moments. The time runs until the
 slower survivor has completed a step without it. The exit code is 1 if a step was lost.
@@ -32,9 +33,10 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parent))
 
 import torch.distributed as dist
-from steady_state import BLOCK_S, GROUPS, SIZES, WARM_UP_STEPS, Block, figures
+from steady_state import BATCH_SIZE, BLOCK_S, GROUPS, SIZES, WARM_UP_STEPS, Block, figures
 from workers.figures import cell, spread
 from workers.job import Job, Process, Report, free_port
+from workers.machine_load import cpu_s
 
 SCRIPT = Path(__file__).resolve().parent / "workers" / "converted_worker.py"
 EVERSTEP = ("everstep", "run", "--job-ranks")
@@ -57,10 +59,11 @@ class Epochs:
         self._launchers = launchers
         self._epoch = -1
 
-    def begin(self, steps: int) -> None:
+    def begin(self, steps: int, *, batch_size: int = BATCH_SIZE, is_traced: bool = False) -> None:
         """With 0 steps the script ends."""
         self._epoch += 1
-        self._store.set(f"steps {self._epoch}", str(steps))
+        order = {"steps": steps, "batch_size": batch_size, "is_traced": is_traced}
+        self._store.set(f"epoch {self._epoch}", json.dumps(order))
 
     def report(self, rank: int) -> Report:
         def find() -> Report | None:
@@ -91,6 +94,17 @@ class Epochs:
             "all groups train",
             every_s=0,
         )
+
+    def wait_for_standbys(self, workers: int) -> None:
+        """Wait until each worker has a standby that has imported torch."""
+        self._job.until(
+            lambda: sum(len(it.standbys()) for it in self._launchers) >= workers,
+            "the standbys are ready",
+            every_s=0.2,
+        )
+
+    def launchers_cpu_s(self) -> float:
+        return sum(cpu_s(launcher.pid) for launcher in self._launchers)
 
     def pid(self, rank: int) -> int:
         return int(self._store.get(f"pid {rank}"))
@@ -134,6 +148,7 @@ def both_jobs(size: str, ranks: int, views: str, *options: str) -> Iterator[dict
     ):
         plain.train(WARM_UP_STEPS)
         converted.train_until_whole(GROUPS)
+        converted.wait_for_standbys(GROUPS * ranks)
         yield {"plain": plain, "converted": converted}
 
 

@@ -87,9 +87,9 @@ def make_samples() -> Any:
     return torch.randint(256, (SAMPLES, TOKENS), generator=torch.Generator().manual_seed(0))
 
 
-def torch_batches() -> Iterator[torch.Tensor]:
+def torch_batches(batch_size: int = BATCH_SIZE) -> Iterator[torch.Tensor]:
     samples = make_samples()
-    loader = DataLoader(samples, BATCH_SIZE, sampler=DistributedSampler(samples))
+    loader = DataLoader(samples, batch_size, sampler=DistributedSampler(samples))
     return itertools.chain.from_iterable(itertools.repeat(loader))
 
 

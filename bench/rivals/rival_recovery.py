@@ -3,8 +3,10 @@
 The join timeout decides its median: after it, survivors are a quorum even before the dead one's heartbeat expires.
 """
 
+import contextlib
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -21,10 +23,8 @@ JOIN_TIMEOUT_S = 0.1  # its default is 60 s
 COLLECTIVE_TIMEOUT_S = 5.0
 
 
-def measure_rival(size: int, kills: int, seed: int) -> dict[str, Any]:
-    require()
-    next_commit: list[float] = []
-    uncommitted = 0
+@contextlib.contextmanager
+def rival_training(size: int, seed: int) -> Iterator[Groups]:
     timeouts = {
         "heartbeat_timeout_ms": int(HEARTBEAT_TIMEOUT_S * 1e3),
         "join_timeout_ms": int(JOIN_TIMEOUT_S * 1e3),
@@ -37,20 +37,24 @@ def measure_rival(size: int, kills: int, seed: int) -> dict[str, Any]:
 
         groups = Groups(job, size, seed, command_of, address)
         groups.start_all()
+        yield groups
+
+
+def measure_rival(size: int, kills: int, seed: int) -> dict[str, Any]:
+    require()
+    next_commit: list[float] = []
+    uncommitted = 0
+    with rival_training(size, seed) as groups:
         for _ in range(kills):
             groups.until_whole()
             groups.clear()
             groups.lost = 0
-            job.pause(groups.rng.uniform(0.0, 0.15))
+            groups.job.pause(groups.rng.uniform(0.0, 0.15))
             victim = groups.take_victim()
             fault_at = time.monotonic()
             victim.process.kill()
             groups.until_survivors_go_on()
-            first = [
-                next(c["at"] for c in g.commits if c["at"] > fault_at)
-                for g in groups.members.values()
-            ]
-            next_commit.append((max(first) - fault_at) * 1e3)
+            next_commit.append(groups.commits_after(fault_at)["next_commit"])
             uncommitted += groups.lost
             groups.bring_back(victim)
     note = (

@@ -152,22 +152,13 @@ class Groups:
 
     def times_after(self, fault_at: float) -> dict[str, float]:
         """Milliseconds from the fault, each the slowest survivor's: see recovery.py for what they are."""
-        times = {
-            "next_commit": self._slowest(
-                fault_at, lambda r: r["event"] == "step" and r["committed"]
-            )
-        }
+        times = {}
         for name, what in (
             ("notified", "notice"),
             ("granted", "granted"),
             ("reconfigured", "settled"),
         ):
             times[name] = self._slowest(fault_at, lambda r, what=what: r.get("what") == what)  # type: ignore[misc]
-        without = self.size - 1
-        smaller = self._slowest(
-            fault_at, lambda r: r["event"] == "step" and r["participants"] <= without
-        )
-        times["without_it"] = smaller
         seen = [
             r["at"]
             for g in self.members.values()
@@ -178,7 +169,22 @@ class Groups:
             at for at, event in self.lighthouse_events if event in ("member failed", "round opened")
         ]
         times["seen"] = min(at for at in seen if at > fault_at)
-        return {name: (at - fault_at) * 1e3 for name, at in times.items()}
+        stages = {name: (at - fault_at) * 1e3 for name, at in times.items()}
+        return stages | self.commits_after(fault_at)
+
+    def commits_after(self, fault_at: float) -> dict[str, float]:
+        """Return the two of `times_after` that need only the reports of steps."""
+
+        def first_commit_ms(groups_max: int) -> float:
+            at = self._slowest(
+                fault_at, lambda it: it.get("committed") and it["participants"] <= groups_max
+            )
+            return (at - fault_at) * 1e3
+
+        return {
+            "next_commit": first_commit_ms(self.size),
+            "without_it": first_commit_ms(self.size - 1),
+        }
 
     def _slowest(self, since: float, fits: Callable[[dict[str, Any]], bool]) -> float:
         return max(

@@ -104,7 +104,7 @@ class Process:
     def standbys(self) -> list[int]:
         """Return the ids of the interpreters that this `everstep run` keeps ready for a restart."""
         found = []
-        for pid in _descendants(self.pid):
+        for pid in descendants(self.pid):
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                 if Path(f"/proc/{pid}/cmdline").read_bytes().startswith(b"everstep-standby"):
                     found.append(pid)
@@ -288,7 +288,7 @@ class Job:
         while not launcher.has_ended and time.monotonic() < deadline:
             self._read(1.0)
         if launcher.handle.poll() is None:
-            for pid in _descendants(launcher.pid):
+            for pid in descendants(launcher.pid):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
 
@@ -315,12 +315,12 @@ def _end_of_log(process: Process) -> str:
     return f"---- {process.name}; last report: {last}\n{process.log()[-LOG_CHARS:]}"
 
 
-def _descendants(pid: int) -> list[int]:
+def descendants(pid: int) -> list[int]:
     found = []
     # A thread or a process that ends meanwhile has no children to list.
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):
         for task in Path(f"/proc/{pid}/task").iterdir():
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                 for child in map(int, (task / "children").read_text().split()):
-                    found += [child, *_descendants(child)]
+                    found += [child, *descendants(child)]
     return found

@@ -74,6 +74,28 @@ def test_a_converted_script_is_timed_beside_torchrun_and_through_a_kill(run: Run
 
 
 @pytest.mark.soak
+def test_the_timeline_has_each_phase_and_bucket_of_both_jobs(run: Run, tmp_path: Path) -> None:
+    trace = tmp_path / "trace.json"
+    options = ("--size=1", "--batches=4", "--starts=1", "--seconds=0", f"--trace={trace}")
+    (row,) = run("bench/timeline.py", *options)["rows"]
+    assert all(phase["ms"] > 0 for phase in row["phases"]["converted"].values())
+    absent = [name for name, phase in row["phases"]["plain"].items() if not phase["ms"]]
+    assert absent == ["confirmation", "set .grad", "vote"]
+    assert [len(starts) for starts in row["bucket_starts_ms"].values()] == [2, 2]
+    events = json.loads(trace.read_text())["traceEvents"]
+    assert sum(event["name"] == "forward" for event in events) == 4 * row["steps"]
+
+
+@pytest.mark.soak
+def test_kills_times_each_kill_and_counts_the_survivors_cpu_time(run: Run) -> None:
+    kills = run("bench/kills.py", "--turns=1", "--kills=2")["kills"]["this checkout"]
+    assert [kill["lost"] for kill in kills] == [0, 0]
+    for kill in kills:
+        assert 0 < kill["ms"]["seen"] < kill["ms"]["reconfigured"] < kill["ms"]["without_it"]
+        assert kill["ms"]["survivors_cpu"] > 0
+
+
+@pytest.mark.soak
 def test_node_cost_counts_the_memory_and_the_bytes_of_each_case(run: Run) -> None:
     rows = run("bench/node_cost.py", "--ranks", "2", "--layers", "8")["rows"]
     ours = {row["case"]: row for row in rows if row["contender"] == "everstep"}
