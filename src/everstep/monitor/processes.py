@@ -89,13 +89,23 @@ def process(pid: int) -> Process:
 
 def all_processes() -> list[Process]:
     """Return this machine's processes, the lowest pid first. That is usually the oldest."""
-    pids = sorted(int(name) for name in os.listdir("/proc") if name.isdecimal())
-    return list(map(process, pids))
+    return list(map(process, _all_pids()))
+
+
+def _all_pids() -> list[int]:
+    return sorted(int(name) for name in os.listdir("/proc") if name.isdecimal())
 
 
 def in_group(group: int) -> list[int]:
     """Return the pids of a process group, the lowest first."""
-    return [it.pid for it in all_processes() if it.group == group]
+    # This runs just after a worker's death, while the survivors reconnect. Reading a file for each
+    # of a node's processes would take CPU time from them.
+    members = []
+    for pid in _all_pids():
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            if os.getpgid(pid) == group:
+                members.append(pid)
+    return members
 
 
 def _threads_blocking(pid: int, signal_number: int) -> frozenset[int]:
