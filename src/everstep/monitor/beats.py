@@ -50,6 +50,23 @@ _VISIBLE_ROWS = ROWS_MAX - 1
 _log = logging.getLogger("everstep.monitor")
 _warned_of: set[str] = set()
 
+# These words of the header describe the process that writes the page, and move with it to a new
+# page. The others, such as the agent's words and the locked mutex, must stay as they are.
+_CARRIED_WORDS = (
+    page.W_ROWS,
+    page.W_FLAGS,
+    page.W_BEAT,
+    page.W_BEAT_COUNT,
+    page.W_BEAT_LONGEST,
+    page.W_OUTSIDE_COUNT,
+    page.W_OUTSIDE_LONGEST,
+    page.W_ABORT_TIMEOUT_MS,
+    page.W_ABORT_REQUESTED,
+    page.W_SAVE,
+    page.W_SAVING_UNTIL,
+    page.W_PATIENCE_MS,
+)
+
 
 class _AtThreadEnd:
     """Calls a function when a thread ends.
@@ -204,18 +221,11 @@ class Beats:
     # ---- the page
 
     def rebind(self, words: Words) -> None:
-        """Switch to the page `words`, and copy the content of the old page into it."""
+        """Switch to the page `words`, and copy what this process has written so far."""
         with self._lock:
-            # A page is a header followed by the rows. Both ends of the header are left out of the
-            # copy. The header begins with a magic number and the pid of the page's writer. It ends
-            # with the words that step_hook.py uses, from W_STEP_PIPE on.
-            header_between_pid_and_steps = slice(page.W_PID + 1, page.W_STEP_PIPE)
-            all_rows = slice(page.HEADER_WORDS, None)
-            # The copy overwrites the safety factor that the agent has set, so it is put back.
-            agents_factor = words[page.W_SAFETY_FACTOR]
-            for part in (header_between_pid_and_steps, all_rows):
-                words[part] = self.words[part]
-            words[page.W_SAFETY_FACTOR] = agents_factor
+            for index in _CARRIED_WORDS:
+                words[index] = self.words[index]
+            words[page.HEADER_WORDS :] = self.words[page.HEADER_WORDS :]
             self.words = words
 
     @property

@@ -12,6 +12,7 @@ from everstep.launcher.config.settings import RunAs
 from everstep.launcher.workers.death_watch import ExitStatus, find_counter, is_dying, oom_kills
 from everstep.launcher.workers.starter import Starter
 from everstep.monitor.life_mutex import wait_for_release
+from everstep.monitor.page import W_PID, W_RECORDER_FILE, W_SIGNALLED
 from everstep.monitor.reader import Monitor, MonitorSettings
 from tests.launcher.workers.workers import DEADLINE_S, Scripts, Worker, nothing_left
 from tests.support import proc
@@ -85,6 +86,21 @@ signal.sigwait([signal.SIGUSR1])
         os.kill(worker.pid, number)
         assert wait_for_release(page, DEADLINE_S)
         assert worker.wait().is_clean == (number == signal.SIGUSR1)
+
+
+def test_the_first_heartbeat_leaves_the_mutex_and_the_agents_words_alone(starter, scripts):
+    text = "import signal, everstep as es; es.heartbeat(); print('up'); signal.pause()"
+    with new_page() as (variables, page):
+        page[W_RECORDER_FILE] = 7
+        page[W_SIGNALLED] = 1
+        with Worker(starter, scripts.script(text, **variables)) as worker:
+            assert worker.read_line() == "up"
+            assert page[W_PID] == worker.pid
+            assert not wait_for_release(page, 0)
+            assert (page[W_RECORDER_FILE], page[W_SIGNALLED]) == (7, 1)
+            os.kill(worker.pid, signal.SIGKILL)
+            assert wait_for_release(page, DEADLINE_S)
+            assert worker.wait() == ExitStatus(signal=signal.SIGKILL)
 
 
 def test_a_program_that_takes_no_mutex_lives_until_it_is_killed(starter, scripts):
