@@ -8,7 +8,7 @@ import copy
 import logging
 from collections.abc import Callable, Iterator
 from functools import cached_property
-from typing import Any, cast
+from typing import Any
 
 import torch
 
@@ -23,7 +23,7 @@ from everstep.engine.ranks.inner_parallelism import (
 )
 from everstep.engine.state.registry import Part
 from everstep.errors import ConfigError
-from everstep.train.gradients.ddp_face import TorchsWrapper
+from everstep.train.gradients.ddp_face import TorchsWrapper, attributes_for
 from everstep.train.gradients.ddp_options import check_reduce_dtype, dtype_of_hook, parse_options
 from everstep.train.gradients.reducer import (
     BeforeForward as BeforeForward,
@@ -84,9 +84,11 @@ class DistributedDataParallel(TorchsWrapper):
         reduce_dtype: torch.dtype | None = None,
         **options: object,
     ) -> None:
-        super().__init__()
         engine = engine_of(manager, "DistributedDataParallel")
-        self._options = parse_options(options, module)
+        parsed_options = parse_options(options, module)
+        super().__init__(module, options)
+        self._options = parsed_options
+        self._manager = manager
         check_reduce_dtype(reduce_dtype)
         self._engine = engine
         _check_module(module, manager.backend)
@@ -97,10 +99,10 @@ class DistributedDataParallel(TorchsWrapper):
         if name == "model":
             name = engine.default_name(name, module)
         engine.add_module(name, module, ranks, shares_buffers=self._options.shares_initial_buffers)
-        self.module = module
         accept_both_key_forms(self)
         let_dcp_match_wrapper_prefix()
-        self.device_ids = cast(Any, options.get("device_ids"))
+        if options.get("process_group") is not None:
+            self.process_group = options["process_group"]
         self._reducer = Reducer(
             engine, module, name, init_sync=self._options.shares_initial_parameters
         )
@@ -139,10 +141,11 @@ class DistributedDataParallel(TorchsWrapper):
         return self.module(*args, **kwargs)
 
     @cached_property
-    def device(self) -> torch.device:
-        """The device of the module's first parameter. Scripts may set it, as on torch's class."""
-        first: torch.Tensor = next(self.module.parameters())
-        return first.device
+    def process_group(self) -> Any:  # type: ignore[override]
+        """The default group after `es.init_process_group()`, and else `manager.process_group`."""
+        if self._engine.has_world:
+            return torch.distributed.group.WORLD
+        return self._manager.process_group
 
     @property
     def require_backward_grad_sync(self) -> bool:
@@ -173,9 +176,6 @@ class DistributedDataParallel(TorchsWrapper):
             yield
         finally:
             self._reducer.is_syncing = was_syncing
-
-    def _set_static_graph(self) -> None:
-        """Do nothing. Scripts call this on torch's class, but this class does not need it."""
 
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
         """Set `reduce_dtype` from torch's `bf16_compress_hook` or `fp16_compress_hook`.
@@ -252,7 +252,8 @@ class DistributedDataParallel(TorchsWrapper):
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         # `copy` and `pickle` call this method, so both produce an Unmanaged module.
-        return Unmanaged, (self.module,)
+        names = [*attributes_for(self.module, {}), "broadcast_buffers", "forward_sync_buffers"]
+        return Unmanaged, (self.module,), {name: getattr(self, name) for name in names}
 
 
 def reducer_of(wrapper: DistributedDataParallel) -> Reducer:
@@ -267,8 +268,7 @@ class Unmanaged(TorchsWrapper):
     """
 
     def __init__(self, module: torch.nn.Module) -> None:
-        super().__init__()
-        self.module = module
+        super().__init__(module, {})
         self.training = module.training
         self.register_load_state_dict_pre_hook(add_prefix)  # type: ignore[no-untyped-call]
 

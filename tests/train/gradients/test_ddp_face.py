@@ -87,3 +87,42 @@ def test_torchs_join_is_refused_with_the_remedy(manager):
     model = es.DistributedDataParallel(manager, torch.nn.Linear(2, 1))
     with pytest.raises(es.ConfigError, match="leave join"):
         Join([model])
+
+
+def check_same_attributes(wrapper, real):
+    # These are parts of torch's machinery, or are tested separately.
+    own_objects = {"logger", "reducer", "process_group", "join_process_group"}
+    for name in dir(real):
+        if name.startswith("_"):
+            continue
+        value = getattr(wrapper, name)
+        if not callable(value) and name not in own_objects:
+            assert value == getattr(real, name), name
+    assert wrapper.will_sync_module_buffers() == real.will_sync_module_buffers()
+
+
+@pytest.mark.filterwarnings("ignore:`broadcast_buffers` is deprecated")
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"find_unused_parameters": True, "bucket_cap_mb": 3, "dim": 1, "device_ids": []},
+        {"static_graph": True, "gradient_as_bucket_view": True, "broadcast_buffers": False},
+    ],
+)
+def test_the_wrapper_and_a_copy_have_the_attributes_of_torchs_class(
+    default_group, manager, options
+):
+    net = torch.nn.BatchNorm1d(2)
+    TorchsDDP._set_params_and_buffers_to_ignore_for_model(net, ["running_var"])
+    real = TorchsDDP(net, **options)
+    model = es.DistributedDataParallel(manager, net, **options)
+    check_same_attributes(model, real)
+    check_same_attributes(copy.copy(model), real)
+    assert model.process_group is manager.process_group
+
+
+@pytest.mark.parametrize("device", [3, "cuda:3", torch.device("cuda", 3)])
+def test_device_ids_and_output_device_are_indices(manager, device):
+    model = es.DistributedDataParallel(manager, torch.nn.Linear(2, 1), device_ids=[device])
+    assert (model.device_ids, model.output_device) == ([3], 3)
