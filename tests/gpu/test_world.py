@@ -6,6 +6,7 @@ from tests.gpu import EMULATED
 from tests.kit.agents import script
 from tests.world.conftest import start
 from tests.world.jobs import SCRIPT
+from tests.world.test_devices import check_loads_from_rank_0
 from tests.world.test_failures import results_among
 from tests.world.test_forms import check_forms
 
@@ -29,6 +30,10 @@ def test_rank_0_dies_and_returns_in_a_script_that_chooses_its_gpu_late(start, tm
     assert while_away["results"] == results_among(range(ranks, size), size)
     for said in job.said("setup") + job.said("end"):
         assert said["results"] == results_among(range(size), size)
+
+
+def test_a_state_that_is_broadcast_into_a_meta_model_arrives_on_the_gpu(start, tmp_path):
+    check_loads_from_rank_0(start, tmp_path, "cuda")
 
 
 ENDS_AT_EXIT = """

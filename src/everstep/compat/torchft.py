@@ -230,7 +230,7 @@ class ManagedProcessGroup(MembersGroup):
     """The Manager's process group. It has a name already, so `register` does nothing."""
 
     def __init__(self, manager: everstep.train.manager.Manager) -> None:
-        super().__init__(engine_of(manager, "ManagedProcessGroup"))
+        super().__init__(engine_of(manager, "ManagedProcessGroup"), manager.backend)
 
     def register(self, name: str) -> "ManagedProcessGroup":  # noqa: ARG002
         return self

@@ -83,7 +83,7 @@ def _start(
     manager.leave_with_script()
     engine = engine_of(manager)
     show_job_ranks(manager.rank, manager.world_size, *engine.group_place())
-    group = WorldGroup(engine, engine.begin_world(timeout_s))
+    group = WorldGroup(engine, engine.begin_world(timeout_s), backend)
     engine.at_end(make_default_group(group, backend))
     engine.at_end(install(group))
     engine.at_end(keep_object_collectives_whole())

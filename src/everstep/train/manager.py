@@ -343,7 +343,7 @@ class Manager(FormerMethods):
     def process_group(self) -> MembersGroup:
         """A torch ProcessGroup that spans this rank and the same rank of every other group."""
         if self._process_group is None:
-            self._process_group = MembersGroup(engine_of(self))
+            self._process_group = MembersGroup(engine_of(self), self.backend)
             engine_of(self).while_running(keep_object_collectives_whole)
         return self._process_group
 

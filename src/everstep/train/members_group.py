@@ -26,6 +26,7 @@ from everstep.collectives.torch_private.group_registry import (
     allow_get_rank,
     make_default_group,
     name_of_reduction,
+    refuse_async_save,
     register_group,
 )
 from everstep.collectives.torch_private.modules import is_flattened
@@ -89,7 +90,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
     broadcast, a scatter or an all-to-all that lacks the failed member's values aborts the step.
     """
 
-    def __init__(self, engine: "EngineApi", rank: int = 0, size: int = 1) -> None:
+    def __init__(self, engine: "EngineApi", backend: str, rank: int = 0, size: int = 1) -> None:
         # This form of the constructor needs no store. The rank and the size may be placeholders,
         # since the methods of those names are overridden below.
         super().__init__(rank, size)  # type: ignore[call-arg]
@@ -98,6 +99,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         )
         self._name = f"everstep_{next(_group_numbers)}"
         self._has_warned = False
+        self._is_nccl = "nccl" in backend.lower()
         self._whole_call: _WholeCall | None = None
         # Before a converted script's loop, a rank may die and be back for the next collective. This
         # number tells the new process from the old one.
@@ -172,6 +174,21 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
     def getGroupName(self) -> str:  # noqa: N802 - torch's name
         return self._name
+
+    @property
+    def _device_types(self) -> list[torch.device]:
+        """The device on which torch and other libraries put the tensors for this group."""
+        refuse_async_save()
+        # Every group also takes CPU tensors, so pickled objects need no GPU memory.
+        is_for_objects = self._whole_call is not None
+        uses_gpu = self._is_nccl and not is_for_objects and torch.cuda.is_available()
+        return [torch.device("cuda" if uses_gpu else "cpu")]
+
+    def _get_backend(self, device: torch.device) -> Any:
+        """Return this group for a device that it lists, since it has no separate backend."""
+        if torch.device(device.type) in self._device_types:
+            return self
+        return super()._get_backend(device)
 
     # ---- the operations; torch's overloads that take no `opts` are not implemented
     # After a graph break, torch.compile would trace them, and fail at the first use of `self`.

@@ -34,7 +34,8 @@ These private names are used outside this folder.
 Our classes define them, because torch or a script looks for them there:
 
     _allgather_base, _reduce_scatter_base   train/members_group.py
-    _set_static_graph                       train/ddp.py
+    _device_types, _get_backend             train/members_group.py
+    _set_static_graph                       train/gradients/ddp_face.py
     _step_supports_amp_scaling              train/optimizer.py
 
 They are attributes or keys of objects that torch or the script hands over:
@@ -42,6 +43,7 @@ They are attributes or keys of objects that torch or the script hands over:
     _allgather_base, _reduce_scatter_base   collectives/within_group.py
     _ddp_params_and_buffers_to_ignore       train/ddp.py, engine/ranks/inner_parallelism.py
     _ddp_params_and_buffers_to_ignore       engine/reductions/module_buffers.py
+    _ddp_params_and_buffers_to_ignore       train/gradients/ddp_face.py
     _ddp_params_and_buffers_to_ignore       integrations/torchtitan_trainer.py
     _extra_state                            train/module_state.py, recovery/fit.py
     _metadata                               recovery/layout.py, recovery/manifest.py

@@ -47,9 +47,8 @@ def replace_body(function: Callable[..., Any], body: Callable[..., Any]) -> Undo
 def allow_monitored_barrier() -> Undo:
     """Make `dist.monitored_barrier` a plain barrier. The Manager notices a rank that is missing.
 
-    Since torch 2.14 that function refuses a group whose `_device_types` lack the CPU. Our group
-    must not list it, or `dcp.async_save` would make collectives from another thread. The function
-    has no wrapper, so its code is replaced, which also reaches a script that has imported it by name.
+    torch refuses a group that is not Gloo's. The function has no wrapper, so its code is replaced,
+    which also reaches a script that has imported it by name.
     """
     function = inspect.unwrap(dist.monitored_barrier)
     return replace(function, "__code__", lambda _: _plain_barrier.__code__)

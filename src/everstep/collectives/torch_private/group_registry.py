@@ -81,6 +81,21 @@ def _is_get_rank(frame: FrameType) -> bool:
     return frame.f_code is torch.distributed.get_rank.__code__
 
 
+def refuse_async_save() -> None:
+    """Raise ConfigError if `dcp.async_save` asks for the devices. Call this in `_device_types`.
+
+    That function would make collectives from another thread or process. Its question is the only
+    call that reaches the group before it starts, and a later error would stay in its Future.
+    """
+    caller = sys._getframe(2)
+    function = f"{caller.f_globals.get('__name__')}.{caller.f_code.co_name}"
+    if function == "torch.distributed.checkpoint.state_dict_saver.async_save":
+        raise ConfigError(
+            "dcp.async_save() is not supported on a process group that spans replica groups: "
+            "call dcp.save(), or use es.Checkpointer, which saves in the background"
+        )
+
+
 def register_group(group: torch.distributed.ProcessGroup, name: str) -> None:
     """Let functional collectives find the group by `name`, and `broadcast` find its ranks.
 

@@ -36,7 +36,11 @@ def _world_of(arguments: dict[str, Any]) -> WorldGroup | None:
 
 
 def _load(torchs_load: Callable[..., None], arguments: dict[str, Any]) -> None:
-    if _world_of(arguments) is not None:
+    from torch.distributed.checkpoint.format_utils import BroadcastingTorchSaveReader
+
+    # This reader requires that only one rank reads.
+    broadcasts = isinstance(arguments["storage_reader"], BroadcastingTorchSaveReader)
+    if _world_of(arguments) is not None and not broadcasts:
         arguments["no_dist"] = True
     torchs_load(**arguments)
 

@@ -21,9 +21,11 @@ from everstep.train.members_group import MembersGroup, Work
 class Subgroup(MembersGroup):
     """Has the ranks of this replica group. `job_ranks` are their numbers in the whole job."""
 
-    def __init__(self, engine: EngineApi, world: World, job_ranks: Sequence[int]) -> None:
+    def __init__(
+        self, engine: EngineApi, world: World, backend: str, job_ranks: Sequence[int]
+    ) -> None:
         self._own_rank, self._rank_count = engine.group_place()
-        super().__init__(engine, self._own_rank, self._rank_count)
+        super().__init__(engine, backend, self._own_rank, self._rank_count)
         self._world = world
         set_ranks(self, job_ranks)
 

@@ -36,9 +36,9 @@ _NO_SCATTER = "dist.scatter() from rank %d, which is away, changes nothing, and 
 class WorldGroup(MembersGroup):
     """Has all ranks of the job, whether they are there or not."""
 
-    def __init__(self, engine: EngineApi, world: World) -> None:
+    def __init__(self, engine: EngineApi, world: World, backend: str) -> None:
         self._ranks = engine.job_ranks
-        super().__init__(engine, self._ranks.rank, self._ranks.world_size)
+        super().__init__(engine, backend, self._ranks.rank, self._ranks.world_size)
         self._world = world
 
     def size(self) -> int:
@@ -58,7 +58,7 @@ class WorldGroup(MembersGroup):
 
     def duplicate(self, backend: str) -> "WorldGroup":
         """Return another group of all ranks, which the script may destroy without ending the job."""
-        group = WorldGroup(self._engine, self._world)
+        group = WorldGroup(self._engine, self._world, backend)
         self._engine.at_end(describe_group(group, backend))
         return group
 
@@ -67,7 +67,7 @@ class WorldGroup(MembersGroup):
         return self._ranks.world_size // self._ranks.num_groups
 
     def subgroup(self, own_groups_ranks: Sequence[int], backend: str) -> Subgroup:
-        group = Subgroup(self._engine, self._world, own_groups_ranks)
+        group = Subgroup(self._engine, self._world, backend, own_groups_ranks)
         self._engine.at_end(describe_group(group, backend))
         return group
 
