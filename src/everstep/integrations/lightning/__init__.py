@@ -11,6 +11,7 @@ Lightning sees the main process as global rank 0.
 This file has the strategy. The other files of this folder have:
 
     state      what a returning group gets: the Trainer's own checkpoint
+    hook_order which callbacks may get that state too late
     progress   how the Trainer's counters follow the job
     metrics    how all groups come to act on the same metrics
     saves      who writes a checkpoint, what follows a refusal, and which one is resumed from
@@ -336,6 +337,10 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
             signal.signal(signal.SIGTERM, self._sigterm_handler)
         if engine_of(self._manager).settings().announced_groups > 1:
             stock.add_masks(self._trainer)
+            if self.is_global_zero:
+                # The user should learn of this before the first failure.
+                assert self._state is not None
+                self._state.hook_order.warn_of_load_after("on_fit_start")
         # If other groups train already, this calls `_load_state`.
         self._manager.start_step()
         self._has_joined = True

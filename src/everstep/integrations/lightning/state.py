@@ -14,6 +14,7 @@ import torch
 from everstep.engine.api import check_travels
 from everstep.errors import ConfigError
 from everstep.integrations.lightning import stock
+from everstep.integrations.lightning.hook_order import HookOrder
 from everstep.integrations.lightning.metrics import load_metrics, metrics_of
 from everstep.integrations.lightning.progress import end_restart
 from everstep.integrations.lightning_package import import_lightning
@@ -41,6 +42,7 @@ class TrainerState:
         self._finds_job_running = finds_job_running
         # Whether the Trainer has called its `on_train_start` hooks.
         self.has_begun = False
+        self.hook_order = HookOrder(trainer)
 
     # ---- in the group that has the state
 
@@ -115,6 +117,10 @@ class TrainerState:
         has_same_checkpoint = not state["has_begun"] and state["step"] == trainer.global_step > 0
         if has_same_checkpoint:
             return
+        if state["step"] > 0 and self._engine.group_place()[0] == 0:
+            self.hook_order.warn_of_load_after("on_fit_start")
+            if self.has_begun:
+                self.hook_order.warn_of_load_after("on_train_start")
         if state["entries"]:
             self._call_load_hooks(state)
         else:
