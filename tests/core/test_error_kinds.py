@@ -57,13 +57,17 @@ CALLS = {
         "an unmounted folder for checkpoints": raises(es.ConfigError("no"), PermissionError()),
         "a module that is named in passing": raises(RuntimeError("No module named 'fast'")),
     },
+    ErrorKind.TRUNCATED: {
+        "a truncated gzip": lambda: gzip.decompress(gzip.compress(b"text")[:-4]),
+        "an empty tar": lambda: tarfile.open(fileobj=io.BytesIO(), mode="r|*"),  # noqa: SIM115
+        "half a line of json": lambda: json.loads('{"a": [1, 2'),
+    },
     ErrorKind.BAD_DATA: {
         "a missing file": lambda: open("/no/such/file"),  # noqa: SIM115
         "404": raises(FileNotFoundError("url"), http_error(404, "Not Found")),
         "json": lambda: json.loads("nonsense"),
         "text": lambda: b"\xff".decode(),
         "gzip": lambda: gzip.decompress(b"nonsense"),
-        "a gzip that is cut short": lambda: gzip.decompress(gzip.compress(b"text")[:-4]),
         "tar": lambda: tarfile.open(fileobj=io.BytesIO(b"x" * 999), mode="r|"),  # noqa: SIM115
         "pickle": lambda: pickle.loads(b"\xff"),
         "an image": raises(OSError("image file is truncated (3 bytes not processed)")),

@@ -2,6 +2,7 @@
 
 import io
 import tarfile
+import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ import pytest
 import torch
 
 import everstep as es
+from everstep.core.batches.read_trial import PATIENCE_S
 from tests.kit.counting import Counting
 from tests.kit.groups import run_groups
 from tests.manual.test_docs import ROOT, fences
@@ -105,3 +107,22 @@ def test_a_tar_file_that_is_cut_short_costs_only_its_own_samples(
             script.step([batch])
     assert script.counts == [float(number % SHARDS != 1) for number in range(SAMPLES)]
     assert f"of shard 1 ({cut}) and the rest of that shard" in caplog.text
+
+
+def test_a_pipe_that_gives_nothing_for_a_while_costs_no_sample(tmp_path: Path) -> None:
+    names, open_shard = webdataset(tmp_path)
+    attempts: list[float] = []
+
+    def open_pipe(url: str) -> Iterable[Any]:
+        if url.endswith(names[1]):
+            attempts.append(time.monotonic())
+            # Corrupt data would have been skipped by then.
+            if attempts[-1] < attempts[0] + 3 * PATIENCE_S:
+                return open_shard("pipe:true")
+        return open_shard(url)
+
+    with es.Manager() as manager:
+        script = Counting(manager, SAMPLES)
+        for batch in es.ShardedLoader(manager, [f"pipe:cat {it}" for it in names], open_pipe):
+            script.step([batch])
+    assert script.counts == [1.0] * SAMPLES

@@ -1,5 +1,6 @@
-"""The layers of docs/internals/architecture.md, and rules for every file, each a function from a source file to what breaks it.
+"""The layers of docs/internals/architecture.md, and rules for every file.
 
+A rule is a function from a source file to what breaks it.
 Each finding reads `file:line: what is wrong; what to do`. To change what may import what, change the tables here
 together with the design; a rule is never worked around.
 """
@@ -12,10 +13,13 @@ from collections.abc import Iterator
 from tests.support.source_tree import PACKAGE, Source
 
 # Every shell may use these.
-SHELLS_ALL = frozenset({"core", "errors", "exit_codes", "import_hooks", "logs", "net", "settings"})
+SHELLS_ALL = frozenset(
+    {"core", "damaged_files", "errors", "exit_codes", "import_hooks", "logs", "net", "settings"}
+)
 # Which folders (and modules at the top) of the package may import which. None: anything.
 MAY_IMPORT: dict[str, frozenset[str] | None] = {
     "core": frozenset({"core"}),
+    "damaged_files": frozenset({"core"}),
     "exit_codes": frozenset(),
     "running_function": frozenset(),
     "import_hooks": frozenset(),

@@ -13,23 +13,26 @@ in that way, and so do the error files of torch's `@record`. This file alone rea
 import enum
 import re
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 
 class ErrorKind(enum.IntEnum):
     """What an exception says about its cause. The kinds are ordered by how much they prove."""
 
     MAY_PASS = 0
+    # A decoder's input has ended early. The file may be truncated, but a download that fails or
+    # breaks off looks the same, for example if it is read through a pipe.
+    TRUNCATED = 1
     # A file is missing, or a decoder has refused it. That is certain only of data, and only while
     # other data can be read. A file system that is not mounted raises the same.
-    BAD_DATA = 1
+    BAD_DATA = 2
     # A value, a key or an index is wrong. An empty mount also leads to that, so it counts as a
     # programming error only in a script that has been able to train.
-    WRONG_VALUE = 2
-    OUT_OF_GPU_MEMORY = 3
-    PROGRAMMING = 4
+    WRONG_VALUE = 3
+    OUT_OF_GPU_MEMORY = 4
+    PROGRAMMING = 5
     # This is a programming error that shows when the script starts, such as a missing module.
-    CANNOT_START = 5
+    CANNOT_START = 6
 
 
 class _Cause(NamedTuple):
@@ -38,6 +41,8 @@ class _Cause(NamedTuple):
     # The names of its class and of the base classes, as a traceback prints them.
     classes: tuple[str, ...]
     message: str
+    # The kind, if the exception's attributes say more than its text.
+    kind: ErrorKind | None = None
 
 
 class _Sign(NamedTuple):
@@ -50,9 +55,31 @@ class _Sign(NamedTuple):
 
 _ANY = ".*"
 _DECODERS = (
-    r"EOFError|Unicode\w*Error|(zlib|struct)\.error|(binascii|_csv)\.Error|tarfile\.\w+|.*\."
+    r"Unicode\w*Error|(zlib|struct)\.error|(binascii|_csv)\.Error|tarfile\.\w+|.*\."
     r"(\w*Decod\w+Error|Bad\w+File|LZMAError|UnpicklingError|UnidentifiedImageError|ArrowInvalid)"
 )
+# Decoders report a premature end with the same class as corrupt content, so only the text tells.
+# Pillow is not listed, since an image is usually one record of a file that has been read correctly.
+_ENDS_EARLY = "|".join(
+    (
+        # These are from tarfile and WebDataset.
+        r"empty (file|header)|truncated header|unexpected end of data",
+        r"is not a tar archive, but a .*empty|No samples found in dataset",
+        # These are from zlib, bz2, lzma and pyarrow's codecs.
+        r"incomplete or truncated stream|before the end-of-stream marker|Truncated compressed",
+        # These are from pickle, msgspec, msgpack, struct and NumPy.
+        r"data was truncated|incomplete input|requires a buffer of|EOF: reading|read all data for",
+        # Zip files, torch's files and Parquet have their index at the end.
+        r"File is not a zip file|failed finding central directory|not a ZIP archive|negative seek",
+        r"Parquet file size is|magic bytes not found in footer",
+        # These are from pyarrow's other formats, and pandas.
+        r"Expected to (be able to )?read \d+|was null or length 0|File is too small",
+        r"Not an Arrow file|Empty (CSV|JSON) |No columns to parse|EOF inside string",
+        r"only \d+ bytes available",
+    )
+)
+# This is what remains of a JSON value that is cut off, such as `tru` or `"abc`.
+_PARTIAL_JSON = re.compile(r'"([^"\\]|\\.)*\\?|[-.]|[eE][-+]?|t(ru?)?|f(a(ls?)?)?|n(ul?)?|u\w{,4}|')
 # Pillow, pyarrow and torchvision report a broken file with a general class.
 _UNDECODABLE = (
     r"is truncated|broken data stream|[Cc]orrupt\w* \w|Couldn't deserialize"
@@ -66,8 +93,14 @@ _MISMATCHED_TENSORS = (
 _SIGNS = (
     _Sign(ErrorKind.BAD_DATA, r"FileNotFoundError|.*\.NoSuchKey"),
     _Sign(ErrorKind.BAD_DATA, _ANY, r"(?is)\A\D*\b404\b.*not found"),
+    _Sign(ErrorKind.MAY_PASS, _ANY, r"\[[Ee]rrno -?\d+\]|\(os error \d+\)"),
+    _Sign(ErrorKind.TRUNCATED, "EOFError"),
+    _Sign(ErrorKind.TRUNCATED, _ANY, _ENDS_EARLY),
+    # The text of a JSON error does not say whether its position is the end of the input.
+    _Sign(ErrorKind.TRUNCATED, r".*\.JSONDecodeError", r"Unterminated|Expecting.*\(char [1-9]"),
+    _Sign(ErrorKind.TRUNCATED, r".*\.ArrowInvalid", r"JSON (parse|document)|CSV parse.*Expected"),
+    _Sign(ErrorKind.TRUNCATED, "ValueError", r"Expected object or value|when decoding "),
     _Sign(ErrorKind.BAD_DATA, _DECODERS),
-    _Sign(ErrorKind.MAY_PASS, _ANY, r"\[Errno -?\d+\]"),
     _Sign(ErrorKind.BAD_DATA, "OSError|RuntimeError", _UNDECODABLE),
     # Some errors of the network are a ValueError too.
     _Sign(ErrorKind.MAY_PASS, "OSError"),
@@ -146,6 +179,8 @@ def chain_of(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def _kind_of(cause: _Cause) -> ErrorKind:
+    if cause.kind is not None:
+        return cause.kind
     if cause.classes[0] == _CONFIG_ERROR:
         return ErrorKind.CANNOT_START
     for sign in _SIGNS:
@@ -160,11 +195,19 @@ def _causes_of(error: BaseException) -> Iterator[_Cause]:
         classes = tuple(map(_printed_name, type(each).__mro__))
         message = _message_of(each)
         if not _FROM_LOADERS_WORKER.match(message):
-            yield _Cause(classes, message)
+            yield _Cause(classes, message, _kind_of_json_error(each))
             continue
         # torch raises the worker's class again if it can, and that knows its base classes.
         for cause in _causes_in_text(message):
             yield cause._replace(classes=classes) if cause.classes[0] == classes[0] else cause
+
+
+def _kind_of_json_error(error: Any) -> ErrorKind | None:
+    if _printed_name(type(error)) != "json.decoder.JSONDecodeError":
+        return None
+    is_complete_line = error.doc.endswith("\n") and error.doc.count("\n") == 1
+    is_at_end = _PARTIAL_JSON.fullmatch(error.doc, error.pos) is not None
+    return ErrorKind.TRUNCATED if is_at_end and not is_complete_line else ErrorKind.BAD_DATA
 
 
 def _causes_in_text(traceback: str) -> Iterator[_Cause]:

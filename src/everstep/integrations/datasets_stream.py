@@ -53,19 +53,20 @@ class Guard:
             file = _name_in([it for it in arguments.values() if isinstance(it, list)])
             if not file:
                 raise
-            file = file[-_TEXT_CHARS_MAX:]
-            self.fail(f"the rest of {file} after {rows} rows" if rows else file, error)
+            name = file[-_TEXT_CHARS_MAX:]
+            self.fail(f"the rest of {name} after {rows} rows" if rows else name, error, file)
 
-    def fail(self, piece: str, error: Exception) -> None:
+    def fail(self, piece: str, error: Exception, source: str = "") -> None:
         """Raise UnreadablePiece, unless the job has given this piece up."""
         if piece in self._lost_pieces:
             return
         why = why_of(error)[:_TEXT_CHARS_MAX]
+        is_transient = may_pass(error, source)
         worker = get_worker_info()
         if worker is not None:
-            note = msgspec.json.encode([piece, why, may_pass(error)]).ljust(_NOTE_BYTES)
+            note = msgspec.json.encode([piece, why, is_transient]).ljust(_NOTE_BYTES)
             self._notes[worker.id] = torch.frombuffer(bytearray(note), dtype=torch.uint8)
-        raise UnreadablePiece(piece, why, may_pass=may_pass(error)) from error
+        raise UnreadablePiece(piece, why, may_pass=is_transient) from error
 
     def failure_of_worker(self) -> UnreadablePiece | None:
         """Return what the first worker that has failed with a piece has raised."""

@@ -21,7 +21,8 @@ def advice_on_cut_checkpoint(error: BaseException) -> str:
     """Return what to tell the user, or "" unless `torch.load` has raised this for such a file."""
     # These imports would slow down the start of every worker.
     import traceback
-    import zipfile
+
+    from everstep.damaged_files import is_damaged_zip
 
     for frame, _ in traceback.walk_tb(error.__traceback__):
         if (frame.f_globals.get("__name__"), frame.f_code.co_name) != (
@@ -36,8 +37,8 @@ def advice_on_cut_checkpoint(error: BaseException) -> str:
             return ""
         try:
             with open(path, "rb") as file:
-                is_cut = _ZIP_START.startswith(file.read(4)) and not zipfile.is_zipfile(file)
-        except (OSError, zipfile.BadZipFile):
+                is_cut = _ZIP_START.startswith(file.read(4)) and is_damaged_zip(file)
+        except OSError:
             return ""
         return _ADVICE.format(path=os.path.abspath(path)) if is_cut else ""
     return ""

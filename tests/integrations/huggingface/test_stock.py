@@ -93,6 +93,17 @@ def test_a_resume_takes_the_newest_whole_checkpoint_and_names_the_other(
     assert not any("begins at step 0" in line for line in caplog.messages)
 
 
+@pytest.mark.parametrize("name", ["trainer_state.json", "model.safetensors", "optimizer.pt"])
+def test_an_unreadable_checkpoint_is_not_replaced_by_an_older_one(tmp_path, name):
+    trained(tmp_path)
+    file = tmp_path / "checkpoint-4" / name
+    file.unlink()
+    # The first read of this file gives EIO, since address 0 is not mapped.
+    file.symlink_to("/proc/self/mem")
+    with pytest.raises(OSError, match=r"Errno|os error"):
+        trained(tmp_path, resume=True)
+
+
 def test_a_job_does_not_begin_anew_beside_checkpoints_that_are_all_damaged(tmp_path):
     trained(tmp_path, steps=2)
     (tmp_path / "checkpoint-2/optimizer.pt").write_bytes(b"")

@@ -1,11 +1,16 @@
 """What Lightning's Trainer saves and resumes from, and what its groups agree on."""
 
+import errno
 import importlib.util
+import io
+import re
 import signal
 import tempfile
 
+import fsspec
 import pytest
 import torch
+from fsspec.implementations.local import LocalFileSystem
 
 from everstep.errors import ConfigError, GroupDrained
 from tests.integrations.troubles import deaths_in, run, written
@@ -110,6 +115,52 @@ def test_a_resume_takes_the_newest_whole_checkpoint_and_names_the_other(tmp_path
         file.write_bytes(b"")
     with pytest.raises(ConfigError, match=r"no other checkpoint can be resumed from.*delete it"):
         resumed()
+
+
+@pytest.fixture
+def failing():
+    """A set of (operation, path), for each of which fsspec's local file system gives EIO."""
+    failures = set()
+
+    def fail(*_):
+        raise OSError(errno.EIO, "Input/output error")
+
+    class Unreadable(io.FileIO):
+        read = readinto = fail
+
+    class Storage(LocalFileSystem):
+        def open(self, path, *args, **kwargs):
+            if ("read", str(path)) in failures:
+                return Unreadable(path)
+            return super().open(path, *args, **kwargs)
+
+        def info(self, path, **kwargs):
+            return fail() if ("stat", str(path)) in failures else super().info(path, **kwargs)
+
+    fsspec.register_implementation("file", Storage, clobber=True)
+    yield failures
+    fsspec.register_implementation("file", LocalFileSystem, clobber=True)
+
+
+@pytest.mark.parametrize(
+    ("operation", "name"), [("read", "last.ckpt"), ("read", "step=4.ckpt"), ("stat", "step=4.ckpt")]
+)
+def test_an_unreadable_checkpoint_is_not_replaced_by_an_older_one(
+    tmp_path, failing, operation, name
+):
+    def resume():
+        saves = ModelCheckpoint(
+            tmp_path, "{step}", every_n_train_steps=2, save_last=True, save_top_k=-1
+        )
+        fit(tmp_path, saves, path="last", max_steps=4)
+
+    resume()
+    last = tmp_path / "last.ckpt"
+    if name != last.name:
+        last.write_bytes(last.read_bytes()[:-100])
+    failing.add((operation, str(tmp_path / name)))
+    with pytest.raises(OSError, match="Input/output error"):
+        resume()
 
 
 def test_a_job_whose_last_save_is_refused_trains_to_its_end_and_exits_with_1(spawn, tmp_path):
@@ -283,6 +334,82 @@ def test_an_entry_that_cannot_travel_is_named_and_the_others_arrive(spawn, tmp_p
     assert log.count("a group that returns keeps its own") == 1
     assert "keeps its own options: options is a Namespace" in log
     assert written(tmp_path, "end-0") == written(tmp_path, "end-1") == {"epochs": 2}
+
+
+ORDER = """
+class Counts(pl.Callback):
+    count = 0
+    def on_train_batch_end(self, trainer, *_):
+        if trainer.global_step == 2:
+            self.count = 7
+    def state_dict(self):
+        return {"count": self.count}
+    def load_state_dict(self, state):
+        self.count = state["count"]
+
+class Defers(Counts):
+    loaded = 0
+    def load_state_dict(self, state):
+        self.loaded = state["count"]
+    def apply(self, *_):
+        self.count = self.loaded
+
+class AtFitStart(Defers):
+    on_fit_start = Defers.apply
+
+class AtTrainStart(Defers):
+    on_train_start = Defers.apply
+
+class Dies(Net):
+    def on_fit_start(self): ...
+    def on_load_checkpoint(self, checkpoint): ...
+    def on_train_batch_end(self, *_):
+        if group == 1 and self.global_step == 5 and is_first_time():
+            os.kill(os.getpid(), signal.SIGKILL)
+
+right = Counts(), AtTrainStart()
+stateless = pl.callbacks.LambdaCallback(on_fit_start=lambda *_: None)
+fit(Dies(), *right, AtFitStart(), stateless, pl.callbacks.Timer(), logger=False)
+write_end(counts=[it.count for it in right])
+"""
+
+
+def test_what_may_apply_its_state_in_on_fit_start_is_named_at_the_start_and_at_a_rejoin(
+    spawn, tmp_path
+):
+    log = run(spawn, tmp_path, script(tmp_path, GROUPS + ORDER))
+    named = re.findall(r"(\w+): a rejoining group calls (\w+)\(\) after on_fit_start", log)
+    assert named == [("AtFitStart", "load_state_dict"), ("Dies", "on_load_checkpoint")] * 2
+    assert written(tmp_path, "end-0") == written(tmp_path, "end-1") == {"counts": [7, 7]}
+
+
+CATCHES_UP = """
+class Late(pl.Callback):
+    has_begun = False
+    def state_dict(self):
+        return {"count": 7}
+    def load_state_dict(self, state):
+        if self.has_begun:
+            Path("loaded").touch()
+    def on_train_start(self, *_):
+        self.has_begun = True
+    def on_train_batch_end(self, trainer, *_):
+        if group == 1 and trainer.global_step >= 5 and is_first_time():
+            os.kill(os.getpid(), signal.SIGKILL)
+    def on_train_epoch_end(self, trainer, _):
+        trainer.should_stop = trainer.strategy.broadcast(Path("loaded").exists())
+
+trainer = pl.Trainer(
+    strategy=EverstepStrategy(join="run_along"), callbacks=[Late()], max_epochs=-1,
+    logger=False, enable_progress_bar=False, enable_checkpointing=False,
+)
+trainer.fit(Net(), data)
+"""
+
+
+def test_a_group_that_catches_up_names_what_loads_after_on_train_start(spawn, tmp_path):
+    log = run(spawn, tmp_path, script(tmp_path, GROUPS + CATCHES_UP))
+    assert "Late: a rejoining group calls load_state_dict() after on_train_start()" in log
 
 
 BATCHNORM = """

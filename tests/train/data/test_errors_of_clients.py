@@ -153,10 +153,13 @@ def damaged_parquet(path, damage):
 
 @pytest.mark.parametrize("raised", [raised_in_worker, raised_by])
 @pytest.mark.parametrize(
-    "damage",
-    [lambda it: it[:-20], lambda it: it[:4] + b"\xff" * 99 + it[103:]],
+    ("damage", "kind"),
+    [
+        (lambda it: it[:-20], ErrorKind.TRUNCATED),
+        (lambda it: it[:4] + b"\xff" * 99 + it[103:], ErrorKind.BAD_DATA),
+    ],
     ids=["cut short", "overwritten"],
 )
-def test_a_damaged_parquet_file_is_certain(damage, raised, tmp_path):
+def test_a_damaged_parquet_file_is_told_from_an_outage(damage, kind, raised, tmp_path):
     error = raised(lambda: damaged_parquet(tmp_path / "0.parquet", damage))
-    assert judge_error(error) is ErrorKind.BAD_DATA, repr(error)
+    assert judge_error(error) is kind, repr(error)

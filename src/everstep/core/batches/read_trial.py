@@ -38,12 +38,15 @@ class ReadTrial:
         self._first_proof_at = now
         self._patience_s = PATIENCE_S
         self.is_broken = False
+        # Whether the latest error may be transient.
+        self.may_pass = True
 
     @property
     def is_suspect(self) -> bool:
         return self._proofs > 0
 
     def failed_again(self, now: float, *, has_control_passed: bool, may_pass: bool) -> None:
+        self.may_pass = may_pass
         self.pause_s = min(PAUSE_MAX_S, max(FIRST_PAUSE_S, 2 * self.pause_s))
         if not has_control_passed:
             self._proofs = 0

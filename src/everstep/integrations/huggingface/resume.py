@@ -16,13 +16,13 @@ import logging
 import os
 import re
 import sys
-import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import xxhash
 
+from everstep.damaged_files import is_damaged, is_damaged_zip
 from everstep.errors import ConfigError, RecoveryFailed
 from everstep.integrations.trainer import override_methods
 from everstep.monitor import agent_notes
@@ -247,23 +247,28 @@ def damage_of(folder: Path) -> str:
     return next((f"its {name} is cut short" for name in names if _is_cut_short(folder / name)), "")
 
 
-def _is_cut_short(file: Path) -> bool:
+def _is_cut_short(path: Path) -> bool:
     safetensors = importlib.import_module("safetensors")
-    try:
-        if file.name == STATE_FILE:
-            json.loads(file.read_bytes())
-        elif file.suffix == ".safetensors":
-            safetensors.safe_open(file, "pt")
-        elif _TORCH_FILES.fullmatch(file.name):
-            zipfile.ZipFile(file).close()
-    except (ValueError, zipfile.BadZipFile, safetensors.SafetensorError):
-        return True
+    if path.name == STATE_FILE:
+        with path.open("rb") as file:
+            return is_damaged(file, lambda: json.load(file), ValueError)
+    if path.suffix == ".safetensors":
+        with path.open("rb") as file:
+            return is_damaged(
+                file, lambda: safetensors.safe_open(path, "pt"), safetensors.SafetensorError
+            )
+    if _TORCH_FILES.fullmatch(path.name):
+        with path.open("rb") as file:
+            return is_damaged_zip(file)
     return False
 
 
 def has_state(folder: Path) -> bool:
     """Return whether the Trainer has got to the end of this checkpoint's last file."""
-    return (folder / STATE_FILE).exists() and not _is_cut_short(folder / STATE_FILE)
+    try:
+        return not _is_cut_short(folder / STATE_FILE)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
 
 
 def complete_checkpoints(folder: str) -> Iterator[str]:

@@ -4,16 +4,17 @@ Each group runs the ModelCheckpoints, and so knows the best checkpoint and can t
 what is saved, also at a signal. Only the writing and deleting is left to the main process.
 """
 
+import contextlib
 import copy
 import logging
 import os
 import time
-import zipfile
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import fsspec  # type: ignore[import-untyped]
 
+from everstep.damaged_files import is_damaged_zip, storage_error_in
 from everstep.errors import ConfigError
 from everstep.integrations.lightning.stock import callbacks_of
 from everstep.integrations.lightning_package import import_lightning
@@ -173,6 +174,8 @@ def load_newest_whole(trainer: Any, path: object, load: Callable[[Any], Any]) ->
         return load(path)
     except Exception as error:
         # Each reader has errors of its own. They may also mean that the storage is down.
+        if storage_error_in(error) is not None:
+            raise
         last_paths = [
             it._find_last_checkpoints(trainer) for it in callbacks_of(trainer, "ModelCheckpoint")
         ]
@@ -196,19 +199,22 @@ def _newest_first(trainer: Any) -> Iterator[str]:
     times = {}
     for callback in callbacks_of(trainer, "ModelCheckpoint"):
         storage, folder = fsspec.core.url_to_fs(str(callback.dirpath))
-        for name in storage.ls(folder, detail=False) if storage.exists(folder) else ():
+        # fsspec's `exists` and `isfile` return False for any error, so they are not used here.
+        try:
+            names = storage.ls(folder, detail=False)
+        except FileNotFoundError:
+            continue
+        for name in names:
             stem, extension = os.path.splitext(os.path.basename(name))
-            if extension == callback.FILE_EXTENSION and stem != NOT_FINITE and storage.isfile(name):
-                path = os.path.join(callback.dirpath, stem + extension)
-                times[path] = storage.modified(name)
+            if extension != callback.FILE_EXTENSION or stem == NOT_FINITE:
+                continue
+            # A link may point to a checkpoint that has been deleted.
+            with contextlib.suppress(FileNotFoundError):
+                if storage.info(name)["type"] == "file":
+                    times[os.path.join(callback.dirpath, stem + extension)] = storage.modified(name)
     yield from sorted(times, key=times.__getitem__, reverse=True)
 
 
 def _is_cut_short(path: str) -> bool:
-    """torch writes a zip file, whose last bytes are its index. Raises OSError if it is unreadable."""
     with fsspec.open(path, "rb") as file:
-        try:
-            zipfile.ZipFile(file).close()
-        except zipfile.BadZipFile:
-            return True
-    return False
+        return is_damaged_zip(file)

@@ -3,6 +3,7 @@
 import traceback
 
 from everstep.core.error_kinds import ErrorKind, chain_of, judge_error
+from everstep.damaged_files import is_readable_file
 
 
 class UnreadablePiece(Exception):
@@ -18,11 +19,19 @@ class UnreadablePiece(Exception):
         self.may_pass = may_pass
 
 
-def may_pass(error: BaseException) -> bool:
-    """Return whether the read may work later, although other data can be read now."""
+def may_pass(error: BaseException, source: str) -> bool:
+    """Return whether the read may work later, although other data can be read now.
+
+    `source` is the path or URL that was read, or "" if that is unknown. This may access the storage.
+    """
     if isinstance(error, UnreadablePiece):
         return error.may_pass
-    return judge_error(error) in (ErrorKind.MAY_PASS, ErrorKind.OUT_OF_GPU_MEMORY)
+    kind = judge_error(error)
+    if kind is ErrorKind.TRUNCATED:
+        # A file system knows where a file ends. Any other source may be a download that has failed.
+        # In a chained URL of fsspec's, such as "gzip://a::/data/a.gz", the file comes last.
+        return not is_readable_file(source.rpartition("::")[2].removeprefix("file://"))
+    return kind in (ErrorKind.MAY_PASS, ErrorKind.OUT_OF_GPU_MEMORY)
 
 
 def free_frames(error: BaseException) -> None:

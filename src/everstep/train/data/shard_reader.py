@@ -34,12 +34,17 @@ class ShardReader:
     def __init__(
         self,
         name: str,
+        source: str,
         start: Start,
         open_at: Callable[[Start, threading.Event], OpenShard],
         can_read_other_data: Callable[[], bool],
     ) -> None:
-        """`open_at` gets an event that tells it to stop. `name` is for the log."""
+        """`open_at` gets an event that tells it to stop. `name` is for the log.
+
+        `source` is the shard's path or URL, or "" if it has none.
+        """
         self._name = name
+        self._source = source
         self._start = start
         self._open_at = open_at
         self._can_read_other_data = can_read_other_data
@@ -163,7 +168,7 @@ class ShardReader:
             trial.failed_again(
                 now,
                 has_control_passed=has_control_passed,
-                may_pass=may_pass(failure.error),
+                may_pass=may_pass(failure.error, self._source),
             )
         else:
             trial = ReadTrial(place, now)

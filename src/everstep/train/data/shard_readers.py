@@ -15,7 +15,7 @@ from everstep.core.batches.evidence import Remedy
 from everstep.errors import ConfigError, EverstepError
 from everstep.train.data.loader_states import LoaderStates
 from everstep.train.data.open_shard import Failure, OpenShard, Start
-from everstep.train.data.read_errors import free_frames, may_pass
+from everstep.train.data.read_errors import free_frames
 from everstep.train.data.shard_queue import ShardQueue
 from everstep.train.data.shard_reader import ShardReader
 
@@ -33,12 +33,16 @@ class Shelf(NamedTuple):
     def loader(self, index: int) -> Iterable[Any]:
         return self.open_shard(self.shards[index])
 
-    def name_of(self, index: int) -> str:
+    def source_of(self, index: int) -> str:
+        """Return the shard's path or URL, or "" if it is given in another form."""
         given = self.shards[index] if index < len(self.shards) else None
         if isinstance(given, list | tuple) and len(given) == 1:
             (given,) = given
-        if isinstance(given, str | os.PathLike):
-            return f"shard {index} ({str(given)[-_SHARD_NAME_CHARS_MAX:]})"
+        return str(given) if isinstance(given, str | os.PathLike) else ""
+
+    def name_of(self, index: int) -> str:
+        if source := self.source_of(index):
+            return f"shard {index} ({source[-_SHARD_NAME_CHARS_MAX:]})"
         return f"shard {index}"
 
 
@@ -79,6 +83,7 @@ class ShardReaders:
         start = self._start_of(shard)
         reader = ShardReader(
             self.shelf.name_of(shard),
+            self.shelf.source_of(shard),
             start,
             functools.partial(self._open_at, shard, *self._place()),
             self._can_read_other_data,
@@ -177,7 +182,7 @@ class ShardReaders:
                 continue
             # Nothing is given up at its first trial while there is other work, and an error that
             # may pass only when there is none.
-            deserves_time = may_pass(failure.error) or shard not in self._queue.postponed
+            deserves_time = trial.may_pass or shard not in self._queue.postponed
             if trial.is_suspect and deserves_time and self._queue.can_postpone:
                 found.append((shard, failure, Remedy.POSTPONE))
             elif trial.is_broken and (remedy := self._loss_of(failure)):
