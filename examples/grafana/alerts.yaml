@@ -8,7 +8,7 @@ groups:
       - alert: EverstepGroupIsAway
         expr: everstep_group_up == 0
         for: 15m
-        annotations: {summary: "Group {{ $labels.group }} of job {{ $labels.job_id }} does not train: everstep why {{ $labels.group }} --job {{ $labels.job_id }}"}
+        annotations: {summary: "Group {{ $labels.group }} of job {{ $labels.job_id }} is not training: everstep why {{ $labels.group }} --job {{ $labels.job_id }}"}
       # Without a lighthouse the other two are silent. Of several lighthouses only the leader answers.
       - alert: EverstepLighthouseIsDown
         expr: max(up{job="everstep"}) == 0

@@ -96,7 +96,7 @@ def test_only_what_is_known_of_the_loop_is_shown(loop, words):
     text = explanation.of_job(summary_after(Heartbeat(step=7, loop=loop)), "")
     assert words in text
     assert "rollback" not in text
-    assert text.endswith("All is well, and there is nothing to do.")
+    assert text.endswith("The job is healthy. No action is needed.")
 
 
 @pytest.mark.parametrize(
@@ -164,8 +164,10 @@ def test_a_replay_is_said_instead_of_all_is_well(steps, words, has_remedy):
     text = explanation.of_job(summary_after(replaying(steps)), "")
     assert f"computes {words} again" in text
     assert ("manager.enumerate(loader)" in text) == has_remedy
-    assert "All is well" not in text
-    assert "All is well" in explanation.of_job(summary_after(replaying(steps), replaying(0)), "")
+    assert "The job is healthy" not in text
+    assert "The job is healthy" in explanation.of_job(
+        summary_after(replaying(steps), replaying(0)), ""
+    )
 
 
 def test_a_long_replay_is_no_stall_unless_it_stops():

@@ -77,7 +77,7 @@ def test_a_collective_for_objects_is_named_too():
 def sums_in_each_way(manager, group):
     heard = listen()
     manager.start_step()
-    with pytest.raises(es.ConfigError, match="each process as a replica group of its own"):
+    with pytest.raises(es.ConfigError, match="each process as its own replica group"):
         manager.process_group.make_default()
     meant = torch.ones(1)
     dist.all_reduce(meant, group=dist.group.WORLD)

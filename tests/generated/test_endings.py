@@ -104,7 +104,7 @@ def judge(ending, folder):
     assert steps.count(1) == ending.groups * ending.ranks, story
     assert steps.count(LAST) <= ending.groups * ending.ranks, story
     # No whole file is replaced by a worse one without a warning.
-    has_warned = log.count("had its first value") == 1
+    has_warned = log.count("had their initial values") == 1
     assert saves == sorted(saves), story
     assert exports == sorted(exports) or has_warned, story
     # Code 0 means that the work was done. Otherwise the weights are on the disk.

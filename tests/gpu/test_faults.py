@@ -99,7 +99,7 @@ def test_a_group_whose_nccl_cannot_connect_stays_out_until_it_is_mended(
         why = job.why()
         # torch 2.16 passes on only the kind of NCCL's error.
         assert re.search("No device found|unhandled system error", why)
-        assert "All is well" not in why
+        assert "The job is healthy" not in why
         job.take_network_down(group=2, is_down=False)
         job.until(lambda report: report.participants == 2)
         job.until_whole()

@@ -156,7 +156,7 @@ def test_what_is_registered_for_checkpointing_is_part_of_the_jobs_state(caplog) 
     state = manager._engine.live_state.save()
     torch.testing.assert_close(state["custom.0"], dict(average.state_dict()))
     assert "custom.1" not in state
-    assert "a group that returns keeps its own Pickled" in caplog.text
+    assert "a rejoining group keeps its own Pickled" in caplog.text
 
 
 COUNTS_BY_ITSELF = """

@@ -46,4 +46,4 @@ def test_a_sample_that_cannot_be_read_costs_one_batch(train):
 def test_a_group_that_computes_nan_is_left_out_and_costs_no_sample(train):
     untrained, log = train("machine", groups=2)
     assert not untrained, log
-    assert "group 0 is left out" in log
+    assert "group 0 is excluded" in log

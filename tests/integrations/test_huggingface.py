@@ -455,5 +455,5 @@ def test_a_second_training_of_one_trainer_is_refused(tmp_path: Path) -> None:
     trainer = make_trainer(tmp_path, max_steps=1)
     prepare(trainer)
     trainer.train()
-    with pytest.raises(ConfigError, match="make another Trainer"):
+    with pytest.raises(ConfigError, match="create a new Trainer"):
         trainer.train()

@@ -175,7 +175,7 @@ def test_a_node_outwaits_the_repair_of_its_groups_other_node_while_the_job_train
     until = time.monotonic() + 640
     assert impatient.wait(2 * PATIENCE_S) != 0
     wait_until(lambda: time.monotonic() > until, 700, every_s=1.0)
-    assert "group 0 waits on, since the job is running" in stderr_of(waits)
+    assert "group 0 keeps waiting, since the job is running" in stderr_of(waits)
     repaired = job.start(TRAINS, *TWO_NODES)
     waits.expect_line(" of 2", PATIENCE_S)
     job.stop()

@@ -18,7 +18,7 @@ STOP_EARLY = ("the_first_process_stops_all",)
 NO_STEP = "this step changed no weight"
 # An all-to-all cannot do without the part of a group that dies in it, so that one step aborts.
 ALL_TO_ALL = "samples_are_exchanged_between_all_processes"
-PART_IS_MISSING = "which was to send its part, has failed"
+PART_IS_MISSING = "which was supposed to send its part, has failed"
 
 
 def assert_same(one, other):

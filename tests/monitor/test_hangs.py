@@ -309,7 +309,7 @@ for _ in range(3):
     parent.wait()
     child.send("go")
     assert child.wait() == 0
-    assert child.stderr_path.read_text().count("nothing watches this process") == 1
+    assert child.stderr_path.read_text().count("this process is not monitored") == 1
 
 
 def test_a_monitor_whose_thread_is_stuck_costs_the_worker_nothing_and_the_last_request_is_heard_at_its_end(

@@ -233,8 +233,8 @@ def test_a_worker_of_a_newer_release_waits_beside_a_job_that_trains_on(
 @pytest.mark.parametrize(
     ("of_lighthouse", "of_job", "why"),
     [
-        ("0.1.0", "0.1.0", "the lighthouse uses protocol version"),
-        ("0.2.0", "0.2.0", "the lighthouse uses protocol version 4"),
+        ("0.1.0", "0.1.0", "the lighthouse speaks protocol version"),
+        ("0.2.0", "0.2.0", "the lighthouse speaks protocol version 4"),
         ("", "0.2.0", "the job's workers run 0.2.0"),
         ("0.3.0", "0.3.0", "the job's workers run 0.3.0"),
         ("", "0.3.0", "the job's workers run 0.3.0"),

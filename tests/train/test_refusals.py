@@ -99,7 +99,7 @@ def test_a_loop_without_a_batch_is_told_so(caplog: pytest.LogCaptureFixture) -> 
         model, optimizer = wrap(manager, net)
         for x in torch.utils.data.DataLoader(torch.ones(5, 4), batch_size=16, drop_last=True):  # type: ignore[arg-type]
             make_step(model, optimizer, x)
-    assert "the script ends without a step: its loop got no batch" in caplog.text
+    assert "the script finished without a step: its loop got no batch" in caplog.text
 
 
 def test_lbfgs() -> None:
@@ -242,13 +242,15 @@ def test_batch_norm_that_is_not_synchronised_over_the_groups_is_said(
     net = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.SyncBatchNorm(4))
     with es.Manager() as manager:
         es.DistributedDataParallel(manager, net)
-    assert "SyncBatchNorm takes its statistics over the ranks of each replica group" in caplog.text
+    assert (
+        "SyncBatchNorm computes its statistics over the ranks of each replica group" in caplog.text
+    )
 
 
 def test_methods_that_only_torchs_ddp_has_say_what_to_do() -> None:
     with es.Manager() as manager:
         model = es.DistributedDataParallel(manager, torch.nn.Linear(4, 1))
-        with pytest.raises(es.ConfigError, match=r"leave join\(\) out, and draw the batches by"):
+        with pytest.raises(es.ConfigError, match=r"remove join\(\), and load the batches with"):
             model.join()
         with pytest.raises(es.ConfigError, match=r"remove register_comm_hook\(\)"):
             model.register_comm_hook(None, print)

@@ -74,7 +74,7 @@ for epoch in manager.epochs(0, 10**9):
 """
     job = start(script(tmp_path, FRAME + CONVERTED + source), ranks=ranks)
     assert set(codes_of(job)) == {93}, job.log
-    assert "rank 0 has left its loop at step 5" in job.log
+    assert "rank 0 left its loop at step 5" in job.log
     assert min(steps_in_final_state(tmp_path)) >= 5
 
 
@@ -106,7 +106,7 @@ def test_after_rank_0_is_drained_the_job_succeeds_if_another_rank_does_its_work(
     job = start(script(tmp_path, source), groups=3, on_nodes=True)
     assert sorted(codes_of(job)) == [code, code, 92], job.log
     assert (tmp_path / "exported").exists() == (code == 0)
-    assert ("nobody ran code under `rank == 0`" in job.log) == (code == 0)
+    assert ("no rank ran code under `rank == 0`" in job.log) == (code == 0)
     assert ("test `manager.is_main` after its loop" in job.log) == (code == 1)
 
 

@@ -64,7 +64,7 @@ for n in manager.steps(0, 10**9):
 """
     job = start(script(tmp_path, FRAME + CONVERTED + source), ranks=ranks)
     assert set(codes_of(job)) == {93}, job.log
-    assert "raised this on the main rank" in job.log
+    assert "raised this error on the main rank" in job.log
     assert "cannot be reached" not in job.log
     (steps,) = steps_in_final_state(tmp_path)
     assert steps > int((tmp_path / "reached").read_text())

@@ -82,7 +82,7 @@ def test_a_save_that_a_kill_has_cut_short_is_named_while_the_others_hold_the_wei
 ):
     job = start("--job-ranks", script(tmp_path, SETUP + DIES_IN_SAVE))
     wait_until(lambda: "Traceback" in job.log and job.log.count("group 0 died") > 1, DEADLINE_S)
-    assert f"{tmp_path / 'last.pt'} is cut short" in job.log
+    assert f"{tmp_path / 'last.pt'} is truncated" in job.log
     assert "os.replace" in job.log
     # This is what the log advises.
     (tmp_path / "last.pt").rename(tmp_path / "cut.pt")

@@ -148,5 +148,5 @@ def test_steps_begin_at_the_scripts_own_step_in_a_with_block_too():
     with es.Manager() as manager:
         step = trainer(manager)
         assert [(step(), it)[-1] for it in manager.steps(40, 42)] == [40, 41]
-        with pytest.raises(es.ConfigError, match="has joined the job at step 42"):
+        with pytest.raises(es.ConfigError, match="has already joined the job at step 42"):
             manager.steps(50, 60)

@@ -76,14 +76,14 @@ from everstep.settings.config import PLACE_ARGUMENTS, JoinMode, manager_settings
 from everstep.settings.worker_environment import Grouping, grouping, has_lighthouse
 
 _STALE_GRADIENTS = (
-    "this group has taken over the job's state after its forward pass, so its gradients are "
-    "outdated. To take the state over in time, call manager.start_step() before each forward pass"
+    "this group loaded the job's state after its forward pass, so its gradients are outdated. To "
+    "load the state in time, call manager.start_step() before each forward pass"
 )
 _IS_IN_CHECKPOINT = "the checkpoint's weights have been trained on this batch already"
 _TAKES_NO_PART = "this group joins the others when its next iteration begins"
 _ENDS_WITHOUT_STATE = (
-    "the script's training has ended before this group had all of the job's state. It ends here, "
-    "so that nothing uses its weights"
+    "the script's training finished before this group had received all of the job's state. The "
+    "group is exiting so that its incomplete weights are not used"
 )
 
 
@@ -326,7 +326,7 @@ class Engine:
             return
         if self.registry.wrapped_optimizers and not self.participant.has_ever_begun:
             runtime.log.warning(
-                "the script ends without a step: its loop got no batch. With drop_last=True a "
+                "the script finished without a step: its loop got no batch. With drop_last=True a "
                 "dataset that is smaller than a batch yields no batch"
             )
 
@@ -365,10 +365,10 @@ class Engine:
 
     def set_checkpoints(self, checkpoints: Checkpoints) -> None:
         if self.live_state.has_checkpointer:
-            raise ConfigError("this manager has a Checkpointer already")
+            raise ConfigError("this manager already has a Checkpointer")
         if self.participant.has_ever_begun:
             raise ConfigError(
-                "make the Checkpointer before the first step: the job may begin with a checkpoint"
+                "create the Checkpointer before the first step: the job may resume from a checkpoint"
             )
         self.live_state.checkpoints = checkpoints
         if self.participant.is_running:

@@ -41,8 +41,8 @@ from everstep.monitor.steps_file import StepsFile
 from everstep.settings.worker_environment import proven_end, rerun_word
 
 _WITHOUT_RANK_ZERO = (
-    "the training has ended without rank 0. Another rank took over the code under "
-    "`manager.is_main`, but nobody ran code under `rank == 0`"
+    "training finished without rank 0. Another rank took over the code under `manager.is_main`, "
+    "but no rank ran code under `rank == 0`"
 )
 _STATE_IS_MISSING = (
     "the code after the training loop cannot be rerun: training finished at step {final}, but the "

@@ -265,7 +265,7 @@ class _ReplicaGroup(Accelerated):
             check_sendable(name, stateful)
         except ConfigError as error:
             # accelerate pickles such a state, so the script is right to save it.
-            log.warning("a group that returns keeps its own %s: %s", type(stateful).__name__, error)
+            log.warning("a rejoining group keeps its own %s: %s", type(stateful).__name__, error)
         else:
             self.manager.register_state_dict_fn(name, stateful.load_state_dict, stateful.state_dict)
 

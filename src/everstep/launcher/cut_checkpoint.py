@@ -9,11 +9,12 @@ import os
 # torch's files are zip archives, which begin with these bytes, and have their index at the end.
 _ZIP_START = b"PK\x03\x04"
 _ADVICE = (
-    "{path} is cut short: a kill or a full disk has interrupted its torch.save(), or that is still "
-    "writing. Do not stop the job, since groups that still train hold the weights. Move the file "
-    "away, or put an older one in its place: this group then returns at its next attempt, or after "
-    "`everstep restart GROUP`, and copies their weights. To prevent this, save under another name "
-    'and rename: new = f"{{path}}.{{rank}}.new"; torch.save(state, new); os.replace(new, path)'
+    "{path} is truncated: a kill or a full disk interrupted torch.save(), or the save is still in "
+    "progress. Do not stop the job, since the running groups hold the weights. Move the file "
+    "away, or put an older one in its place: this group then rejoins at its next attempt, or "
+    "after `everstep restart GROUP`, and copies their weights. To prevent this, save under "
+    'another name and rename: new = f"{{path}}.{{rank}}.new"; torch.save(state, new); '
+    "os.replace(new, path)"
 )
 
 

@@ -132,7 +132,7 @@ class GroupRendezvous(NodeClient):
             self._send(self._machine.close(reason[:REASON_CHARS_MAX], exit_code))
         if not self.is_open:
             log.warning(
-                "other nodes cannot be told that %s ended: the lighthouse cannot be reached",
+                "other nodes cannot be notified that %s ended: the lighthouse cannot be reached",
                 f"group {self.group} has" if self.group else "the workers have",
             )
 
@@ -200,7 +200,9 @@ class GroupRendezvous(NodeClient):
             except RendezvousTimedOut as error:  # noqa: PERF203
                 if not self._is_patient or not self._does_a_group_hold_state():
                     raise
-                log.warning("group %s waits on, since the job is running: %s", self.group, error)
+                log.warning(
+                    "group %s keeps waiting, since the job is running: %s", self.group, error
+                )
 
     def _does_a_group_hold_state(self) -> bool:
         try:

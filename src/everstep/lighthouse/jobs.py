@@ -301,7 +301,7 @@ class Jobs:
             self.streams.note_restart(job.job_id, group)
         job.receive(StartNewHistory())
         if restarted:
-            return "all groups start again; this does not use up a restart"
+            return "all groups restart; this does not count toward the restart limit"
         if has_members:
             return "all groups exit: restart them, unless their launcher does"
         return "start it with its usual command"

@@ -68,7 +68,7 @@ def _write(lines: list[bytes]) -> bool:
                 if len(line) > select.PIPE_BUF or pipe.write(line) != len(line):
                     return False
     except OSError as error:
-        text = f"the agent does not answer ({error}); nothing watches this process"
+        text = f"the agent is not responding ({error}); this process is not monitored"
         warn_once(text, topic="no pipe")
         return False
     return True

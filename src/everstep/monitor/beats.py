@@ -336,7 +336,7 @@ class Beats:
         if not self._has_warned_of_names:
             self._has_warned_of_names = True
             warn_once(
-                f"section {name!r} and all further new sections are not watched: a process can "
+                f"section {name!r} and all further new sections are not monitored: a process can "
                 f"have at most {NAMES_MAX} section names. If a section repeats, use one fixed "
                 "name for it, without the step number"
             )
@@ -434,7 +434,7 @@ def _attach(pid: int) -> str:
     try:
         words = page.open_page(page_path)
     except (OSError, ValueError) as error:
-        text = f"no rank monitor at EVERSTEP_MONITOR ({error}); nothing watches this process"
+        text = f"no rank monitor at EVERSTEP_MONITOR ({error}); this process is not monitored"
         warn_once(text, topic="no page")
         return ""
     owner = words[page.W_PID]

@@ -35,7 +35,7 @@ from everstep.train.module_state import ModuleState
 
 _IGNORE_LIST_HAS_NO_EFFECT = (
     "%s: torch's DDP is told to ignore this parameter, but it is averaged over the replica groups "
-    "like the others. Each group must hold the whole model, since a group that returns copies it "
+    "like the others. Each group must hold the whole model, since a rejoining group copies it "
     "from another"
 )
 
@@ -309,6 +309,6 @@ def _check_module(module: torch.nn.Module, backend: str) -> None:
     spans_job = does_default_group_span_job()
     if not spans_job and any(isinstance(it, torch.nn.SyncBatchNorm) for it in module.modules()):
         log.warning(
-            "SyncBatchNorm takes its statistics over the ranks of each replica group, not over all "
-            "groups"
+            "SyncBatchNorm computes its statistics over the ranks of each replica group, not over "
+            "all groups"
         )

@@ -30,8 +30,8 @@ _NOBODY_COUNTS = (
     "kept: lower the learning rate, clip the gradients, or repair the data"
 )
 _ONLY_OTHERS_COUNT = (
-    "this group is left out: its weights were not finite in {count} averages in a row, while other "
-    "groups' were. Test its GPUs and its memory"
+    "this group is excluded: its weights were not finite in {count} averages in a row, while "
+    "other groups' were. Test its GPUs and its memory"
 )
 
 log = logging.getLogger("everstep")

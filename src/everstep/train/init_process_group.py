@@ -21,8 +21,8 @@ from everstep.train.world.world_group import WorldGroup
 TIMEOUT_S = 600.0
 
 _HAS_OWN_GROUP = (
-    "the script has called dist.init_process_group() already. Call es.init_process_group() in its "
-    "place, or before it"
+    "the script has already called dist.init_process_group(). Call es.init_process_group() "
+    "instead, or before it"
 )
 
 _managers: dict[WorldGroup, Manager] = {}
@@ -68,7 +68,7 @@ def _start(
     if options.pop("join", "wait") != "wait":
         raise ConfigError(
             "after es.init_process_group() the groups pause while one copies the state, since a "
-            "rank 0 that is still catching up could save its weights: leave `join` out"
+            "rank 0 that is still catching up could save its weights: remove `join`"
         )
     # Under torchrun, the ranks may reach this call that far apart.
     options.setdefault("connect_timeout_s", timeout_s)

@@ -56,7 +56,7 @@ def _saved(key: str, state_dict: Callable[[], Any]) -> Mapping[str, object]:
         return values if isinstance(values, Mapping) else dict(values)
     except (TypeError, ValueError):
         raise ConfigError(
-            f"the function that saves {key!r} returns a {type(values).__name__}, and must return "
+            f"the function that saves {key!r} returns a {type(values).__name__}, but must return "
             f"a dict, as in `lambda: {{{key!r}: value}}` (`everstep help ema`)"
         ) from None
 
@@ -71,8 +71,8 @@ def engine_of(manager: "Manager", call: str = "") -> EngineApi:
     given: object = manager
     if not isinstance(given, Manager):
         raise ConfigError(
-            f"{call} takes the Manager first, and got a {type(given).__name__}: write "
-            f"es.{call}(manager, …)"
+            f"{call} takes the Manager as its first argument, but got a {type(given).__name__}: "
+            f"write es.{call}(manager, …)"
         )
     return given._api
 
@@ -278,9 +278,9 @@ class Manager(FormerMethods):
             return Iterations(engine, numbers, Unit.STEP, name)
         if engine.has_joined and engine.counts.step < numbers.start:
             raise ConfigError(
-                f"manager.steps() is to start at step {numbers.start}, but this group has joined the "
-                f"job at step {engine.counts.step} already: call it before the first zero_grad(), "
-                "forward pass or current_step()"
+                f"manager.steps() would start at step {numbers.start}, but this group has already "
+                f"joined the job at step {engine.counts.step}: call it before the first "
+                "zero_grad(), forward pass or current_step()"
             )
         engine.prepare_steps(numbers)
         return Steps(numbers.stop, engine)
@@ -312,7 +312,7 @@ class Manager(FormerMethods):
         """
         if not hasattr(loader, "__iter__") and not hasattr(loader, "__getitem__"):
             raise ConfigError(
-                f"manager.enumerate() takes a loader, and got a {type(loader).__name__}"
+                f"manager.enumerate() expects a loader, but got a {type(loader).__name__}"
             )
         return Batches(engine_of(self), loader, start)
 
@@ -412,9 +412,9 @@ class Manager(FormerMethods):
         if isinstance(stateful, DataLoader | IterableDataset):
             raise ConfigError(
                 f"the position of a {type(stateful).__name__} belongs to one replica group, and "
-                "other groups must not take it over: read it by way of es.ShardedLoader, which "
-                "keeps every group's position. An es.DistributedSampler keeps the positions by "
-                "itself (`everstep help reference/data`)"
+                "other groups must not copy it: read it through es.ShardedLoader, which keeps "
+                "every group's position. An es.DistributedSampler keeps the positions "
+                "automatically (`everstep help reference/data`)"
             )
         if isinstance(stateful, dict) and not hasattr(stateful, "load_state_dict"):
             load = functools.partial(_replace_entries, stateful)
@@ -452,7 +452,7 @@ class Manager(FormerMethods):
         if not all(map(callable, (load_state_dict, state_dict))):
             raise ConfigError(
                 f"register_state_dict_fn({key!r}, load, save) takes two functions. Keep a plain "
-                "value in a dict, and give that to manager.register() (`everstep help ema`)"
+                "value in a dict, and pass that to manager.register() (`everstep help ema`)"
             )
         # Given `model.state_dict`, the model's weights are compared, as they are by `register`.
         owner = getattr(state_dict, "__self__", None)

@@ -56,9 +56,9 @@ _SHARDED = (
     "part of the weights would be lost with each of them. "
 )
 _WITHIN_UPDATE = (
-    "the optimizer makes a collective across the replica groups within step(): {name}. Such an "
+    "the optimizer calls a collective across the replica groups within step(): {name}. Such an "
     "optimizer usually divides its state among the ranks, and a part would be lost with each "
-    "group. Use its form for a single device. "
+    "group. Use its single-device version. "
 )
 
 log = logging.getLogger("everstep")
@@ -128,7 +128,7 @@ class MembersGroup(torch.distributed.ProcessGroup):
         if ranks > 1:
             raise ConfigError(
                 f"manager.process_group spans one of this replica group's {ranks} ranks, so it "
-                "cannot stand for all processes: start each process as a replica group of its own"
+                "cannot represent all processes: start each process as its own replica group"
             )
         if torch.distributed.group.WORLD is not self:
             restore_previous_default = make_default_group(self)
@@ -154,7 +154,9 @@ class MembersGroup(torch.distributed.ProcessGroup):
         """Leave the call that `try_whole` is making, if it is making one."""
         if self._whole_call is not None:
             self._whole_call.is_broken = True
-            raise RuntimeError("the members have changed within a call of several collectives")
+            raise RuntimeError(
+                "the membership changed during a call that consists of several collectives"
+            )
 
     def _check_same_senders(self, table: Tensor) -> None:
         if self._whole_call is None:
@@ -444,7 +446,9 @@ class MembersGroup(torch.distributed.ProcessGroup):
 
     def _abort_for_missing(self, member: object, task: str) -> None:
         """Make the step abort, because the values of a failed member are missing."""
-        self._engine.report_error(RuntimeError(f"{member}, which was to {task}, has failed"))
+        self._engine.report_error(
+            RuntimeError(f"{member}, which was supposed to {task}, has failed")
+        )
 
     def _begin_step(self) -> tuple[Sequence[object], int]:
         """Begin a step unless one is open. Return the step's members, and this member's rank."""
@@ -490,8 +494,8 @@ def _split_elements(tensor: Tensor, size: int) -> list[Tensor]:
 def _check_room(output: Tensor, source: Tensor, name: str, senders: int = 1) -> None:
     if output.nbytes != senders * source.nbytes:
         raise ConfigError(
-            f"dist.{name}() has {source.numel()} numbers of {source.dtype} from {senders} of the "
-            f"ranks, and room for {output.numel()} of {output.dtype}: let the output match that"
+            f"dist.{name}() has {source.numel()} elements of {source.dtype} from {senders} of the "
+            f"ranks, but the output has {output.numel()} of {output.dtype}: they must match"
         )
 
 

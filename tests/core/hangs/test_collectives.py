@@ -70,7 +70,7 @@ def test_only_a_missing_rank_that_waits_for_nobody_is_blamed(case):
 def test_silence_is_not_blamed_while_a_node_has_not_reported():
     found = diagnosis_with(silent(1), ranks=range(6))
     assert found.culprits == ()
-    assert found.text.endswith("Nothing is known of ranks 6-7")
+    assert found.text.endswith("No information about ranks 6-7")
 
 
 def test_the_tensors_of_an_all_to_all_may_differ():

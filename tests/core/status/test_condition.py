@@ -63,7 +63,7 @@ def test_a_job_whose_saves_fail_is_degraded_and_says_why():
     text = explanation.of_job(shown, HERE)
     assert "DEGRADED: checkpoints are failing  2 of 2 groups" in text
     assert "\nthe latest checkpoint was not written: the disk is full" in text
-    assert "All is well" not in text
+    assert "The job is healthy" not in text
 
 
 def test_a_job_with_a_slow_group_says_how_to_go_on_without_it():
@@ -77,7 +77,7 @@ def test_a_job_that_is_well_says_so():
     shown = seen(job(member("0"), member("1"), agents=book_of("0", "1").status(0.0)))
     text = explanation.of_job(shown, HERE)
     assert text.startswith("job night: train.py --lr 3, started 1 min ago\nTRAINING  2 of 2 groups")
-    assert text.endswith("All is well, and there is nothing to do.")
+    assert text.endswith("The job is healthy. No action is needed.")
 
 
 def test_a_group_that_is_given_up_gets_the_whole_command_and_a_restart_while_its_agent_lives():
@@ -327,7 +327,7 @@ def test_a_failed_job_without_a_known_checkpoint_claims_no_goodput():
 @pytest.mark.parametrize(
     ("silence_s", "usual_s", "says"),
     [
-        (50.0, 60.0, "All is well"),
+        (50.0, 60.0, "The job is healthy"),
         (90.0, 60.0, "The last step was 1 min 30 s ago, which is longer than usual"),
         (8.0, 0.25, "The last step was 8 s ago, which is longer than usual"),
         (8.0, None, "it is not known yet how long one takes"),
@@ -347,7 +347,7 @@ def plain_job(book, *events, now=1.0):
 def test_the_steps_of_an_earlier_attempt_are_no_evidence():
     book = book_of("")
     book.heard(0, NodeNews(round="1", steps=60), 0.5)
-    assert "All is well" in explanation.of_job(plain_job(book, WORLD_RUNS), HERE)
+    assert "The job is healthy" in explanation.of_job(plain_job(book, WORLD_RUNS), HERE)
     book.heard(0, NodeNews(round="2"), 0.9)
     assert "No step of the running workers" in explanation.of_job(plain_job(book, WORLD_RUNS), HERE)
 

@@ -34,5 +34,5 @@ def test_a_group_that_takes_over_anothers_random_numbers_draws_its_own_and_the_s
 
 def test_the_position_of_one_groups_loader_is_not_for_others() -> None:
     manager = es.Manager()
-    with pytest.raises(ConfigError, match=r"read it by way of es\.ShardedLoader"):
+    with pytest.raises(ConfigError, match=r"read it through es\.ShardedLoader"):
         manager.register("loader", DataLoader([1]))  # type: ignore[arg-type]

@@ -33,7 +33,7 @@ def test_a_group_that_computes_nan_is_left_out_and_no_sample_is_lost(kind, group
     on = Processes(ranks=ranks, may_fail=True)
     results = run_groups(groups, computes_nan, kind, f"0/{ranks - 1}", on=on)
     assert any(
-        "SuspectMachine: this group is left out: only this group has failed, in 10 attempts" in it
+        "SuspectMachine: this group is excluded: only this group has failed, in 10 attempts" in it
         for it in results[:ranks]
     )
     for training in results[ranks:]:

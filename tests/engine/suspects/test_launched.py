@@ -107,7 +107,7 @@ def test_a_job_that_may_not_skip_ends_with_93_and_notifies(run, tmp_path):
 def test_a_job_that_diverges_is_degraded_and_notifies(run, spawn, tmp_path):
     run("diverges")
     why = wait_for_why(spawn, tmp_path, "diverged at step 38, from group 1")
-    assert "All is well" not in why
+    assert "The job is healthy" not in why
     wait_until(lambda: "diverged at step 38" in (tmp_path / "told").read_text(), DEADLINE_S)
 
 

@@ -87,7 +87,9 @@ def test_a_resume_takes_the_newest_whole_checkpoint_and_names_the_other(
     file = tmp_path / "checkpoint-4" / name
     file.write_bytes(file.read_bytes()[: int(share * file.stat().st_size)])
     trained(tmp_path, resume=True, steps=3)
-    assert f"{file.parent} is not whole, and is skipped: its {name} is cut short" in caplog.messages
+    assert (
+        f"{file.parent} is incomplete, and is skipped: its {name} is truncated" in caplog.messages
+    )
     state = json.loads((tmp_path / "checkpoint-3/trainer_state.json").read_text())
     assert [line["step"] for line in state["log_history"]] == [1, 2, 3]
     assert not any("begins at step 0" in line for line in caplog.messages)
@@ -107,5 +109,5 @@ def test_an_unreadable_checkpoint_is_not_replaced_by_an_older_one(tmp_path, name
 def test_a_job_does_not_begin_anew_beside_checkpoints_that_are_all_damaged(tmp_path):
     trained(tmp_path, steps=2)
     (tmp_path / "checkpoint-2/optimizer.pt").write_bytes(b"")
-    with pytest.raises(ConfigError, match=r"checkpoint-2 is not whole.*delete it"):
+    with pytest.raises(ConfigError, match=r"checkpoint-2 is incomplete.*delete it"):
         trained(tmp_path, resume=True)

@@ -110,7 +110,7 @@ def test_a_resume_takes_the_newest_whole_checkpoint_and_names_the_other(tmp_path
     assert resumed() == [0]
     last.write_bytes(last.read_bytes()[:1000])
     assert resumed() == [5]
-    assert f"{last} is not whole, and is skipped" in caplog.messages
+    assert f"{last} is incomplete, and is skipped" in caplog.messages
     for file in tmp_path.iterdir():
         file.write_bytes(b"")
     with pytest.raises(ConfigError, match=r"no other checkpoint can be resumed from.*delete it"):
@@ -331,7 +331,7 @@ write_end(epochs=fit(Keeps(), logger=False).lightning_module.epochs_ended)
 
 def test_an_entry_that_cannot_travel_is_named_and_the_others_arrive(spawn, tmp_path):
     log = run(spawn, tmp_path, script(tmp_path, GROUPS + HOOKS))
-    assert log.count("a group that returns keeps its own") == 1
+    assert log.count("a rejoining group keeps its own") == 1
     assert "keeps its own options: options is a Namespace" in log
     assert written(tmp_path, "end-0") == written(tmp_path, "end-1") == {"epochs": 2}
 
@@ -422,5 +422,5 @@ write_end(step=fit(module, sync_batchnorm=True).global_step)
 
 def test_sync_batchnorm_trains_with_one_warning(spawn, tmp_path):
     log = run(spawn, tmp_path, script(tmp_path, GROUPS + BATCHNORM))
-    assert log.count("sync_batchnorm=True takes its statistics within each replica group") == 1
+    assert log.count("sync_batchnorm=True computes its statistics within each replica group") == 1
     assert written(tmp_path, "end-0") == written(tmp_path, "end-1") == {"step": 6}

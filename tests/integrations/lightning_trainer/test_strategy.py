@@ -247,7 +247,7 @@ def test_a_run_goes_on_from_a_checkpoint(tmp_path: Path, step: int) -> None:
 
 def test_what_would_go_wrong_is_refused(tmp_path: Path) -> None:
     trainer = train(tmp_path, EverstepStrategy(), max_steps=1)
-    with pytest.raises(ConfigError, match="make another Trainer"):
+    with pytest.raises(ConfigError, match="create a new Trainer"):
         trainer.fit(Net())
     with pytest.raises(ConfigError, match="has 2 devices"):
         train(tmp_path, EverstepStrategy(), max_steps=1, devices=2)

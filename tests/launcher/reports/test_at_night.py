@@ -217,7 +217,7 @@ def test_ctrl_c_says_what_was_saved_and_the_job_stays_listed_by_its_script(spawn
     assert re.search(r"--job \w+  # \S+train\.py \S+, started \w+ \d+ \d\d:", choices)
     other.kill(signal.SIGTERM)
     other.wait()
-    wait_until(lambda: "All is well" in everstep(spawn, tmp_path, "why"), PATIENCE_S)
+    wait_until(lambda: "The job is healthy" in everstep(spawn, tmp_path, "why"), PATIENCE_S)
     (ended,) = re.findall(r"--job (\w+)  # (?!\S+train\.py)", choices)
     assert f"Job {ended} is no longer running" in everstep(spawn, tmp_path, "why", "--job", ended)
     agent.kill(signal.SIGINT)

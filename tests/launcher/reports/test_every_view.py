@@ -210,7 +210,7 @@ def test_a_spare_knows_how_long_a_start_takes_and_ends_one_that_hangs(spawn, tmp
     assert "rank 0 hangs at train.py:12" in stalled["why"]
     assert spare.wait(PATIENCE_S) == 0
     said = stderr_of(spare)
-    limits = re.findall(r"no step for (\d+) s in a start .*\nstack of rank 0", said)
+    limits = re.findall(r"no step for (\d+) s during startup, .*\nstack of rank 0", said)
     assert len(limits) == 2
     assert int(limits[1]) >= 2 * int(limits[0]) - 2
     assert "restart 2 of 3" in said
@@ -227,7 +227,7 @@ def test_a_first_start_is_described_at_intervals_and_is_not_ended(spawn, tmp_pat
     text = everstep(spawn, tmp_path, "why", "--lighthouse", lighthouse.url, "--job", "plain")
     assert "RUNNING" in text
     assert "stack of rank 0" in text
-    assert "All is well" not in text
+    assert "The job is healthy" not in text
     assert "WARNING" not in stderr_of(agent)
     agent.kill(signal.SIGTERM)
     agent.wait(PATIENCE_S)

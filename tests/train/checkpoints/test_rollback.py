@@ -172,7 +172,7 @@ def test_a_running_job_goes_back_without_a_restart_to_spare(
     Drifting(tmp_path / "other").run(2)
     assert "start it with its usual" in rollback(2, "--folder", tmp_path / "other").text
 
-    assert "all groups start again" in rollback(10).text
+    assert "all groups restart" in rollback(10).text
     assert job.wait(DEADLINE_S) == 0, stderr_of(job)
     assert job.stdout_path.read_text().count("begins at 10") == groups * ranks
     assert (saved(run), saved(run / "set-aside-1")) == ([10, 20, 25], [20])

@@ -85,7 +85,7 @@ def test_a_pipeline_stage_may_be_the_wrapper(default_group, manager):
 
 def test_torchs_join_is_refused_with_the_remedy(manager):
     model = es.DistributedDataParallel(manager, torch.nn.Linear(2, 1))
-    with pytest.raises(es.ConfigError, match="leave join"):
+    with pytest.raises(es.ConfigError, match="remove join"):
         Join([model])
 
 

@@ -49,25 +49,25 @@ _FAILURES = (Ending.NONE, Ending.RAISED)
 
 _UNFINISHED = "the main rank has not finished its script"
 _LOST_IN_LOOP = (
-    "the training has ended, and the main rank has not reported the end of its last iteration. What "
-    "it does there, such as a save, may be missing (`everstep help after the loop`)"
+    "training has finished, but the main rank has not reported the end of its last iteration. Its "
+    "work in that iteration, such as a save, may be missing (`everstep help after the loop`)"
 )
 _IF_RANK_ZERO_IS_NOT_NEEDED = (
     "If the script leaves no work to rank 0, give it an es.Checkpointer, and test `manager.is_main` "
     "after its loop"
 )
 _CANNOT_RERUN = (
-    f"{_UNFINISHED}, and the script's last lines cannot run again with the final state (`everstep "
-    "help after the loop`)"
+    f"{_UNFINISHED}, and the code after the training loop cannot be rerun with the final state "
+    "(`everstep help after the loop`)"
 )
 _DELIBERATE = "the script has exited after its loop ({}); no restart: that exit is final"
 _RANK_ZERO_QUIT = (
-    "rank 0 has left its loop at step {} and ended, while other ranks trained on with nobody doing "
-    "its work, such as saving. All ranks must stop together: broadcast rank 0's decision"
+    "rank 0 left its loop at step {} and exited, while other ranks kept training and none took "
+    "over its work, such as saving. All ranks must stop together: broadcast rank 0's decision"
 )
 _VERDICT_LOST = (
-    "the lighthouse has restarted after the training, and no longer knows how the job has ended. The "
-    "log of the main rank's node says that"
+    "the lighthouse restarted after training finished, and lost the job's result. See the log of "
+    "the main rank's node"
 )
 _IDLE = f"{_UNFINISHED}, and all workers have been idle for {{:.0f}} s (--no-progress-timeout)"
 

@@ -41,11 +41,13 @@ from everstep.core.types import BoundedDict
 ATTEMPTS = 3
 GROUPS_MAX = 10_000
 
-_WOULD_FAIL_AGAIN = f"{ATTEMPTS} attempts in a row raised this, so it would fail again"
-_NOBODY_SAVES = f"{ATTEMPTS} attempts in a row raised this on the main rank, so nobody would save"
+_WOULD_FAIL_AGAIN = f"{ATTEMPTS} attempts in a row raised this error, so it would fail again"
+_NOBODY_SAVES = (
+    f"{ATTEMPTS} attempts in a row raised this error on the main rank, so no rank would save"
+)
 _DISAGREES = "the job cannot begin with all its ranks, so all of them end"
 _CANNOT_REJOIN = "it cannot enter in mid-epoch, and the others are too few to finish the epoch"
-_OTHER_ERROR = "a new process lacks what the first one had"
+_OTHER_ERROR = "a restarted process lacks state that the original process had"
 _NO_FIRST_STEP = f"{ATTEMPTS} attempts in a row ended before the first step"
 
 
@@ -242,7 +244,9 @@ class JobClock:
         if not self._reruns or is_same or _error_of(first) == _error_of(culprit) != "":
             return failure
         what = "the main rank was lost" if first is None else _death_of(first)
-        why = f"{what} after the loop. When the last lines ran again, {failure.why}"
+        why = (
+            f"{what} after the loop. When the code after the training loop was rerun, {failure.why}"
+        )
         return JobFailure(why, CODE_FAILED, culprit)
 
     def _judge_given_up(self) -> JobFailure | None:
@@ -252,7 +256,7 @@ class JobClock:
         if not needed or self._state.has_holder():
             return None
         failed = given_up[needed[0]]
-        why = f"the job cannot begin without group {failed.group}: {failed.cause}; {failed.then}"
+        why = f"the job cannot start without group {failed.group}: {failed.cause}; {failed.then}"
         return JobFailure(why, failed.exit_code)
 
     def _judge_failing(self, now: float) -> JobFailure | None:

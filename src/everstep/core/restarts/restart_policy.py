@@ -103,9 +103,9 @@ _BAD_RESUME_TEXT = (
 )
 _HANGS_TEXT = "the main rank has finished, and these workers have been idle since"
 _RERUN_DONE_TEXT = (
-    "the lines after the loop have run again in new processes. There, each variable that is not "
-    "registered had its first value, such as a best score or a copy of the best weights. Check what "
-    "those lines have written"
+    "the code after the training loop was rerun in new processes, where unregistered variables, "
+    "such as a best score or a copy of the best weights, had their initial values. Check the "
+    "output of that code"
 )
 
 

@@ -46,7 +46,7 @@ _SENTENCES = {
     EventKind.RANK_CLEARED: "{rank} is making progress again",
     EventKind.RANK_HUNG: "{rank} hangs{why}{culprit}",
     EventKind.GROUP_HELD: "{who} is held back{why}",
-    EventKind.GROUP_LEFT_OUT: "{who} is left out{why}",
+    EventKind.GROUP_LEFT_OUT: "{who} is excluded{why}",
 }
 # The evidence for these causes is in the protocol's own terms.
 PLAIN_CAUSES = {

@@ -179,7 +179,7 @@ def of_job(summary: Summary, lighthouse_options: str) -> str:
 def _what_to_do(summary: Summary, lighthouse_options: str) -> str:
     """Return the last words on a job in which all groups train."""
     if not summary["slow"]:
-        return _doubt(summary) or "All is well, and there is nothing to do."
+        return _doubt(summary) or "The job is healthy. No action is needed."
     name = summary["slow"][0]["group"]
     drain = lighthouse_options.join(command_for_group("drain", summary["job"], name)).strip()
     return one_line(

@@ -33,7 +33,7 @@ def of_group(
 
     `restart` is the command that restarts the group, if there is one.
     """
-    remedy = advice("`", restart, "` starts it again") if restart else "start its process again"
+    remedy = advice("`", restart, "` restarts it") if restart else "restart its process"
     stall = agent_report.get("stall")
     if stall is not None and _is_hang(stall):
         return {
@@ -52,7 +52,7 @@ def of_group(
     if member is None or not is_joining or member["activity"] != "computing":
         return {}
     if record.is_left_behind:
-        then = "it catches up if it moves on, and is killed at --stuck-kill-timeout otherwise"
+        then = "it catches up if it makes progress again, and is killed at --stuck-kill-timeout otherwise"
         return {"why": record.failure, **as_entries(advice(then, ". If it hangs, ", remedy))}
     steps = "its first steps" if member["steps"] < STEPS_ENOUGH else "a step"
     if member["activity_s"] < FIRST_STEPS_S:
@@ -111,7 +111,7 @@ def of_plain_job(job: Job) -> tuple[OverallState, str]:
     rendezvous = job["rendezvous"].get("")
     is_forming = rendezvous and rendezvous["stage"] == "forming" and not rendezvous["closed"]
     if agents.get("groups") and is_forming:
-        why = f"the workers start again when enough nodes are here ({rendezvous['here']} so far)"
+        why = f"the workers restart when enough nodes have joined ({rendezvous['here']} so far)"
         return OverallState.WAITING, why
     return OverallState.RUNNING, ""
 

@@ -20,9 +20,9 @@ from everstep.engine.step.skipped_batches import REMEDY, SkippedBatches
 from everstep.errors import ConfigError, PeerLost
 
 _HOW_TO_KEEP_SCRIPTS_ALIKE = (
-    "All groups must freeze and unfreeze layers, and call backward() and manager.allreduce, at the "
-    "same steps: let manager.current_step() decide when, not the script's own counter or this "
-    "group's data. If only one group makes a forward pass, run it under torch.no_grad(). No "
+    "All groups must freeze and unfreeze layers, and call backward() and manager.allreduce, at "
+    "the same steps: use manager.current_step() to decide when, not the script's own counter or "
+    "this group's data. If only one group needs a forward pass, run it under torch.no_grad(). No "
     "group may skip a batch alone"
 )
 

@@ -16,8 +16,8 @@ from everstep.engine.reductions.header import Contributions
 WARNINGS_MAX = 5
 
 REMEDY = (
-    "All ranks must make equally many steps in an epoch. In place of `continue`, call backward() on "
-    "a loss of zero, or all-reduce the decision so that all ranks skip together"
+    "All ranks must run the same number of steps in an epoch. Instead of `continue`, call "
+    "backward() on a loss of zero, or all-reduce the decision so that all ranks skip together"
 )
 _SKIPPED = f"%s skipped a batch: step %d had batch %d there, and batch %d on other ranks. {REMEDY}"
 

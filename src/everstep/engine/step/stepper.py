@@ -62,10 +62,10 @@ from everstep.errors import GroupDrained, OperationsDiffer, ReplicasDiffer, Step
 _GRADIENTS = (GradientReduction, ChangeReduction)
 
 _OTHER_FORWARD_PASSES = (
-    "the replica groups make different numbers of forward passes with gradients, so these passes "
+    "the replica groups run different numbers of forward passes with gradients, so these passes "
     "can no longer broadcast the module's buffers. From now on a forward pass uses the buffers "
     "that the first group had at the last step. To avoid that, run any pass that only one group "
-    "makes under torch.no_grad()"
+    "needs under torch.no_grad()"
 )
 
 
@@ -548,7 +548,7 @@ class Stepper:
         self._reduction_log.withdraw_optional()
         if self._runtime.process_group.rank == 0:
             self._runtime.log.warning(_OTHER_FORWARD_PASSES)
-        raise StepInterrupted("the groups' scripts make different numbers of forward passes")
+        raise StepInterrupted("the groups' scripts run different numbers of forward passes")
 
     def _wait(self, move: Wait, since: float | None) -> float:
         """Wait a little for the machine to change. Return the time at which the whole wait began.
@@ -686,7 +686,7 @@ class Stepper:
         """Return a message that says why the step has not committed."""
         if is_evicted:
             return (
-                "the others have continued without this group, which takes over their state and "
-                "joins them again"
+                "the others have continued without this group, which will copy their state and "
+                "rejoin"
             )
         return self._replica.objection or self._attempt.objection or "another member voted no"

@@ -195,8 +195,8 @@ class Diagnosis:
         if begun.member in resolution.left_out:
             runtime.steps_file.disown_steps(begun.attempt_id.step)
             raise SuspectMachine(
-                f"this group is left out: {resolution.left_out[begun.member]}. "
-                "Test its GPUs and its memory"
+                f"this group is excluded: {resolution.left_out[begun.member]}. Test its GPUs and "
+                "its memory"
             )
         self.probes.is_trial = any(case.is_measured for case in resolution.trials)
         staying = tuple(member for member in hearing.members if member not in resolution.left_out)

@@ -103,8 +103,7 @@ def prepare(
         )
     if args.auto_find_batch_size:
         raise ConfigError(
-            "everstep.integrations.huggingface does not work with auto_find_batch_size: switch it "
-            "off"
+            "everstep.integrations.huggingface does not work with auto_find_batch_size: disable it"
         )
     check_flag("exact", exact)
     if global_batch_size is not None and not exact:
@@ -212,7 +211,7 @@ class _ReplicaGroup(Accelerated, Checkpoints):
         After the death of all groups the job resumes from its own checkpoint in any case.
         """
         if self._loader is not None:
-            raise ConfigError("train() was called before: make another Trainer, and prepare it")
+            raise ConfigError("train() was already called: create a new Trainer, and prepare it")
         self._beginning.announce(resume_from_checkpoint)
         try:
             with self.manager:
@@ -588,8 +587,8 @@ class _ReplicaGroup(Accelerated, Checkpoints):
     def begin_history(self, *args: Any, **kwargs: Any) -> Any:
         if self._beginning.has_skipped_checkpoint:
             raise RecoveryFailed(
-                "the groups that held the job's state are gone: start this replica group again, "
-                "and it resumes from the checkpoint"
+                "the groups that held the job's state are gone: restart this replica group to "
+                "resume from the checkpoint"
             )
         return super().begin_history(*args, **kwargs)
 

@@ -40,12 +40,12 @@ POSITION_KEY = "everstep"
 MARK_KEY = "everstep.job"
 
 _RESUMES = "all groups were lost, so the job resumes from its newest checkpoint, %s"
-_ONLY_MODEL = "that checkpoint was written with save_only_model, so the optimizer begins anew"
+_ONLY_MODEL = "that checkpoint was written with save_only_model, so the optimizer state is reset"
 _BEGINS_ANEW = (
     "the training begins at step 0, although %s exists, and it may overwrite or delete that "
     "checkpoint. To resume from it, stop the job and pass resume_from_checkpoint=True to train()"
 )
-_NOT_WHOLE = "%s is not whole, and is skipped: %s"
+_NOT_WHOLE = "%s is incomplete, and is skipped: %s"
 
 log = logging.getLogger("everstep")
 
@@ -114,13 +114,15 @@ class Beginning:
             found += itertools.islice(self._whole_in(self._args.output_dir), 1)
         elif self._wanted and not found:
             if damage := damage_of(Path(self._wanted)):
-                raise ConfigError(f"{self._wanted} is not whole, since {damage}: name another")
+                raise ConfigError(
+                    f"{self._wanted} is incomplete, since {damage}: specify another checkpoint"
+                )
             return Checkpoint.read(self._wanted)
         if self._damaged and not found:
             # To begin anew would soon delete them, and they may be all that is left of a training.
             folder, damage = next(iter(self._damaged.items()))
             raise ConfigError(
-                f"{folder} is not whole, since {damage}, and no other checkpoint can be resumed "
+                f"{folder} is incomplete, since {damage}, and no other checkpoint can be resumed "
                 "from. To train from the beginning, delete it"
             )
         return max(found, key=lambda checkpoint: checkpoint.step, default=None)
@@ -171,7 +173,7 @@ class Beginning:
         if len(set(steps)) > 1:
             raise RecoveryFailed(
                 f"the ranks of this replica group would resume at the steps {sorted(set(steps))}: "
-                "let all nodes see the same checkpoints, and start the group again"
+                "make sure that all nodes see the same checkpoints, and restart the group"
             )
 
     def _explain(self) -> None:
@@ -244,7 +246,7 @@ def damage_of(folder: Path) -> str:
     A full disk or a crash of the storage leaves such files. This reads only the index of each.
     """
     names = [STATE_FILE, *sorted(os.listdir(folder))]
-    return next((f"its {name} is cut short" for name in names if _is_cut_short(folder / name)), "")
+    return next((f"its {name} is truncated" for name in names if _is_cut_short(folder / name)), "")
 
 
 def _is_cut_short(path: Path) -> bool:

@@ -67,8 +67,8 @@ from everstep.train.optimizer import Optimizer
 __all__ = ["EverstepStrategy", "FaultToleranceCallback"]
 
 _SYNC_BATCHNORM = (
-    "sync_batchnorm=True takes its statistics within each replica group, and only on GPUs. So here "
-    "each process normalizes by its own batch"
+    "sync_batchnorm=True computes its statistics within each replica group, and only on GPUs. So "
+    "here each process normalizes by its own batch"
 )
 
 log = logging.getLogger("everstep")
@@ -194,7 +194,7 @@ class EverstepStrategy(_SingleDeviceStrategy, Checkpoints):  # type: ignore[misc
         check_version(import_lightning().__name__.partition(".")[0])
         if self._trainer is not None:
             raise ConfigError(
-                "fit() was called before: make another Trainer, with another EverstepStrategy"
+                "fit() was already called: create a new Trainer with a new EverstepStrategy"
             )
         if getattr(trainer, "_val_check_time_interval", None) is not None:
             raise ConfigError(

@@ -28,8 +28,8 @@ from everstep.integrations.trainer_saves import Outcome, TrainerSaves, replace_w
 from everstep.train.manager import Manager
 
 _NO_LAST = (
-    "the job stops at step %d, and no callback saves that step: give a ModelCheckpoint "
-    "save_last=True"
+    "the job stops at step %d, and no callback saves that step: set save_last=True on a "
+    "ModelCheckpoint"
 )
 
 log = logging.getLogger("everstep")
@@ -185,12 +185,12 @@ def load_newest_whole(trainer: Any, path: object, load: Callable[[Any], Any]) ->
         cause = error
     for other in _newest_first(trainer):
         if _is_cut_short(other):
-            log.warning("%s is not whole, and is skipped", other)
+            log.warning("%s is incomplete, and is skipped", other)
         elif "optimizer_states" in (checkpoint := load(other)):
-            log.warning("the newest whole checkpoint is %s", other)
+            log.warning("the newest complete checkpoint is %s", other)
             return checkpoint
     raise ConfigError(
-        f"{path} is not whole, and no other checkpoint can be resumed from. To train from the "
+        f"{path} is incomplete, and no other checkpoint can be resumed from. To train from the "
         "beginning, delete it"
     ) from cause
 

@@ -26,9 +26,11 @@ _NOT_SENT = frozenset(
     | {"hyper_parameters", "hparams_name", "hparams_type"}
     | {"datamodule_hyper_parameters", "datamodule_hparams_name", "datamodule_hparams_type"}
 )
-_CANNOT_TRAVEL = "a group that returns keeps its own {}: %s"
-_CANNOT_SAVE = "a group that returns gets nothing from the on_save_checkpoint hooks for now, since one raises %r"
-_CANNOT_LOAD = "this group has returned, and keeps what %s would load, since that raises %r"
+_CANNOT_TRAVEL = "a rejoining group keeps its own {}: %s"
+_CANNOT_SAVE = (
+    "a rejoining group gets nothing from the on_save_checkpoint hooks for now, since one raises %r"
+)
+_CANNOT_LOAD = "this group rejoined without the state that %s would load, because it raised %r"
 
 log = logging.getLogger("everstep")
 

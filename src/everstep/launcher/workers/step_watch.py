@@ -337,7 +337,7 @@ class StepWatch:
         is_new_stall = not was_stalled
         when = f"after step {self._judge.steps}"
         if self._judge.is_in_timed_start:
-            when = f"in a start that has taken {self._judge.times.start_s:.0f} s before"
+            when = f"during startup, which previously took {self._judge.times.start_s:.0f} s"
         detail = f"no step for {stall.for_s:.0f} s {when}: {stall.where}"
         # The stacks are logged once for each stall: at once if the ranks are idle, and only after
         # BUSY_S if they are busy, since busy ranks probably do useful work.

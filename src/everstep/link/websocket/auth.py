@@ -135,7 +135,7 @@ def check_answer(token: bytes | None, challenge: Challenge, answer: Answer) -> A
     """Check a client's Answer to our challenge."""
     if not are_compatible(answer.version, challenge.version):
         detail = (
-            f"the lighthouse uses protocol version {challenge.version}, the client version "
+            f"the lighthouse speaks protocol version {challenge.version}, the client version "
             f"{answer.version}: they must be at most one release of everstep apart; upgrade the "
             "older one"
         )

@@ -279,7 +279,7 @@ class Checkpoint:
             self.size_by_file = self._storage.list(self.folder)
         if name in self.size_by_file and self.size_by_file[name] < end:
             raise Damaged(
-                f"{name} is cut short: it has {self.size_by_file[name]} bytes, not {end} or more"
+                f"{name} is truncated: it has {self.size_by_file[name]} bytes, not {end} or more"
             )
         data = self._read(name, start, end)
         parts = []

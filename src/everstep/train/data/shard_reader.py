@@ -153,7 +153,7 @@ class ShardReader:
             self._note(opened.failure, has_control_passed=has_control_passed)
             return False
         if failure is not None:
-            log.info("the reading of %s continues", self._name)
+            log.info("resumed reading %s", self._name)
         self.trouble = None
         self.opened = opened
         return True
@@ -172,7 +172,7 @@ class ShardReader:
             )
         else:
             trial = ReadTrial(place, now)
-            text = "%s cannot be read (%s). It is tried again, and nothing is skipped so far"
+            text = "%s cannot be read (%s). Retrying; nothing has been skipped so far"
             log.warning(text, failure.piece or self._name, why_of(failure.error))
         self.trouble = failure, trial
 

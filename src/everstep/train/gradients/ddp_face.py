@@ -14,7 +14,7 @@ from everstep.engine.reductions.buckets import BUCKET_BYTES
 from everstep.errors import ConfigError
 
 _NO_JOIN = (
-    "leave join() out, and draw the batches by an es.DistributedSampler: then an epoch ends in all "
+    "remove join(), and load the batches with an es.DistributedSampler: then an epoch ends in all "
     "groups after the same step"
 )
 # torch's class keeps these options as attributes of the same name. The values are its defaults.

@@ -20,14 +20,14 @@ from everstep.errors import ConfigError
 from everstep.train.members_group import MembersGroup, Work
 from everstep.train.world.subgroup import Subgroup
 
-_SCALED = "a sum is scaled up, so that sum / world_size is the mean of the ranks that are there"
+_SCALED = "a sum is scaled up, so that sum / world_size is the mean of the available ranks"
 _REDUCTION = f"covers the other ranks: {_SCALED}"
 _RULES = {
     "all_reduce": _REDUCTION,
     "reduce_scatter": _REDUCTION,
-    "all_gather": "repeats the value of the lowest rank that is there in their places",
+    "all_gather": "fills their entries with the value of the lowest available rank",
     "barrier": "waits only for the other ranks",
-    "all_to_all": "gives zeros in their places",
+    "all_to_all": "fills their entries with zeros",
 }
 _STAND_IN = "dist.broadcast() from rank %d, which is away, sends the value of rank %d instead"
 _NO_SCATTER = "dist.scatter() from rank %d, which is away, changes nothing, and aborts the step"
@@ -148,7 +148,7 @@ class WorldGroup(MembersGroup):
         reduced, groups = self._world.reduce(tensor, op, name)
         if groups < ranks.num_groups and name in _RULES:
             self._engine.warn_once(
-                f"while ranks are away, dist.{name}() {_RULES[name]}", by=Voice.FIRST_RANK_PRESENT
+                f"while ranks are down, dist.{name}() {_RULES[name]}", by=Voice.FIRST_RANK_PRESENT
             )
             if op == "sum" and name in ("all_reduce", "reduce_scatter"):
                 reduced = _scaled(reduced, ranks.num_groups, groups)

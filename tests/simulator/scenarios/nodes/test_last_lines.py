@@ -160,7 +160,7 @@ def test_each_failure_of_the_main_rank_brings_one_rerun(failures):
 def test_a_rerun_that_succeeds_warns_once():
     job = JobEnd(0, {"0": ["outage", "outage", "finishes"]})
     job.run()
-    assert sum("had its first value" in line for line in job.log) == 1
+    assert sum("had their initial values" in line for line in job.log) == 1
 
 
 @pytest.mark.parametrize("loses_lighthouse", [False, True])
