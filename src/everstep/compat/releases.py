@@ -1,6 +1,6 @@
 """Holds the shims that keep the APIs of earlier releases working.
 
-A program written for an earlier release must keep working (docs/guides/upgrade.md). A shim may log one line
+A program written for an earlier release must keep working (see compatibility.md). A shim may log one line
 that names the replacement (`say_outdated`). Shims of a line or two are not here, but where they are
 used. launcher/config/former_options.py adapts the former options of `everstep run`.
 

@@ -62,11 +62,11 @@ def test_options_without_effect_are_one_warning(spawn: Spawner) -> None:
     assert process.wait() == 0
     said = process.stderr_path.read_text()
     assert (
-        "without effect here: --monitor-interval (Deaths are noticed as they happen), --logs-specs ("
+        "without effect here: --monitor-interval (Worker exits are detected immediately), --logs-specs ("
         in said
     )
     assert (
-        "--event-log-handler (`everstep events` tells what happens), --ft-log-server-port (Needless here)"
+        "--event-log-handler (Use `everstep events` instead), --ft-log-server-port (Everstep does not need this option)"
         in said
     )
 
