@@ -108,8 +108,10 @@ def test_the_page_alone_says_why_a_group_does_not_train(tmp_path: Path, spawn: S
                 "TRAINING", "2 of 2", "No group has failed since", "loss 0.125", "goodput"
             )
             await page.read_until("of 1,000,000", "done in", f"train.py {tmp_path}, started")
+            await page.read_until("train.py job night run")
+            assert await page.evaluate("document.title") == "2/2 · train.py"
             await page.press("log")
-            await page.read_until("Group g-0 has written last", "rank 0 of group g-0 on")
+            await page.read_until("Group g-0: recent output", "rank 0 of group g-0 on")
             await page.press("close")
             os.kill(int((tmp_path / "pid g-1").read_text()), signal.SIGKILL)
             text = await page.read_until("group g-1 failed", "back after", "2 of 2", "1/3")
@@ -154,7 +156,7 @@ def test_the_page_alone_says_why_a_group_does_not_train(tmp_path: Path, spawn: S
             await page.read_until("starting again", "2 of 2")
             await page.press("close")
             await page.press("stop the job")
-            await page.read_until("The job ends.")
+            await page.read_until("Stop the job after the current step?")
             await page.press("stop")
             await page.read_until("STOPPED")
             await page.press("close")
@@ -218,10 +220,10 @@ def test_the_page_asks_for_a_key_and_shows_buttons_to_operators_alone(tmp_path: 
 
         async def look(page: Page) -> None:
             await page.go(f"{running.url}/jobs/job")
-            await page.read_until("This lighthouse has a job token")
+            await page.read_until("This dashboard requires a key")
             await page.go("about:blank")
             await page.go(f"{running.url}/jobs/job#key=wrong")
-            await page.read_until("The key is not one of this lighthouse")
+            await page.read_until("This key is not valid for this lighthouse")
             await page.go("about:blank")
             await page.go(f"{running.url}/jobs/job#key={http_key(TOKEN, 'read')}")
             assert "drain" not in await page.read_until("1 of 1")

@@ -1,6 +1,6 @@
 """Takes the manual's pictures from running jobs: `python -m tests.manual.pictures`.
 
-The dashboard and `everstep top` need chromium and tmux. The live-recovery example needs root.
+It needs root, chromium and tmux.
 """
 
 import argparse
@@ -30,11 +30,13 @@ STYLES = {
     "33": "color:#eb4",
 }
 
-# In this job, group 1 meets a corrupt record until its restarts are used up.
+# In this job, group 1 fails once and rejoins. The job has its own host name and mounts, so that the
+# pictures show no name or path of the machine that takes them.
 JOB = """
 <!-- file: train.py -->
 ```python
 import time
+from pathlib import Path
 
 import torch
 
@@ -43,8 +45,9 @@ import everstep as es
 
 def read_batch(rank, step):
     time.sleep(0.2)
-    if rank == 1 and step >= 150:
-        raise ValueError("corrupt record 1234")
+    if rank == 1 and step >= 150 and not Path("failed").exists():
+        Path("failed").touch()
+        raise OSError(5, "Input/output error")
     x = torch.randn(64, 16)
     return x, x.sum(1, keepdim=True)
 
@@ -62,12 +65,21 @@ with es.Manager() as manager:
         manager.metrics(loss=loss)
         print(f"step {step} done")
 ```
+<!-- file: start.sh -->
+```sh
+hostname node1
+echo "127.0.0.1 localhost node1" > hosts
+mount --bind hosts /etc/hosts
+mount --bind . /mnt
+mount --bind "$TMPDIR" /var/tmp
+cd /mnt
+TMPDIR=/var/tmp exec everstep run --replica-groups auto --nproc-per-node 3 --rdzv-id night train.py
+```
 <!-- run: background=job -->
 ```console
-$ everstep run --replica-groups auto --nproc-per-node 4 --rdzv-id night --max-restarts 2 train.py
+$ unshare --uts --mount sh -e start.sh
 ```
-<!-- wait: job "step 300 done" -->
-<!-- wait: job "used up" -->
+<!-- wait: job "step 330 done" -->
 ```console
 $ everstep page
 ```
@@ -88,7 +100,7 @@ def _top(directory: Path) -> str:
     with tmux(directory) as terminal:
         terminal("resize-window", "-x", str(COLUMNS), "-y", str(ROWS))
         terminal("send-keys", command, "Enter")
-        wait_until(lambda: "DEGRADED" in terminal("capture-pane", "-p"), DEADLINE_S, every_s=LOOK_S)
+        wait_until(lambda: "TRAINING" in terminal("capture-pane", "-p"), DEADLINE_S, every_s=LOOK_S)
         return terminal("capture-pane", "-p", "-e").rstrip()
 
 
@@ -107,16 +119,17 @@ def _as_html(screen: str) -> str:
 async def _photograph(url: str, screen: str, directory: Path) -> None:
     async with browser(directory / "profile") as page:
         await page.go(url)
-        await page.read_until("DEGRADED", "corrupt record")
-        await _save(page, "phone.png", width=390)
+        await page.read_until("TRAINING", "3 of 3", "Input/output error")
         await _save(page, "page.png", width=1200)
         await page.press("details")
-        await page.read_until("Traceback")
+        shown = await page.read_until("Traceback") + screen
+        assert str(directory) not in shown, shown
+        assert str(ROOT) not in shown, shown
         (IMAGES / "failure.png").write_bytes(await page.look(width=1200, height=700))
         top = directory / "top.html"
         top.write_text(_as_html(screen))
         await page.go(top.as_uri())
-        await page.read_until("DEGRADED")
+        await page.read_until("TRAINING")
         await _save(page, "top.png", width=1080)
 
 

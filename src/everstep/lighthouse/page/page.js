@@ -23,7 +23,7 @@ const CODE_SPAN = /`([^`]+)`/g;
 // In a text, what stands between backticks becomes code.
 function withCodeSpans(child) {
   if (typeof child !== "string") return child;
-  return child.split(CODE_SPAN).map((part, i) => (i % 2 ? h("code", { title: "a click selects it" }, part) : part));
+  return child.split(CODE_SPAN).map((part, i) => (i % 2 ? h("code", { title: "click to select" }, part) : part));
 }
 
 function h(tag, attributes, ...children) {
@@ -89,6 +89,12 @@ const short = (number) => (typeof number === "string" ? number : String(Number(n
 const groupName = (name) => (name === "" ? "all workers" : name);
 const titleOf = (name) => (name === "" ? "The workers" : `Group ${name}`);
 
+// Return the file name of the job's script, or "". `script` is a command line, quoted for a shell.
+function scriptName({ script }) {
+  const [path] = /^(?:'[^']*'|"[^"]*"|\S)*/.exec(script);
+  return path.replace(/'([^']*)'|"([^"]*)"/g, "$1$2").split("/").at(-1);
+}
+
 const LANE = {
   training: "training", running: "training", leaving: "training", recovering: "recovering",
   waiting: "waiting", rival: "waiting", starting: "waiting", silent: "detecting",
@@ -125,7 +131,7 @@ function headline(summary) {
   return h("div", { class: "headline" },
     h("h1", { class: toneOfJob(summary) }, summary.headline),
     summary.wanted > 0 && !summary.ending && !(summary.is_degraded && summary.training < summary.wanted) &&
-      h("span", {}, h("b", {}, `${summary.training} of ${summary.wanted}`), " groups train"),
+      h("span", {}, h("b", {}, `${summary.training} of ${summary.wanted}`), " groups training"),
     epochAndBatch(summary),
     summary.step_s_ago !== null &&
       h("span", {}, "step ", h("b", {}, formatCount(summary.script_step)),
@@ -187,24 +193,25 @@ function row(group, summary) {
     h("td", { "data-name": "step", class: "number" },
       group.step === null ? "" : formatCount(group.step + summary.uncounted_steps)),
     h("td", { "data-name": "restarts", class: "number" },
-      group.restarts_max ? `${group.restarts}/${group.restarts_max}` : String(group.restarts || "")),
+      group.restarts_max ? `${group.restarts}/${group.restarts_max}` : String(group.restarts ?? 0)),
     h("td", { class: "failure" }, group.failure && `${clock(group.failed_at, summary.at)} ${group.failure} `,
       (group.is_well || summary.state === "finished") && detailsButton(group, summary)),
     h("td", { class: "actions" },
       mayOperate && group.has_agent && h("button", { onclick: () => showLog(summary.job, group) }, "log"),
       mayOperate && isInQuorum && " ",
       mayOperate && isInQuorum && h("button", {
-        onclick: () => confirmThen(`Let group ${group.name} leave at the next step boundary?`, "drain",
+        onclick: () => confirmThen(`Remove group ${group.name} from the job after the current step?`, "drain",
           { job: summary.job, group: group.name }) }, "drain")));
 }
 
 function table(summary) {
   const names = ["group", "host", "state", "for", "step", "restarts", "last failure", ""];
-  const head = names.map((name) => h("th", { class: ["step", "restarts"].includes(name) && "number" }, name));
+  const classes = { step: "number", restarts: "number", "last failure": "failure" };
+  const head = names.map((name) => h("th", { class: classes[name] }, name));
   const hidden = summary.known - summary.groups.length;
   return [
     h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, summary.groups.map((group) => row(group, summary)))),
-    hidden > 0 && h("p", { class: "dim" }, `and ${formatCount(hidden)} more, none in worse trouble than these`)];
+    hidden > 0 && h("p", { class: "dim" }, `and ${formatCount(hidden)} more; groups with problems are shown first`)];
 }
 
 function excluded(summary) {
@@ -240,8 +247,10 @@ function timeline(summary) {
   const groups = summary.groups.filter((group) => group.turns.length);
   if (!groups.length) return [];
   const seconds = shownSeconds(summary);
-  const legend = [["training", "training"], ["recovering", "copies the state"], ["waiting", "starts or waits"],
-    ["detecting", "silent"], ["absent", "absent"]];
+  // For a script without a Manager, the timeline shows only when its processes ran, including their startup.
+  const hasTrained = groups.some((group) => group.turns.some(([, state]) => state === "training"));
+  const legend = [["training", hasTrained ? "training" : "running"], ["recovering", "recovering"],
+    ["waiting", "starting or waiting"], ["detecting", "not responding"], ["absent", "down"]];
   return [
     h("h2", {}, `Timeline: ${duration(seconds)}`),
     h("div", { class: "lanes" }, groups.map((group) => lane(group, summary.at - seconds, summary.at)),
@@ -305,15 +314,16 @@ function incidents(summary) {
 
 function showJob(summary) {
   if (summary === null) {
-    document.title = `${job}: not here`;
-    show(h("h1", {}, "No such job"), h("p", {}, `Nobody has connected for the job ${job} yet. The dashboard waits for it.`));
+    document.title = `${job}: not found`;
+    show(h("h1", {}, "No such job"), h("p", {}, `The job ${job} has not connected yet. This page updates when it does.`));
     return;
   }
   const progress = summary.state === "training" ? `${summary.training}/${summary.wanted}` : summary.state;
-  const [scriptName] = summary.script.split(" ");
-  document.title = `${progress} · ${scriptName || summary.job}`;
+  const name = scriptName(summary);
+  document.title = `${progress} · ${name || summary.job}`;
+  patch(document.getElementById("job"), h("span", { id: "job" }, name && h("b", {}, name), ` job ${summary.job}`));
   const inTrouble = summary.groups.filter((group) => !group.is_well);
-  const stop = () => confirmThen("Let every group leave at the next step boundary? The job ends.", "stop", { job });
+  const stop = () => confirmThen("Stop the job after the current step?", "stop", { job });
   show(
     headline(summary),
     summary.script && h("p", { class: "dim" }, h("code", {}, summary.script), `, started ${dayAndTime(summary.started_at)}`),
@@ -335,7 +345,7 @@ function showJob(summary) {
 function showJobs({ jobs, count: total }) {
   document.title = "Everstep";
   if (!jobs.length) {
-    show(h("h1", {}, "No job yet"), h("p", {}, "Nobody has connected to this lighthouse. Start a job with ",
+    show(h("h1", {}, "No job yet"), h("p", {}, "No job has connected to this lighthouse. Start a job with ",
       h("code", {}, `everstep run --job-ranks --lighthouse ${location.host} …`), ", and the dashboard shows it. ",
       "For a native loop or a trainer, write `--replica-groups auto` in place of `--job-ranks`."));
     return;
@@ -343,8 +353,8 @@ function showJobs({ jobs, count: total }) {
   const head = ["job", "started", "state", "groups", "step", "speed", "goodput", "lost", ""].map((name) => h("th", {}, name));
   show(h("h1", {}, total === 1 ? "1 job" : `${formatCount(total)} jobs`),
     h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, jobs.map((summary) => h("tr", {},
-      h("td", { class: "job" }, h("a", { href: `/jobs/${encodeURIComponent(summary.job)}` }, summary.job),
-        summary.script && h("div", { class: "dim" }, summary.script)),
+      h("td", { class: "job" }, h("a", { href: `/jobs/${encodeURIComponent(summary.job)}` }, summary.script || summary.job),
+        summary.script && h("div", { class: "dim" }, `job ${summary.job}`)),
       h("td", { "data-name": "started" }, summary.started_at ? dayAndTime(summary.started_at) : ""),
       h("td", { class: toneOfJob(summary) }, summary.headline),
       h("td", { "data-name": "groups" }, summary.wanted && !summary.ending ? `${summary.training} of ${summary.wanted}` : ""),
@@ -370,16 +380,16 @@ async function readLog(query) {
 
 async function showLog(jobId, group) {
   const text = await readLog({ job: jobId, group: group.name, now: 1 });
-  openDialog(h("b", {}, `${titleOf(group.name)} has written last`), h("pre", { tabindex: 0 }, text),
-    h("button", { onclick: () => showLog(jobId, group) }, "again"), " ", closeButton());
+  openDialog(h("b", {}, `${titleOf(group.name)}: recent output`), h("pre", { tabindex: 0 }, text),
+    h("button", { onclick: () => showLog(jobId, group) }, "refresh"), " ", closeButton());
   const shown = dialog.querySelector("pre");
   shown.scrollTop = shown.scrollHeight;
 }
 
 async function showFailure(jobId, group) {
   const text = report ? report.words[group.name] : await readLog({ job: jobId, group: group.name });
-  openDialog(h("b", {}, `Group ${group.name}: ${group.failure}`),
-    h("pre", { tabindex: 0 }, text || "No output of this failure was recorded here."),
+  openDialog(h("b", {}, `${titleOf(group.name)}: ${group.failure}`),
+    h("pre", { tabindex: 0 }, text || "No output was recorded for this failure."),
     group.log && h("p", {}, "Full log: ", h("code", {}, `${group.host}:${group.log}`)), closeButton());
 }
 
@@ -402,10 +412,10 @@ function askForKey() {
     main.replaceChildren();
     watch();
   };
-  main.replaceChildren(h("h1", {}, "This lighthouse has a job token"),
-    wasWrong ? h("p", { class: "bad" }, "The key is not one of this lighthouse.") : "",
-    h("p", {}, "Run ", h("code", {}, "everstep page"), " where the token is, and open the address that it prints. ",
-      "Or give the key of that address here:"), form);
+  main.replaceChildren(h("h1", {}, "This dashboard requires a key"),
+    wasWrong ? h("p", { class: "bad" }, "This key is not valid for this lighthouse.") : "",
+    h("p", {}, "Run ", h("code", {}, "everstep page"), " on a machine with the job token, and open the address that it prints. ",
+      "Or enter the key from that address here:"), form);
   input.focus();
 }
 
@@ -452,7 +462,7 @@ function showStaleness() {
   const isStale = lastMessageAt > 0 && silence > 5;
   const link = document.getElementById("link");
   link.className = isStale ? "bad" : "";
-  link.textContent = isStale ? `the lighthouse has not answered for ${duration(silence)}; the dashboard shows the state from then` : "";
+  link.textContent = isStale ? `the lighthouse has not answered for ${duration(silence)}; showing the last known state` : "";
   // The key goes along only if the reader follows a link.
   const key = sessionStorage.getItem("key");
   const place = location.pathname + (key ? `#key=${encodeURIComponent(key)}` : "");
