@@ -32,17 +32,25 @@ import offered_names
 import stored_jobs
 
 HERE = Path(__file__).resolve().parent
-# Each block of these pages runs after the first block of the first page. Releases up to 0.2.0 have
-# the pages of the second line.
-REFERENCE_PAGES_THAT_RUN = (
-    "reference/loops",
-    "reference/data",
-    "reference/checkpoints",
-    "reference/diloco",
-    "from-torchft",
-)
-PAGES_THAT_RUN = ("training-loop", "data", "checkpoints", "diloco", "from-torchft")
-FORMER_PAGES_THAT_RUN = ("rules", "data", "checkpoints", "validation", "migrating-from-torchft")
+# Each block of these pages runs after the first block of the first page. There is one entry for
+# each layout that the manual has had, newest first. The key is a path that identifies the layout.
+PAGES_THAT_RUN = {
+    "docs/migrate": (
+        "reference/loops",
+        "reference/samplers",
+        "reference/checkpointer",
+        "migrate/from-torchft",
+    ),
+    "docs/reference": (
+        "reference/loops",
+        "reference/data",
+        "reference/checkpoints",
+        "reference/diloco",
+        "from-torchft",
+    ),
+    "docs/rules.md": ("rules", "data", "checkpoints", "validation", "migrating-from-torchft"),
+    "docs": ("training-loop", "data", "checkpoints", "diloco", "from-torchft"),
+}
 NEEDS_MORE = r"(from|import) (webdataset|datasets|streaming)"
 # The links of 0.1.0 are of no later release's concern.
 HAS_ITS_OWN_PROTOCOL = "0.1.0"
@@ -90,9 +98,7 @@ def write_programs(checkout: Path, folder: Path) -> None:
     for example in checkout.glob("examples/**/*.py"):
         shutil.copyfile(example, folder / f"example-{example.name}.txt")
     is_former = (checkout / "docs/rules.md").exists()
-    names = FORMER_PAGES_THAT_RUN if is_former else PAGES_THAT_RUN
-    if (checkout / "docs/reference").is_dir():
-        names = REFERENCE_PAGES_THAT_RUN
+    names = next(pages for path, pages in PAGES_THAT_RUN.items() if (checkout / path).exists())
     frame = python_blocks(checkout / f"docs/{names[0]}.md")[0]
     for name in names:
         page = checkout / f"docs/{name}.md"
