@@ -10,12 +10,12 @@ import inspect
 import re
 import runpy
 import sys
-import textwrap
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-import everstep
+import api_page
+
 from everstep import cli, exit_codes
 from everstep.commands import declaration
 from everstep.commands.job_options import JOB_OPTIONS
@@ -28,49 +28,13 @@ from everstep.core.member.transitions import TRANSITIONS, Transition
 from everstep.core.rendezvous import node as nodes
 from everstep.core.rendezvous import rendezvous_nodes
 from everstep.core.types import Action, LineageEntry, MemberId, Phase, QuorumId, Report, genesis
+from everstep.launcher.config.command_line import SHOW_INTRODUCTION
 from everstep.launcher.config.option_declaration import Option
 from everstep.launcher.config.option_table import OPTIONS
 from everstep.link.websocket import auth, codec, retries, server, traffic
 
 DOCS = Path(__file__).parent
 BLOCK = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
-SIGNATURE_WIDTH = 100
-
-# The public names in the order of the API page, each with the methods that are for users.
-API = {
-    "init_process_group": "",
-    "Manager": (
-        "steps epochs rank world_size "
-        "is_main current_step register register_state_dict_fn section evaluate allreduce "
-        "process_group metrics report_error errored num_participants participating_rank "
-        "is_participating batches_committed start_step should_commit state_dict load_state_dict "
-        "start drain shutdown"
-    ),
-    "DistributedDataParallel": "no_sync",
-    "Optimizer": "step",
-    "StepResult": "",
-    "DistributedSampler": "epochs batches steps epoch set_epoch skipped",
-    "ShardedLoader": "steps skipped",
-    "Checkpointer": "",
-    "MemoryCheckpointer": "epochs steps enumerate",
-    "RngState": "",
-    "DiLoCo": "step",
-    "LocalSGD": "",
-    "restartable": "",
-    "Attempt": "",
-    "heartbeat": "",
-    "section": "",
-    "subscribe_events": "",
-    "subscribe_failures": "",
-    "Subscription": "next cursor close",
-    "JobEvent": "",
-    "EventKind": "",
-    "Lighthouse": "in_thread",
-    "LighthouseSettings": "",
-    "configure_logging": "",
-}
-# Everstep makes these objects itself, so users need their fields and not their constructors.
-RESULTS = ("StepResult", "Attempt", "Subscription", "JobEvent", "EventKind")
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -97,74 +61,6 @@ def main(argv: list[str] | None = None) -> int:
 
 def _filled(match: re.Match[str]) -> str:
     return f"{match[1]}\n" + "\n".join(BLOCKS[match[2]]()) + f"\n\n{match[3]}"
-
-
-# ---- the API
-
-
-def _api() -> Iterator[str]:
-    for name, methods in API.items():
-        yield from _public_name(name, methods.split())
-        yield ""
-    others = [name for name in everstep.__all__ if name not in API and not name.startswith("_")]
-    rows = []
-    for name in others:
-        error = getattr(everstep, name)
-        if not (inspect.isclass(error) and issubclass(error, BaseException)):
-            raise SystemExit(f"es.{name} is missing in the table API of docs/generate.py")
-        rows.append((f"`{name}`", " ".join(_documented(error, name).split())))
-    yield from ("## Exceptions", "")
-    yield from _table(("exception", "meaning"), rows)
-
-
-def _public_name(name: str, methods: list[str]) -> Iterator[str]:
-    public = getattr(everstep, name)
-    yield from (f"## {name}", "")
-    if name not in RESULTS:
-        call = f"es.{name}{_parameters(public)}"
-        yield "```text"
-        yield from textwrap.wrap(call, SIGNATURE_WIDTH, subsequent_indent="    ")
-        yield from ("```", "")
-    yield _documented(public, name)
-    if name == "EventKind":
-        kinds = ", ".join(f"`{kind.value}`" for kind in public)
-        yield ""
-        yield from textwrap.wrap(f"The values are {kinds}.", 120, break_on_hyphens=False)
-    if methods:
-        yield ""
-        yield from _table(
-            ("method or property", "meaning"), [_member(public, it) for it in methods]
-        )
-
-
-def _member(owner: type, name: str) -> tuple[str, str]:
-    """Return how a method or a property is written, and the first paragraph of its docstring."""
-    member = getattr(owner, name)
-    written = name + _parameters(member) if callable(member) else name
-    summary, _, _ = _documented(member, f"{owner.__name__}.{name}").partition("\n\n")
-    return f"`{written}`", " ".join(summary.split())
-
-
-def _documented(thing: object, name: str) -> str:
-    text = inspect.getdoc(thing)
-    if not text:
-        raise SystemExit(f"es.{name} is for users, so it needs a docstring")
-    return text
-
-
-def _parameters(function: Callable[..., object]) -> str:
-    """Return the parameters with their defaults, but without annotations."""
-    parameters = [
-        parameter.replace(annotation=inspect.Parameter.empty, default=_shown(parameter.default))
-        for parameter in inspect.signature(function).parameters.values()
-        if parameter.name != "self"
-    ]
-    return str(inspect.Signature(parameters)).replace("=Ellipsis", "=...")
-
-
-def _shown(default: object) -> object:
-    """Replace a function by dots, because its `repr` has an address in it."""
-    return ... if callable(default) and default is not inspect.Parameter.empty else default
 
 
 # ---- the command line
@@ -200,7 +96,14 @@ def _default(option: Option) -> str:
 
 def _commands() -> Iterator[str]:
     """Yield a table of all commands, and the options that many share, and the lighthouse's."""
-    rows = []
+    rows = [
+        (
+            "`everstep config show ARGUMENTS`",
+            "Print the options of `everstep run`.",
+            SHOW_INTRODUCTION,
+        ),
+        ("`everstep config explain OPTION`", "Describe one option of `everstep run`.", ""),
+    ]
     for name, (command, options) in cli.COMMANDS.items():
         if name in cli.FORMER_COMMANDS:
             continue
@@ -210,7 +113,7 @@ def _commands() -> Iterator[str]:
         usage = " ".join(["everstep", name, *positionals, *["[JOB OPTIONS]"] * is_of_a_job])
         flags = [f"`{_written(it)}`: {it[1]['help']}" for it in own if it[0][0].startswith("-")]
         said = "See [below](#everstep-lighthouse)." if name == "lighthouse" else " ".join(flags)
-        rows.append((f"`{usage}`", " ".join(_documented(command, name).split()), said))
+        rows.append((f"`{usage}`", " ".join(str(command.__doc__).split()), said))
     yield from _table(("command", "what it does", "options"), rows)
     yield from ("", "### Job options", "")
     yield from _argparse_options(JOB_OPTIONS)
@@ -332,30 +235,30 @@ def _limits() -> Iterator[str]:
         (codec, "FRAME_BYTES_MAX", "one message"),
         (auth, "HANDSHAKE_BYTES_MAX", "one message of the handshake"),
         (auth, "HANDSHAKE_S", "from the accepted connection to Accepted"),
-        (server, "SEND_BYTES_MAX", "unread by one receiver, who then loses its link"),
+        (server, "SEND_BYTES_MAX", "unread bytes after which a receiver is disconnected"),
         (server, "LINKS_MAX", "connections of one lighthouse"),
         (server, "HANDSHAKES_MAX", "unauthenticated connections served at once"),
         (traffic, "QUEUE_MESSAGES_MAX", "waiting to be sent by a member"),
-        (retries, "RETRY_MAX_S", "between a member's tries to connect again"),
-        (replica, "FAILED_AGAIN_S", "until a failure that nobody reacted to is reported again"),
+        (retries, "RETRY_MAX_S", "between a member's attempts to reconnect"),
+        (replica, "FAILED_AGAIN_S", "until an unanswered failure is reported again"),
         (
             roster,
             "LISTS_KNOWN_MAX",
-            "member lists that the lighthouse counts on a member to keep",
+            "member lists that the lighthouse expects a member to keep",
         ),
         (rendezvous_nodes, "NODES_MAX", "nodes of one rendezvous"),
         (agents, "WORKERS_MAX", "workers of one agent"),
-        (nodes, "ENDED_KEPT_MAX", "workers whose end a node says again on a new link"),
+        (nodes, "ENDED_KEPT_MAX", "worker exits that a node repeats after reconnecting"),
         (
             worker_book,
             "KEPT_MAX",
-            "workers of a job that have ended, or are to end, that the lighthouse knows",
+            "exited or evicted workers that the lighthouse remembers for a job",
         ),
         (types, "REPLICA_ID_CHARS_MAX", "characters of a replica_id"),
         (types, "JOB_ID_CHARS_MAX", "characters of a job_id"),
     ]
     rows = [(f"`{name}`", f"{getattr(module, name):,}", what) for module, name, what in bounds]
-    yield from _table(("limit", "value", "of what"), rows)
+    yield from _table(("limit", "value", "applies to"), rows)
 
 
 # ---- reading source, writing Markdown
@@ -407,7 +310,7 @@ def _table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> Iterator[s
 
 # Each of these stands on exactly one page.
 BLOCKS: dict[str, Callable[[], Iterator[str]]] = {
-    "api": _api,
+    "api": api_page.lines,
     "exit_codes": _exit_codes,
     "our_options": _our_options,
     "torchrun_options": _torchrun_options,

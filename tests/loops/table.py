@@ -25,14 +25,14 @@ ROWS = (
     ),
     Row(
         "EMA, SWA, a momentum encoder (MoCo), the best weights so far",
-        'Call `manager.register("ema", ema)`, so that a returning group '
+        'Call `manager.register("ema", ema)`, so that a rejoining group '
         "[gets the average too](#ema-and-other-state-of-your-own).",
         "an_average_of_the_weights swa moco back_to_the_best_weights",
     ),
     Row(
         "`torch.compile` of the model or of `optimizer.step`",
-        'Nothing. Most tests use `backend="eager"`, one uses Inductor. While a returning group '
-        "compiles, the others continue. On GPUs, [compile layer by layer](gpu.md#what-to-expect).",
+        'Nothing. Most tests use `backend="eager"`, one uses Inductor. While a rejoining group '
+        "compiles, the others continue. On GPUs, [compile layer by layer](nccl.md).",
         "a_compiled_model_and_a_compiled_step a_compiled_model_with_statistics",
     ),
     Row(
@@ -63,7 +63,7 @@ ROWS = (
         "accumulation_of_another_count_in_each_process the_last_batch_of_an_epoch_counts_in_the_next",
     ),
     Row(
-        "BatchNorm, counts of experts' loads, a recurrent state, a running normaliser",
+        "BatchNorm, expert load counters, a recurrent state, a running normalizer",
         "Nothing. [Buffers](#buffers) are shared when torch's DDP shares them.",
         "batch_norm_with_several_passes experts_whose_loads_are_used_after_the_step "
         "a_recurrent_state_for_each_process a_recurrent_state_that_only_begins_alike "
@@ -73,7 +73,7 @@ ROWS = (
         "buffers_of_many_dtypes_and_one_that_no_checkpoint_has",
     ),
     Row(
-        "a validation on every process, or on the first",
+        "validation on every rank, or on rank 0",
         "Nothing, but [`manager.evaluate()`](#validation) is faster.",
         "evaluation_after_each_step the_first_process_validates_the_inner_module_alone "
         "each_process_validates_and_lowers_the_learning_rate_by_its_own_loss",
@@ -91,8 +91,8 @@ ROWS = (
         "a_foreach_optimizer a_capturable_optimizer_with_a_tensor_as_learning_rate optimizer_hooks",
     ),
     Row(
-        "several optimizers: GANs, soft actor-critic, a loss with weights",
-        "Give each wrapped model and optimizer [a `name`](#several-optimizers).",
+        "several optimizers: GANs, soft actor-critic, a loss with parameters",
+        "[Wrap each model and optimizer](#several-optimizers).",
         "a_gan dcgan wgan_gp a_critic_that_makes_three_steps_and_clips_its_weights soft_actor_critic "
         "two_optimizers_after_one_backward_pass an_optimizer_that_steps_every_third_time "
         "a_loss_with_weights_of_its_own",
@@ -109,9 +109,9 @@ ROWS = (
         "reptile first_order_maml",
     ),
     Row(
-        "local SGD by hand",
+        "custom local SGD",
         "Register the model, average over `manager.process_group`, and end each round with "
-        "`manager.should_commit()`. [`es.LocalSGD`](../diloco.md) does that for you.",
+        "`manager.should_commit()`. [`es.LocalSGD`](../guides/diloco.md) does that for you.",
         "local_sgd_by_hand",
     ),
     Row(
@@ -145,12 +145,12 @@ ROWS = (
     ),
     Row(
         "layers or optimizers that are added or reset later",
-        "[Decide by the job's step](#change-the-model-while-the-job-runs).",
+        "[Base the change on the job's step](#change-the-model-while-the-job-runs).",
         "layers_added_later a_parameter_group_added_later an_optimizer_built_anew "
         "a_layer_begins_anew",
     ),
     Row(
-        "collectives of your own: CLIP, a count of tokens, means for the log, an early stop",
+        "custom collectives: CLIP, token counts, averaged metrics, early stopping",
         "Pass them [`group=manager.process_group`](#reductions-of-your-own).",
         "clip_with_the_features_of_all a_loss_over_everybodys_tokens means_for_the_log "
         "objects_for_the_log the_first_process_stops_all the_first_process_gathers_and_deals_out "
@@ -158,7 +158,7 @@ ROWS = (
     ),
     Row(
         "PPO, truncated backpropagation through time, distillation, siamese nets",
-        "Nothing. A returning group [enters between two iterations](#where-a-group-enters-the-loop).",
+        "Nothing. A rejoining group [joins between two iterations](#where-a-group-enters-the-loop).",
         "ppo truncated_backpropagation_through_time distillation a_siamese_net",
     ),
     Row(

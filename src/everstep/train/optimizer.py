@@ -66,7 +66,8 @@ class Optimizer(torch.optim.Optimizer):
     - `name`: the key of its state in checkpoints. The default is "optimizer", and "optimizer_2" and
       so on for additional optimizers that are wrapped before training starts.
 
-    If a GradScaler skips `step()`, the next `zero_grad()` aborts the skipped step.
+    `param_groups`, `state` and `defaults` are those of the wrapped optimizer. If a GradScaler skips
+    `step()`, the next `zero_grad()` aborts the skipped step.
     """
 
     # torch's own __init__ is not called: all state belongs to the wrapped optimizer.

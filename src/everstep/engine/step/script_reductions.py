@@ -32,7 +32,7 @@ def checked_reduce_op(tensor: torch.Tensor, op: str) -> ReduceOp:
 
 
 class AllReduce:
-    """A script's own reduction that is under way."""
+    """The handle that `manager.allreduce()` returns."""
 
     def __init__(
         self,
