@@ -92,7 +92,8 @@ class Trial:
     @property
     def _fails_only_its_own_node(self):
         """Whether a rank of the other group fails after its loop, which restarts nothing."""
-        is_failure = self.kind in ("passing", "lasting", "kill")
+        # Everstep handles SIGTERM until the Manager ends. After that, the signal kills the rank.
+        is_failure = self.kind != "sigterm" or self.line > _end_of_manager_in(self.path)
         return is_failure and self.rank >= self.ranks and self.line > self._loop.end_lineno
 
     @property
@@ -173,6 +174,16 @@ class Trial:
 def _loop_in(script):
     loops = [it for it in ast.walk(ast.parse(script.read_text())) if type(it) is ast.For]
     return next(it for it in loops if "manager." in ast.unparse(it.iter))
+
+
+@functools.cache
+def _end_of_manager_in(script):
+    """Return the last line that the script runs with an open Manager."""
+    source = script.read_text()
+    for node in ast.walk(ast.parse(source)):
+        if ast.unparse(node).startswith(("with es.Manager(", "dist.destroy_process_group(")):
+            return node.end_lineno
+    return len(source.splitlines())
 
 
 def _counts_in(saved):
