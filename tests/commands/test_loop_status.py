@@ -62,7 +62,7 @@ def test_the_status_shows_the_epoch_and_the_scripts_step_and_keeps_the_jobs_for_
         text = printed_status(running, capsys)
         summary = json.loads(printed_status(running, capsys, "--json"))["summary"]
     assert "epoch 3 (6 more to go), batch 41 of 500  about step 1,540 of 5,000" in text
-    assert "`everstep rollback` count without them: for those this is step 43" in text
+    assert "`everstep rollback` do not count them, and call this step 43" in text
     assert [line for line in text.splitlines() if line.startswith("a ") and " 1,540" in line]
     assert (summary["step"], summary["last_step"]) == (43, 3503)
     assert (summary["script_step"], summary["script_last_step"]) == (1540, 5000)
@@ -175,4 +175,4 @@ def test_a_long_replay_is_no_stall_unless_it_stops():
     # The two groups stand still, one step apart.
     stopped = summary_after(*map(replaying, [41, 40] * 15))
     assert stopped["state"] == "stalled"
-    assert "steps again" in stopped["why"]
+    assert "steps before it advances" in stopped["why"]

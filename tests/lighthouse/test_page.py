@@ -125,7 +125,7 @@ def test_the_page_alone_says_why_a_group_does_not_train(tmp_path: Path, spawn: S
             )
             assert shown == [False, True]  # the timeline's
             (tmp_path / "break g-1").touch()
-            text = await page.read_until("1 of 2", "Group g-1: failed", "does not start it again")
+            text = await page.read_until("1 of 2", "Group g-1: failed", "will not restart it")
             # If the group has made ten steps since the kill, that restart no longer counts.
             assert re.search(r"again \((3 of 3 restarts|3 attempts in a row)", text)
             # read as text, not as HTML
@@ -153,7 +153,7 @@ def test_the_page_alone_says_why_a_group_does_not_train(tmp_path: Path, spawn: S
             await page.press("restart")
             await page.read_until("Restart group g-1?")
             await page.press("restart")
-            await page.read_until("starting again", "2 of 2")
+            await page.read_until("restarting now", "2 of 2")
             await page.press("close")
             await page.press("stop the job")
             await page.read_until("Stop the job after the current step?")
@@ -201,9 +201,9 @@ def test_the_page_shows_the_epoch_the_scripts_step_and_a_replay(tmp_path: Path) 
             text = await page.read_until(
                 "epoch 3 (6 more to go), batch 41 of 500",
                 "step 1,540 of 5,000",
-                "computes 40 steps again",
+                "repeats 40 steps before it advances",
                 "manager.enumerate(loader)",
-                "this is step 43",
+                "call this step 43",
             )
             # The second one is in the group's row.
             assert text.count("1,540") == 2

@@ -33,8 +33,8 @@ ROUND_STORE_TIMEOUT = datetime.timedelta(seconds=300)
 # The command `everstep admit` and the setting `crash_loop_limit` are still accepted, but have no
 # effect. Whoever uses them is told this.
 NO_CRASH_LOOPS = (
-    "the lighthouse holds no group back any more; `everstep run --max-restarts N` stops "
-    "restarting a group that fails again and again"
+    "the lighthouse no longer delays failing groups; `everstep run --max-restarts N` stops "
+    "restarting a group that fails repeatedly"
 )
 
 log = logging.getLogger("everstep")

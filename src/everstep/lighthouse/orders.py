@@ -106,7 +106,7 @@ class Orders:
         # the order reaches it over the link of one of them.
         if not self.book.links_of(name) and (links := self.book.former_links_of(name)):
             self._send(Order(OrderKind.RESTART, name, why), links)
-            return f"{_display_name(name)}: starting again, with a full budget of restarts"
+            return f"{_display_name(name)}: restarting now, with the restart count reset"
         links = self._require_links(name, status)
         if not is_forced:
             _check_that_others_hold_the_state(name, status)
@@ -115,7 +115,9 @@ class Orders:
         kill_after_s = 0.0 if _holds_no_state(name, status) else None
         # One order is enough. When that node leaves the rendezvous round, the others restart too.
         self._send(Order(OrderKind.RESTART, name, why, kill_after_s), links[:1])
-        return f"{_display_name(name)}: ending, and starting again; this does not use up a restart"
+        return (
+            f"{_display_name(name)}: restarting now; this does not count toward the restart limit"
+        )
 
     def drain_outsider(self, name: str, status: Status, grace_s: float) -> str | None:
         """End a group outside of the quorum, and return the answer for the operator.

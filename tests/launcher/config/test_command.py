@@ -62,7 +62,7 @@ def test_options_without_effect_are_one_warning(spawn: Spawner) -> None:
     assert process.wait() == 0
     said = process.stderr_path.read_text()
     assert (
-        "without effect here: --monitor-interval (Worker exits are detected immediately), --logs-specs ("
+        "these options have no effect here: --monitor-interval (Worker exits are detected immediately), --logs-specs ("
         in said
     )
     assert (

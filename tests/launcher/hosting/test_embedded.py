@@ -39,4 +39,4 @@ def test_a_limit_of_zero_is_refused_by_its_option():
 
 def test_a_limit_for_a_separate_lighthouse_gets_a_warning(caplog):
     with lighthouse_of(settings("--lighthouse 127.0.0.1:29520 --join-timeout 60 x.py")):
-        assert "without effect here: --join-timeout" in caplog.text
+        assert "these options have no effect here: --join-timeout" in caplog.text

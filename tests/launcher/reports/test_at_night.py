@@ -100,7 +100,7 @@ def test_a_person_is_told_of_a_group_that_is_given_up_and_restarts_it(spawn, tmp
 
         (tmp_path / "break 1").unlink()
         restart = re.search("`everstep (restart 1 [^`]*)`", text)[1]
-        assert "starting again" in everstep(spawn, tmp_path, *restart.split())
+        assert "restarting now" in everstep(spawn, tmp_path, *restart.split())
         summary_when(lighthouse, training(2))
         ask(lighthouse, "stop")
         assert agent.wait(PATIENCE_S) == 0

@@ -233,7 +233,7 @@ def _how_to_start_given_up(record: GroupRecord, job_id: str, report: Row) -> Adv
     # The group's rendezvous stays closed for a minute (`closed_kept_s` in rendezvous_nodes.py), so
     # the advice says to wait that long.
     return advice(
-        f"`everstep run` does not start it again ({record.agent_action}). Fix the cause. ",
+        f"`everstep run` will not restart it ({record.agent_action}). Fix the cause. ",
         then,
         ", at least a minute after the failure, run this on its node or on another: `",
         command_pieces,

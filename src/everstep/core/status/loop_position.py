@@ -98,7 +98,7 @@ def about_counts(summary: Summary) -> list[str]:
         return []
     return [
         f"the step includes about {summary['uncounted_steps']:,} from before the script resumed. "
-        f"Logs, events and `everstep rollback` count without them: for those this is step "
+        "Logs, events and `everstep rollback` do not count them, and call this step "
         f"{summary['step']:,}"
     ]
 
@@ -111,6 +111,6 @@ def about_replay(summary: Summary) -> str:
     if steps == 1:
         return "the job resumed mid-epoch, and repeats 1 step"
     return (
-        f"the job has resumed within an epoch, and computes {steps:,} steps again before it "
-        "advances. To resume at the batch, loop over `manager.enumerate(loader)`"
+        f"the job resumed mid-epoch, and repeats {steps:,} steps before it advances. To resume at "
+        "the batch, loop over `manager.enumerate(loader)`"
     )

@@ -244,5 +244,5 @@ def apply_log_options(options: ParsedOptions) -> None:
     ]
     if ignored:
         logging.getLogger("everstep.launcher").warning(
-            "without effect here: %s", ", ".join(ignored)
+            "these options have no effect here: %s", ", ".join(ignored)
         )

@@ -123,8 +123,8 @@ def warn_of_unused_limits(settings: JobSettings, url: str) -> None:
     options = settings.options
     if given := [options.named(name) for name in LIGHTHOUSE_LIMITS if options.is_given(name)]:
         log.warning(
-            "without effect here: %s. The lighthouse at %s has its own timeouts: give them to the "
-            "command that starts it, such as `everstep lighthouse`",
+            "these options have no effect here: %s. The lighthouse at %s has its own timeouts: "
+            "pass them to the command that starts it, such as `everstep lighthouse`",
             ", ".join(given),
             url,
         )
