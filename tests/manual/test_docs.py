@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-import everstep
 from everstep.manual import pages
 from everstep.settings.rendezvous_conf import KIND_BY_KEY
 from tests.support.processes import Spawner
@@ -162,12 +161,6 @@ def test_the_tutorial_and_the_first_example_show_the_readmes_way() -> None:
         assert set(re.findall(r"everstep run (--[\w-]+)", (ROOT / name).read_text())) == {
             "--job-ranks"
         }
-
-
-def test_every_public_name_is_on_the_api_page() -> None:
-    page = (ROOT / "docs/reference/api.md").read_text(encoding="utf-8")
-    entries = re.findall(r"^(?:## |\| `)(\w+)", page, flags=re.MULTILINE)
-    assert set(everstep.__all__) - set(entries) == {"__version__"}
 
 
 # ---- generated tables

@@ -196,7 +196,7 @@ def _check_replay_file(plan: Plan) -> None:
     with _process_pool() as pool:
         if error := pool.submit(_recipe_of(plan).try_out).exception():
             raise ConfigError(
-                f"--replay {plan.replay} needs a class Plain, as `everstep help reference/campaign` shows. "
+                f"--replay {plan.replay} needs a class Plain, as `everstep help fault-injection` shows. "
                 f"A trial step and validation with this file raised {error!r}"
             )
 

@@ -34,7 +34,7 @@ def tables(runs: dict[str, RunResult]) -> str:
         findings = [(it.claim, HOLDS[it.holds], it.detail) for it in run.findings]
         parts.append(markdown(("claim", "holds", "found"), findings))
         parts.append(_by_cause(run.costs))
-    parts.append("`everstep help reference/campaign` explains the claims and the columns.\n")
+    parts.append("`everstep help fault-injection` explains the claims and the columns.\n")
     return "\n".join(parts)
 
 

@@ -54,7 +54,7 @@ _TOO_SHORT = (
 )
 _ADVICE = (
     "Give manager.enumerate() torch's own DataLoader or a loader with a complete state_dict(), and "
-    "put loggers and other wrappers around the call (`everstep help reference/convert`)"
+    "put loggers and other wrappers around the call (`everstep help converted-scripts`)"
 )
 _CANNOT_SKIP = f"the loader raised %s while skipping to the job's batch. {_ADVICE}"
 _TOO_SLOW = f"the epoch ended before the loader had reached the job's batch. {_ADVICE}"

@@ -25,19 +25,19 @@ _WARNING_FOR_ONE_RANK = (
     "replica groups. Write dist.{call}(..., group=manager.process_group), and use that group's "
     "size() and rank(). For code that you cannot change, call "
     "manager.process_group.make_default() after init_process_group() "
-    "(`everstep help reference/sharded`)"
+    "(`everstep help process-groups`)"
 )
 _WARNING_FOR_SEVERAL_RANKS = (
     "{place}: dist.{call}() on torch's default group reaches only the {ranks} ranks of this "
     "replica group. To reach the other groups too, follow it with dist.{call}(..., "
     "group=manager.process_group). If it is meant for this group alone, pass "
-    "group=dist.group.WORLD to silence this warning (`everstep help reference/sharded`)"
+    "group=dist.group.WORLD to silence this warning (`everstep help process-groups`)"
 )
 # For a script that has made the default group by hand, from the processes of several groups.
 _WARNING_FOR_SEVERAL_GROUPS = (
     "{place}: dist.{call}() on torch's default group spans several replica groups, so it fails or "
     "hangs once one of them is lost. group=manager.process_group survives that, and spans one rank "
-    "of each replica group (`everstep help reference/sharded`). If you mean the default group, pass "
+    "of each replica group (`everstep help process-groups`). If you mean the default group, pass "
     "group=dist.group.WORLD to silence this warning"
 )
 

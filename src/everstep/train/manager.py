@@ -414,7 +414,7 @@ class Manager(FormerMethods):
                 f"the position of a {type(stateful).__name__} belongs to one replica group, and "
                 "other groups must not copy it: read it through es.ShardedLoader, which keeps "
                 "every group's position. An es.DistributedSampler keeps the positions "
-                "automatically (`everstep help reference/data`)"
+                "automatically (`everstep help samplers`)"
             )
         if isinstance(stateful, dict) and not hasattr(stateful, "load_state_dict"):
             load = functools.partial(_replace_entries, stateful)

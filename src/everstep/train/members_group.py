@@ -504,7 +504,7 @@ def _check_count(count: int, members: Sequence[object]) -> None:
         raise ConfigError(
             f"got {count} tensors for {len(members)} members: call process_group.size() in each "
             "step, since it can change. With this process group, torch's DDP needs init_sync=False "
-            "and find_unused_parameters=True (`everstep help reference/sharded`)"
+            "and find_unused_parameters=True (`everstep help process-groups`)"
         )
 
 

@@ -22,7 +22,7 @@ from everstep.monitor.script_line import script_line
 
 _OLD_LIGHTHOUSE = (
     "es.init_process_group() needs a lighthouse of release 0.4 or newer: upgrade this job's "
-    "lighthouse (`everstep help upgrade`)"
+    "lighthouse (`everstep help compatibility`)"
 )
 _TOO_LARGE = (
     "the collectives before the training loop are too large: their results are kept for groups "
