@@ -1,4 +1,4 @@
-"""The layers of docs/internals/architecture.md hold: for every file as it is, and each rule does catch what it forbids."""
+"""The documented layers hold for every file, and each rule catches what it forbids."""
 
 import collections
 import json
