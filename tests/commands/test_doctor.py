@@ -52,7 +52,7 @@ ASKS_FOR_REBOOT = "case $1 in *recovery*) echo '3, Reboot'; exit;; esac"
 @pytest.mark.parametrize(
     ("program", "said", "is_fatal"),
     [
-        ("echo '3, NVIDIA H200, 2, Not Active, P0'", "2 memory errors", True),
+        ("echo '3, NVIDIA H200, 2, Not Active, P0'", "2 uncorrected memory errors", True),
         ("echo '3, NVIDIA H200, 0, Active, P0'", "NVIDIA H200", False),
         (f"{OLD_DRIVER}; echo '3, H200, [N/A], [N/A], [GPU requires reset]'", "a reset", True),
         (f"{ASKS_FOR_REBOOT}; echo '3, H200, 0, Not Active, P0'", "requires a reset", True),

@@ -162,7 +162,7 @@ def test_the_end_that_a_dead_group_has_estimated_does_not_count():
 )
 def test_a_replay_is_said_instead_of_all_is_well(steps, words, has_remedy):
     text = explanation.of_job(summary_after(replaying(steps)), "")
-    assert f"computes {words} again" in text
+    assert f"repeats {words}" in text
     assert ("manager.enumerate(loader)" in text) == has_remedy
     assert "The job is healthy" not in text
     assert "The job is healthy" in explanation.of_job(

@@ -198,7 +198,7 @@ def test_an_unsupported_class_fails_when_it_is_called_and_not_when_it_is_importe
 
     assert not isinstance(torchft.ProcessGroupGloo(), ProcessGroupXCCL | None)
     for unsupported in ProcessGroupXCCL, type("Subclass", (ProcessGroupXCCL,), {}):
-        with pytest.raises(ConfigError, match=r"no ProcessGroupXCCL .* help from-torchft"):
+        with pytest.raises(ConfigError, match=r"torchft's ProcessGroupXCCL: .* help from-torchft"):
             unsupported(timeout=timedelta(seconds=30))
 
 

@@ -127,7 +127,7 @@ def test_the_page_alone_says_why_a_group_does_not_train(tmp_path: Path, spawn: S
             (tmp_path / "break g-1").touch()
             text = await page.read_until("1 of 2", "Group g-1: failed", "will not restart it")
             # If the group has made ten steps since the kill, that restart no longer counts.
-            assert re.search(r"again \((3 of 3 restarts|3 attempts in a row)", text)
+            assert re.search(r"restart it \((3 of 3 restarts|3 attempts in a row)", text)
             # read as text, not as HTML
             assert "ValueError: <b>corrupt</b> record 1234, train.py:14" in text
             assert "others went on after" in text

@@ -8,7 +8,7 @@ SCRIPT = Path(__file__).with_name("forms_script.py")
 REFUSALS = {
     "sparse_sum": "ConfigError: dist.all_reduce() of a sparse tensor",
     "product": "ConfigError: ReduceOp.PRODUCT is not supported",
-    "gather_without_room": "ConfigError: dist.all_gather() has 2 numbers",
+    "gather_without_room": "ConfigError: dist.all_gather() has 2 elements",
     "scatter_of_objects_into_nothing": "ValueError: Expected argument scatter_object_output_list",
 }
 
