@@ -29,7 +29,7 @@ API = {
         ),
         "DistributedDataParallel": (
             "no_sync require_backward_grad_sync broadcast_buffers forward_sync_buffers device "
-            "register_comm_hook"
+            "process_group register_comm_hook"
         ),
         "Optimizer": "step optimizer",
         "StepResult": "",
@@ -116,7 +116,10 @@ API = {
 }
 # These are public in addition to the exceptions in `everstep.__all__`.
 OTHER_EXCEPTIONS = (
+    "errors.NodeExcluded",
     "errors.RecoveryFailed",
+    "errors.RendezvousEnded",
+    "errors.RendezvousTimedOut",
     "errors.StateMismatch",
     "errors.StepInterrupted",
     "monitor.RankMonitorClientError",
