@@ -96,7 +96,7 @@ def test_a_manifest_that_arrives_damaged_again_and_again_is_called_so() -> None:
     for token in (b"", TOKEN):
         with serving(snapshot, token) as (_, url):
             with Proxy(url, _flip_in(snapshot.manifest_bytes[20:40])) as proxy:
-                with pytest.raises(RecoveryFailed, match="damaged"):
+                with pytest.raises(RecoveryFailed, match="corrupted"):
                     fetched(proxy.url, token=token)
 
 

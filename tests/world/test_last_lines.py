@@ -190,7 +190,8 @@ if dist.get_rank() == 0:
 """
     job = start(script(tmp_path, FRAME + CONVERTED + source), groups=1).wait()
     assert steps_in("model.pt") == {5.0}
-    assert "was away" not in job.log
+    assert "without rank 0" not in job.log
+    assert "its last iteration" not in job.log
 
 
 @pytest.mark.parametrize("slow_rank", [0, 1])
