@@ -17,6 +17,7 @@ import traceback
 import warnings
 
 import torch
+from fakegpu_devices import check_devices
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 # These launch no kernel, or have none for the CPU that does the same.
@@ -108,6 +109,7 @@ def _taking(name, args):
 
 
 def _compute(name, *args, **kwargs):
+    check_devices(_operation(name), args, kwargs)
     call = _Call(name)
     host_args = call.to_host(args)
     host_kwargs = {key: call.to_host(value) for key, value in kwargs.items()}
