@@ -127,7 +127,7 @@ class FinalState:
         state: dict[str, Any] = _file_at(paths[0]).read(lambda _, local: local)[0]
         state |= state.get("everstep", {}).get(_OWN_PARTS, {})
         for name in facts.own_parts:
-            self._part(name).load(state[name])
+            self._live_state.placement.load(self._part(name), state[name])
 
     def _own_names(self) -> tuple[str, ...]:
         if not self._live_state.registry.has_ranks:

@@ -16,8 +16,8 @@ import xxhash
 
 from everstep.memory.buffers import Buffer, checksum
 from everstep.recovery.checksums import tensor_checksums
-from everstep.recovery.layout import as_bytes, lay_out
-from everstep.recovery.manifest import DTYPES, Limits, Manifest, TensorNode, build, decode, encode
+from everstep.recovery.layout import as_bytes, lay_out, view_of
+from everstep.recovery.manifest import Limits, Manifest, build, decode, encode
 from everstep.recovery.sharded import Meshes
 from everstep.recovery.snapshot import memory_of
 
@@ -128,26 +128,39 @@ def read_state(
     sizes = dict(zip(keys, manifest.region_bytes, strict=True))
     places = _places(sizes, shared, slices=len(files) - 1)
     existing = _regions_of(current)
+    devices = _devices_here(description.devices, [existing.get(key) for key in keys])
     for key, view in _regions_of({name: current[name] for name in dicts}).items():
         if view.nbytes < view.untyped_storage().nbytes():
             existing.pop(key, None)
 
     regions = []
-    for key, device in zip(keys, description.devices, strict=True):
+    for key, device in zip(keys, devices, strict=True):
         region = existing.get(key)
-        if region is None or str(region.device) != device or not region.is_contiguous():
+        if region is None or region.device != device or not region.is_contiguous():
             region = torch.empty(sizes[key], dtype=torch.uint8, device=device)
         if saved := files[places[key].file][places[key].span]:
             region.copy_(torch.frombuffer(saved, dtype=torch.uint8))
         regions.append(region)
 
-    def make_tensor(node: TensorNode) -> torch.Tensor:
-        region = regions[node.region]
-        tensor = torch.empty(0, dtype=DTYPES[node.dtype], device=region.device)
-        offset = region.storage_offset() // tensor.element_size() + node.offset
-        return tensor.set_(region.untyped_storage(), offset, node.shape, node.strides)
+    return build(manifest, lambda node: view_of(regions[node.region], node), Meshes(current).build)
 
-    return build(manifest, make_tensor, Meshes(current).build)
+
+def _devices_here(
+    names: Sequence[str], existing: Sequence[torch.Tensor | None]
+) -> list[torch.device]:
+    """Return this process's device for each region. A restarted rank may have another GPU.
+
+    The regions that exist here show which GPU has replaced which. Without any, it is the current one.
+    """
+    saved = [torch.device(name) for name in names]
+    replacements = {
+        device: region.device
+        for device, region in zip(saved, existing, strict=True)
+        if device.type == "cuda" and region is not None and region.is_cuda
+    }
+    if not replacements:
+        replacements = {it: torch.device("cuda") for it in saved if it.type == "cuda"}
+    return [replacements.get(device, device) for device in saved]
 
 
 def _regions_of(state: Mapping[str, object]) -> dict[int, torch.Tensor]:

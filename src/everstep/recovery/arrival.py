@@ -13,7 +13,7 @@ import torch
 from everstep.errors import RecoveryFailed
 from everstep.recovery.chunk_plan import RUN_CHUNKS_MAX
 from everstep.recovery.fit import SAME_KEYS_UNDER, check_fit
-from everstep.recovery.layout import as_bytes, lay_out
+from everstep.recovery.layout import as_bytes, lay_out, view_of
 from everstep.recovery.manifest import (
     DIGEST_BYTES,
     DTYPES,
@@ -334,7 +334,7 @@ class Arrival:
            yet. An example is the state of an optimizer that has not stepped here.
         4. New host memory, because the GPU may have no room for a second copy of anything.
         """
-        on_gpu = frozenset(manifest.on_gpu)
+        on_gpu = frozenset(manifest.on_gpu or ())
         layouts = list(zip(tensors_by_region(manifest), manifest.region_bytes, strict=True))
         # What does not fit is freed first, since there may be no room for two states.
         earlier = {key: self._allocations[key] for key in layouts if key in self._allocations}
@@ -400,11 +400,7 @@ class Arrival:
         return [memory_of(part.cpu()) for part in parts]
 
     def _tensor(self, node: TensorNode) -> torch.Tensor:
-        """Return the tensor that `node` describes, as a view of its region."""
-        region = self._regions[node.region]
-        tensor = torch.empty(0, dtype=DTYPES[node.dtype], device=region.device)
-        offset = int(region.storage_offset()) // tensor.element_size() + node.offset
-        return tensor.set_(region.untyped_storage(), offset, node.shape, node.strides)
+        return view_of(self._regions[node.region], node)
 
 
 def _copy(parts: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:

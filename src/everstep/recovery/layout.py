@@ -50,6 +50,7 @@ from everstep.recovery.manifest import (
     encode,
     pack,
 )
+from everstep.recovery.origins import Origin, origin_of
 from everstep.recovery.sharded import is_sharded, local_of, sharded_node
 
 # MessagePack has integers within these bounds.
@@ -390,7 +391,9 @@ def lay_out(
             f"chunk_bytes={chunk_bytes} is too small for a state of {sum(sizes)} bytes"
         )
     in_order = tuple(nodes[number] for number in range(len(nodes)))
-    return Manifest(FORMAT, VERSION, chunk_bytes, sizes, in_order, tree), sources
+    regions = {node.region for node in in_order if origin_of(tensors[node.path]) is Origin.GPU}
+    on_gpu = tuple(sorted(regions))
+    return Manifest(FORMAT, VERSION, chunk_bytes, sizes, in_order, tree, on_gpu=on_gpu), sources
 
 
 def in_order(
@@ -405,6 +408,7 @@ def in_order(
             msgspec.structs.replace(node, region=new_number[node.region])
             for node in manifest.tensors
         ),
+        on_gpu=tuple(sorted(new_number[region] for region in manifest.on_gpu or ())),
     )
     return reordered, [sources[region] for region in order]
 
@@ -427,6 +431,13 @@ def raw_view(tensor: torch.Tensor, begin: int, size: int) -> torch.Tensor:
     """Return a view of `size` bytes of the tensor's storage, from byte `begin` on."""
     view = torch.empty(0, dtype=torch.uint8, device=tensor.device)
     return view.set_(tensor.untyped_storage(), begin, (size,), (1,))
+
+
+def view_of(region: torch.Tensor, node: TensorNode) -> torch.Tensor:
+    """Return the tensor that `node` describes, as a view of its region's bytes."""
+    tensor = torch.empty(0, dtype=DTYPES[node.dtype], device=region.device)
+    offset = int(region.storage_offset()) // tensor.element_size() + node.offset
+    return tensor.set_(region.untyped_storage(), offset, node.shape, node.strides)
 
 
 def _as_integers(tensor: torch.Tensor) -> torch.Tensor:

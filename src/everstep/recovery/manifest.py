@@ -23,6 +23,7 @@ import msgspec
 import torch
 
 from everstep.errors import ConfigError, RemoteProtocolError
+from everstep.recovery.origins import Origin, note_origin
 
 FORMAT = "everstep-state"
 VERSION = 2
@@ -113,8 +114,9 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     # A sample for each chunk. With it a joiner can tell cheaply that its own version of a chunk
     # differs. A manifest on disk has no samples.
     samples: bytes = b""
-    # These regions lie on the sender's GPU. A manifest on disk names none.
-    on_gpu: tuple[int, ...] = ()
+    # These regions were on a GPU in the process that sent or saved them. The checkpoints of
+    # releases up to 0.6 have None.
+    on_gpu: tuple[int, ...] | None = None
 
     @property
     def total_bytes(self) -> int:
@@ -247,6 +249,14 @@ def build(
     With the defaults the tree is built *without data*: a TensorNode stands for each tensor, and a
     Sharded for each DTensor. That is enough to check a state before its bytes have arrived.
     """
+    on_gpu = frozenset(manifest.on_gpu or ())
+    elsewhere = Origin.UNKNOWN if manifest.on_gpu is None else Origin.HOST
+
+    def tensor(number: int) -> object:
+        node = manifest.tensors[number]
+        made = make_tensor(node)
+        note_origin(made, Origin.GPU if node.region in on_gpu else elsewhere)
+        return made
 
     def sharded(value: object) -> object:
         node = msgspec.convert(value, ShardedNode)
@@ -254,7 +264,7 @@ def build(
         return make_sharded(node, make_tensor(manifest.tensors[node.part]))
 
     makers: dict[int, Callable[[Any], object]] = {
-        TENSOR: lambda number: make_tensor(manifest.tensors[number]),
+        TENSOR: tensor,
         SHARDED: sharded,
         ARRAY: _array,
         LARGE_ARRAY: _large_array,

@@ -109,8 +109,7 @@ class Snapshot:
             copied = self._gpu_copier.in_host_memory([part for head in heads for part in head])
             heads = [[next(copied) for _ in head] for head in heads]
         samples = b"".join(sample_of([memory_of(part) for part in head]) for head in heads)
-        on_gpu = tuple(number for number, region in enumerate(self._regions) if region.is_cuda)
-        return encode(msgspec.structs.replace(self.manifest, samples=samples, on_gpu=on_gpu))
+        return encode(msgspec.structs.replace(self.manifest, samples=samples))
 
     @property
     def total_bytes(self) -> int:

@@ -308,7 +308,7 @@ class CatchUp:
                 was_exact=progress.was_exact,
                 new_parts=self._state.new_parts,
             )
-            self._state.load_parts(donors_state, differing)
+            self._state.load_parts(donors_state, differing, check.own_state)
         # This script may not have created all that the donor's has: a part, or a submodule of one.
         lacking = pieces.unknown_parts or self._state.lacking_modules()
         if lacking:

@@ -211,7 +211,7 @@ class FirstWeights:
             return not isinstance(fetch.error, StateMismatch)
         self.unplaced_tensors.update(pieces.new_regions())
         # Call `load_state_dict()` only on the modules. The other parts wait until the group joins.
-        self._state.load_parts(fetch.state, self._state.registry.modules)
+        self._state.load_parts(fetch.state, self._state.registry.modules, own_state)
         self.is_fetched = True
         sent = sum(pieces.report.bytes_from.values())
         took_ms = (time.monotonic() - started_at) * 1e3

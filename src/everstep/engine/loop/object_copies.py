@@ -73,12 +73,14 @@ class ObjectCopies:
             # A part that has been replaced since has got its state from the job.
             if part is not None and self._registry.parts[name] is not part:
                 continue
+            # A part's own tensors return to the devices that they were on.
+            own_state = None if part is None else {name: state}
             with writes_unnoticed(list(_tensors_in(state))):
                 with runtime.copying("state"):
                     for tensor, value in values:
                         tensor.detach().copy_(value)
                 # The script may keep what it is given, and change it.
-                self._live_state.load_parts({name: _with_same_tensors(state)}, [name])
+                self._live_state.load_parts({name: _with_same_tensors(state)}, [name], own_state)
 
     def drop(self) -> None:
         self._copies = {}

@@ -13,7 +13,8 @@ from collections.abc import Callable
 import msgspec
 import torch
 
-from everstep.recovery.manifest import DTYPES, Limits, ShardedNode, TensorNode, build, decode
+from everstep.recovery.layout import view_of
+from everstep.recovery.manifest import Limits, ShardedNode, build, decode
 from everstep.recovery.snapshot import Snapshot
 
 # The header says where the state begins, and has the sizes of its Facts and its manifest.
@@ -107,13 +108,8 @@ class KeptFile:
             else torch.empty(0, dtype=torch.uint8, device="cpu")
             for at, size in zip(starts, manifest.region_bytes, strict=True)
         ]
-
-        def make_tensor(node: TensorNode) -> torch.Tensor:
-            tensor = torch.empty(0, dtype=DTYPES[node.dtype], device="cpu")
-            storage = regions[node.region].untyped_storage()
-            return tensor.set_(storage, node.offset, node.shape, node.strides)
-
-        return build(manifest, make_tensor, make_sharded), manifest.tree
+        state = build(manifest, lambda node: view_of(regions[node.region], node), make_sharded)
+        return state, manifest.tree
 
     def _header(self) -> tuple[int, ...]:
         return _HEADER.unpack(self._bytes_at(0, _HEADER.size).ljust(_HEADER.size, b"\0"))

@@ -16,6 +16,7 @@ import torch
 from everstep.core.types import Lineage, OrderedSet
 from everstep.engine.member.rank_exchange import RankExchange
 from everstep.engine.state.late_entries import LateEntries
+from everstep.engine.state.placement import Placement
 from everstep.engine.state.rank_values import RankValues
 from everstep.engine.state.registry import Part, Registry
 from everstep.engine.state.saved_positions import SavedPositions
@@ -200,6 +201,8 @@ class LiveState:
         # The parts registered since the most recent `load`. They may have their initial values.
         self.new_parts: set[str] = set()
         self.rank_values = RankValues(registry)
+        # Every restored state reaches its part through this object.
+        self.placement = Placement(registry)
         self.checkpoints = Checkpoints()
         self.positions = SavedPositions()
         # Exchanges values among the ranks of this group. It is None until the Manager has started.
@@ -301,12 +304,20 @@ class LiveState:
             if name in names or name.rpartition(".")[0] in names
         }
 
-    def load_parts(self, state: Mapping[str, object], names: Iterable[str]) -> None:
-        """Apply these parts of another group's state, and leave the others as they are."""
+    def load_parts(
+        self,
+        state: Mapping[str, object],
+        names: Iterable[str],
+        own_state: Mapping[str, object] | None = None,
+    ) -> None:
+        """Apply these parts of another group's state, and leave the others as they are.
+
+        `own_state` is a recent result of `save`. Pass it unless all ranks load the same parts.
+        """
         for name in names:
             part = state.get(name)
             if name in self._parts and isinstance(part, dict):
-                self._parts[name].load(part)
+                self.placement.load(self._parts[name], part, (own_state or {}).get(name))
 
     def keep_late_entries(self, name: str, module: torch.nn.Module) -> LateEntries:
         self.late_entries[name] = LateEntries(module)
@@ -346,7 +357,7 @@ class LiveState:
         if name in self._pending_loads:
             del self._pending_loads[name]
             with self.rank_values.loading(name, self.recovered) as part:
-                self._parts[name].load(part)
+                self.placement.load(self._parts[name], part)
 
     def drop_recovered(self, *, may_lack_parts: bool = False) -> None:
         """Drop the recovered state. Raises ConfigError if the script has not made all its parts.

@@ -40,6 +40,7 @@ from everstep.recovery.manifest import (
     build,
     dtype_name,
 )
+from everstep.recovery.origins import Origin, origin_of
 from everstep.recovery.sharded import Meshes, is_sharded, local_of
 from everstep.recovery.snapshot import memory_of
 from everstep.train.checkpoints import dcp_format
@@ -72,6 +73,7 @@ class _LocalTensor:
     shard: Shard
     strides: tuple[int, ...]
     is_sharded: bool
+    is_on_gpu: bool
 
 
 class StateCopy:
@@ -229,8 +231,15 @@ class StateCopy:
             for region, (path, local) in enumerate(self._tensors.items())
         )
         region_bytes = tuple(math.prod(node.shape) * DTYPES[node.dtype].itemsize for node in nodes)
+        on_gpu = tuple(region for region, it in enumerate(self._tensors.values()) if it.is_on_gpu)
         return Manifest(
-            manifests.FORMAT, VERSION, manifests.CHUNK_BYTES_MAX, region_bytes, nodes, self._tree
+            manifests.FORMAT,
+            VERSION,
+            manifests.CHUNK_BYTES_MAX,
+            region_bytes,
+            nodes,
+            self._tree,
+            on_gpu=on_gpu,
         )
 
 
@@ -246,7 +255,8 @@ def _described(tensor: torch.Tensor) -> _LocalTensor:
     # copy is made on the meta device, where it takes no memory.
     strides = tuple(torch.empty_like(local_of(stored), device="meta").stride())
     shard = dcp_format.shard_of(stored)
-    return _LocalTensor(dtype_name(tensor.dtype), shard, strides, is_sharded(tensor))
+    is_on_gpu = origin_of(tensor) is Origin.GPU
+    return _LocalTensor(dtype_name(tensor.dtype), shard, strides, is_sharded(tensor), is_on_gpu)
 
 
 def _is_written_here(tensor: Any) -> bool:

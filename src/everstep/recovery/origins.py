@@ -1,0 +1,34 @@
+"""Remembers which tensors in host memory were on a GPU in the process that sent or saved them.
+
+A state is usually read into host memory, since the GPU may have no room for it. Its parts are loaded
+later, and may be merged with others or sent on before that. So the origin is kept for each tensor
+object, for as long as that exists. engine/state/placement.py reads it.
+"""
+
+import enum
+
+import torch
+from torch.utils.weak import WeakIdKeyDictionary
+
+
+class Origin(enum.Enum):
+    """Where a tensor was when its state was sent or saved."""
+
+    HOST = enum.auto()
+    GPU = enum.auto()
+    # The checkpoints of releases up to 0.6 do not record devices.
+    UNKNOWN = enum.auto()
+
+
+_origins = WeakIdKeyDictionary()
+
+
+def note_origin(tensor: object, origin: Origin) -> None:
+    if isinstance(tensor, torch.Tensor) and tensor.is_cpu and origin is not Origin.HOST:
+        _origins[tensor] = origin
+
+
+def origin_of(tensor: torch.Tensor) -> Origin:
+    """Return the noted origin of a tensor in host memory, or else where the tensor is."""
+    origin: Origin = Origin.GPU if tensor.is_cuda else _origins.get(tensor, Origin.HOST)
+    return origin
