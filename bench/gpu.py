@@ -48,6 +48,7 @@ class Check:
     package: str = ""  # without it the check is left out
     # With --slow these arguments follow the command.
     smaller: tuple[str, ...] = ()
+    variables: dict[str, str] = dataclasses.field(default_factory=dict)
 
     @property
     def script(self) -> Path:
@@ -90,6 +91,7 @@ CHECKS = (
         limit_s=240,
         command=("bench/throughput.py", "--kills", "6"),
         smaller=("--size", "small", "--kills", "2"),
+        variables={"NCCL_NVLS_ENABLE": "0"},
     ),
     Check(
         name="memory",
@@ -172,6 +174,16 @@ CHECKS = (
             "lightning": "Lightning",
             "torchtitan": "torchtitan",
         }.items()
+    ),
+    # This comes last, since a failure may leave the GPUs unusable. 2 is NCCL's own default.
+    Check(
+        name="nvls",
+        claim="the same kills as in `neighbours`, with NVLink SHARP on where the machine has it",
+        limit_s=240,
+        command=("bench/throughput.py", "--kills", "6"),
+        needs_gpu=True,
+        smaller=("--size", "small", "--kills", "2"),
+        variables={"NCCL_NVLS_ENABLE": "2"},
     ),
 )
 LAUNCHED = (
@@ -267,7 +279,7 @@ def run(check: Check, device: str, environment: dict[str, str], left_s: float) -
         process = subprocess.Popen(
             command,
             cwd=ROOT,
-            env=environment,
+            env=environment | check.variables,
             stdout=output,
             stderr=subprocess.STDOUT,
             start_new_session=True,

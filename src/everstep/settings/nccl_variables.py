@@ -4,7 +4,10 @@ They are set in two places. The agent (`everstep run`) starts a worker `with_ncc
 `manager_settings` in config.py sets them in the process whose Manager uses NCCL.
 """
 
+import contextlib
+import os
 from collections.abc import Mapping
+from pathlib import Path
 
 # Everstep sets these variables even if the environment has other values for them.
 #
@@ -34,6 +37,32 @@ def missing_nccl_defaults(environ: Mapping[str, str]) -> dict[str, str]:
     if "TORCH_NCCL_TRACE_BUFFER_SIZE" in given:
         given.add("TORCH_FR_BUFFER_SIZE")
     return {name: value for name, value in NCCL_DEFAULTS.items() if name not in given}
+
+
+def nvls_default(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return what turns NVLink SHARP (NVLS) off, unless the user has configured it.
+
+    This is for a node with several replica groups. To set NVLS up, each of a node's ranks blocks in
+    the driver's `cuMulticastBindMem` until all have come, and an abort does not end that call. So a
+    group that dies at that moment could hang the others.
+    """
+    configured = {**_nccl_files(environ), **environ}
+    algorithms = configured.get("NCCL_ALGO", "").lower()
+    is_asked_for = "nvls" in algorithms and not algorithms.startswith("^")
+    return {} if is_asked_for or "NCCL_NVLS_ENABLE" in configured else {"NCCL_NVLS_ENABLE": "0"}
+
+
+def _nccl_files(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the settings in NCCL's configuration files, which a variable would override."""
+    of_user = environ.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf")
+    settings = {}
+    for path in ("/etc/nccl.conf", of_user):
+        # NCCL ignores a file that it cannot read, too.
+        with contextlib.suppress(OSError):
+            for line in Path(path).read_text(errors="replace").splitlines():
+                name, _, value = line.partition("=")
+                settings[name] = value
+    return settings
 
 
 def with_nccl_variables(environ: Mapping[str, str]) -> dict[str, str]:

@@ -9,7 +9,7 @@ from everstep.core.types import number_in_name
 from everstep.errors import ConfigError
 from everstep.launcher.config.settings import JobSettings
 from everstep.settings.config import count_in
-from everstep.settings.nccl_variables import with_nccl_variables
+from everstep.settings.nccl_variables import nvls_default, with_nccl_variables
 from everstep.settings.worker_environment import OFFERS_JOB_RANKS, Grouping, job_rank_variables
 
 # With `--max-restarts auto`, scripts read this as the number of restarts that are allowed.
@@ -26,6 +26,8 @@ def common_environment(settings: JobSettings) -> dict[str, str]:
     # As under torchrun, several workers on a node get one thread each.
     if settings.workers_on_node > 1:
         environment.setdefault("OMP_NUM_THREADS", "1")
+    if len(settings.replica_groups) > 1:
+        environment |= nvls_default(environment)
     # Workers need the job token. Without a token file, they get its value in a variable.
     if settings.token is not None and not environment.get("EVERSTEP_TOKEN_FILE"):
         environment["EVERSTEP_TOKEN"] = os.fsdecode(settings.token)
