@@ -157,6 +157,8 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     needs_founder: bool = False
     # How long the others pause in all if this group is left out and joins again (rule G3b).
     reentry_s: Seconds = 0.0
+    # "gloo" or "nccl". Releases up to 0.6 send none.
+    backend: str = ""
 
 
 class ClaimNumber(msgspec.Struct, frozen=True, tag="claim-number"):

@@ -263,3 +263,12 @@ def merge_reports(reports: Iterable[RecoveryReport | None], ranks: int) -> Recov
         transport=next((part.transport for part in parts if part.transport), ""),
         detail=next((part.detail for part in parts if part.detail), ""),
     )
+
+
+def describe_other_backend(own: str, of_job: str) -> str:
+    """Tell a group that it cannot join because of its backend, and what to do."""
+    where = "this node" if own == "gloo" else "their nodes"
+    return (
+        f"this replica group uses {own}, but the other groups use {of_job}. A GPU may be missing: "
+        f"check nvidia-smi and CUDA_VISIBLE_DEVICES on {where}, or give all groups the same backend"
+    )

@@ -63,5 +63,6 @@ def connect(
         proactive_recovery=settings.proactive_recovery,
         collective_timeout_s=settings.collective_timeout_s,
         reentry_s=min(reentry_s, settings.collective_timeout_s / 2),
+        backend=settings.backend,
     )
     return make_runtime(settings, config, host).__enter__()

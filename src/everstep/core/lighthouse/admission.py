@@ -13,7 +13,7 @@ from everstep.core.lighthouse.failures.failure_rounds import FailureRounds
 from everstep.core.lighthouse.membership.founding import JOB_FINISHED
 from everstep.core.lighthouse.membership.proposals import Proposer
 from everstep.core.lighthouse.split_brain.strangers import Strangers
-from everstep.core.lighthouse.state import releases
+from everstep.core.lighthouse.state import backends, releases
 from everstep.core.lighthouse.state.eviction import evict_without_event
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
@@ -261,7 +261,7 @@ class Admission:
         else:
             out += self._hello_without_state(peer, now)
         out += self._suspect_older_incarnations(member, now)
-        out += self._warn_of_other_release(member)
+        out += self._compare_with_members(member)
         return out + self._proposer.propose(now)
 
     def _add_peer(self, member: MemberId, link: int, hello: Hello, now: float) -> Peer:
@@ -287,12 +287,12 @@ class Admission:
                 out += self._rounds.suspect(older, Cause.SUPERSEDED, f"{member} started", now)
         return out
 
-    def _warn_of_other_release(self, sender: MemberId) -> list[Effect]:
-        """After a Hello, warn the joiners that run another release of Everstep than the job."""
-        if sender in self._joiners:
-            return releases.warn_kept_out(self._state, [sender])
-        # A member's Hello may be the first to show the job's release, so check all joiners.
-        return releases.warn_kept_out(self._state, self._joiners)
+    def _compare_with_members(self, sender: MemberId) -> list[Effect]:
+        """After a Hello, warn the joiners with another release, and refuse another backend."""
+        # A member's Hello may be the first to show what the job runs, so check all joiners then.
+        joiners = [sender] if sender in self._joiners else list(self._joiners)
+        warnings = releases.warn_kept_out(self._state, joiners)
+        return warnings + backends.refuse_joiners(self._state, joiners)
 
     def _shorten_wait_for(self, gone: tuple[MemberId, ...], now: float) -> None:
         """Wait only briefly for the members that a Hello reports as failed.

@@ -39,5 +39,7 @@ class ReplicaConfig:
     collective_timeout_s: float = 300.0
     # How long the others pause in all if this group steps aside and joins again (learners.py).
     reentry_s: float = 0.0
+    # The backend over which the groups reduce, "gloo" or "nccl".
+    backend: str = ""
     # The caller calls `show_pause` whenever the stopwatch has measured a pause.
     tells_pauses: bool = False

@@ -464,6 +464,7 @@ class ReplicaState:
             hears_deaths=True,
             takes_reprieve=True,
             reentry_s=config.reentry_s,
+            backend=config.backend,
             tells_pauses=self.config.tells_pauses,
             lends_at=self.joining.serves_at if self.joining.runs_along else (),
         )

@@ -22,7 +22,7 @@ from everstep.engine.joining.fetching import Fetcher
 from everstep.engine.joining.first_weights import FirstWeights
 from everstep.engine.joining.held_state import HeldState
 from everstep.engine.joining.quorum_transfers import QuorumTransfers, ms_since
-from everstep.engine.joining.rank_claim import RankClaim, check_same_setup, pack_claim, unpack_claim
+from everstep.engine.joining.rank_claim import RankClaim, check_same_setup, pack_claim, read_claims
 from everstep.engine.joining.serving import StateServer, trained_tensors
 from everstep.engine.joining.sliced_fetches import SlicedFetches
 from everstep.engine.member.rank_exchange import RankExchange
@@ -148,10 +148,11 @@ class Recovery:
             prefix=runtime.rank_prefix,
             token=runtime.token,
             extra_wait_s=JOINER_EXTRA_WAIT_S if claim.lineage is None else 0.0,
+            before_nccl=lambda payloads: read_claims(payloads, quorum_rank),
         )
         own = self._rank_claim(claim)
         with runtime.parking, _building():
-            claims = tuple(map(unpack_claim, group.configure(membership, pack_claim(own))))
+            claims = read_claims(group.configure(membership, pack_claim(own)), quorum_rank)
         check_same_setup(claims, quorum_rank)
         self._tell_checkpoints(quorum, claims)
         self.transfers.enter(quorum, quorum_rank, claims)
@@ -197,6 +198,7 @@ class Recovery:
             warms_up=True,
             confirms_results=True,
             compares_fully=True,
+            backend=runtime.view().config.backend,
             group_number=self._group_number,
         )
 

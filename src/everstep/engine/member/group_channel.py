@@ -47,6 +47,8 @@ class Introduction(msgspec.Struct, frozen=True):
     worker: str = ""
     # This is the release of Everstep that the follower runs.
     release: str = ""
+    # "gloo" or "nccl". Releases up to 0.6 send none.
+    backend: str = ""
 
 
 class _ChannelThread:
@@ -92,9 +94,12 @@ class FollowerHandler(Protocol):
 class GroupClient:
     """A follower's connection to its leader. Any thread may call `send` and `close`."""
 
-    def __init__(self, rank: int, handler: FollowerHandler, worker: str = "") -> None:
+    def __init__(
+        self, rank: int, handler: FollowerHandler, worker: str = "", backend: str = ""
+    ) -> None:
         self._rank = rank
         self._worker = worker
+        self._backend = backend
         self._handler = handler
         # The lock guards the socket, which is None before and after the connection.
         self._lock = threading.Lock()
@@ -149,7 +154,9 @@ class GroupClient:
         return [fd] if fd >= 0 else []
 
     def _connect_once(self, host: str, port: int, key: bytes, deadline: float) -> socket.socket:
-        about = msgspec.msgpack.encode(Introduction(self._rank, self._worker, __version__))
+        about = msgspec.msgpack.encode(
+            Introduction(self._rank, self._worker, __version__, self._backend)
+        )
         # A try gets at least RETRY_PAUSE_S, even at the deadline. It gets at most HANDSHAKE_S,
         # because this address may be outdated, and only the next try calls `locate` again.
         now = time.monotonic()
@@ -224,6 +231,8 @@ class GroupServer:
         self._workers: dict[int, str] = {}
         # The releases of Everstep that the followers run.
         self.releases: set[str] = set()
+        # The backend of each follower, by rank.
+        self.backends: dict[int, str] = {}
         self._all_connected = threading.Event()
         self._is_closing = False
         self._thread = _ChannelThread()
@@ -295,6 +304,7 @@ class GroupServer:
         introduction = _introduction_decoder.decode(connection.about)
         self._workers[introduction.rank] = introduction.worker
         self.releases.add(introduction.release)
+        self.backends[introduction.rank] = introduction.backend
         self._rank_of_connection[connection] = introduction.rank
         if self._is_closing:
             # `close` may have missed this connection, if it ran before the line above.

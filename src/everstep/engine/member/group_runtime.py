@@ -66,6 +66,16 @@ _EVICTED_AT_END = "this replica group was evicted, and cannot rejoin: the script
 log = logging.getLogger("everstep")
 
 
+def _check_same_backend(backends: dict[int, str]) -> None:
+    """Raise GroupFailed if only some ranks use NCCL. They would wait for the rest in its setup."""
+    on_cpu = sorted(rank for rank, backend in backends.items() if backend == "gloo")
+    if on_cpu and "nccl" in backends.values():
+        raise GroupFailed(
+            f"ranks {on_cpu} of this replica group use gloo, but its other ranks use nccl. A GPU "
+            "may be missing: check nvidia-smi and CUDA_VISIBLE_DEVICES for those ranks"
+        )
+
+
 def make_runtime(
     settings: ManagerSettings, replica: ReplicaConfig, host: str | None
 ) -> MemberRuntime:
@@ -256,6 +266,7 @@ class LeaderRuntime(RankRuntime):
                 f"ranks {missing} of this replica group did not connect to rank 0 in time; "
                 f"is WORLD_SIZE={self.group_size} correct?"
             )
+        _check_same_backend({0: self._settings.backend, **self._channel.backends})
         # The lighthouse is told the name that each rank has got from its agent ("" without an
         # agent), and the versions of Everstep that the ranks run.
         workers = (self._worker_name, *self._channel.workers())
@@ -339,7 +350,9 @@ class FollowerRuntime(RankRuntime):
         if self._settings.lighthouse is not None:
             self.recovery_address = self._open_servers()
         self._start_machine(self._config)
-        self._channel = GroupClient(self.group_rank, self, self._worker_name)
+        self._channel = GroupClient(
+            self.group_rank, self, self._worker_name, self._settings.backend
+        )
         timeout_s = self._settings.connect_timeout_s + STARTUP_MARGIN_S
         try:
             self._channel.connect(self._leader_address.locate, timeout_s)

@@ -16,7 +16,7 @@ connected and says that it holds state, the process is a stranger, and the group
 from collections.abc import Collection, Sequence
 
 from everstep.core.events import EventKind, JobEvent, Publish, of_quorum
-from everstep.core.lighthouse.state import operator_advice, releases
+from everstep.core.lighthouse.state import backends, operator_advice, releases
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.roster import Peer
 from everstep.core.lighthouse.state.suspicions import KNOWN_DEAD
@@ -126,6 +126,8 @@ class Founding:
         are_enough = len(self._joiners) >= self._min_replicas
         are_all_here = 0 < self._expected_replicas <= len(self._joiners)
         if are_enough and (are_all_here or now >= self._deadline):
+            if refusals := backends.refuse_founders(state):
+                return refusals + self.try_found(now)
             self._why_no_founder = self._lack_of_founder()
             if not self._why_no_founder:
                 return self._found_unless_outdated(now)

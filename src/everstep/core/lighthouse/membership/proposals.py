@@ -14,7 +14,7 @@ import msgspec
 
 from everstep.core.events import EventKind, of_member, of_quorum
 from everstep.core.lighthouse.membership.handover import Handover
-from everstep.core.lighthouse.state import releases
+from everstep.core.lighthouse.state import backends, releases
 from everstep.core.lighthouse.state.lighthouse_state import JobState
 from everstep.core.lighthouse.state.progress import is_busy_in_script
 from everstep.core.lighthouse.state.roster import Peer
@@ -126,7 +126,9 @@ class Proposer:
             is_paused = self._state.paths.pause_of(member.replica_id) is not None
             if is_paused or member in self._state.suspicions.suspects:
                 continue
-            if not self._runs_release(peer, job_releases):
+            if not self._runs_release(peer, job_releases) or not backends.fits_job(
+                self._state, peer
+            ):
                 continue
             # An evicted process says Hello again at once, from its link thread, while its script
             # may still be compiling. If it were let in now, the members would wait for it again.
