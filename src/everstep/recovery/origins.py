@@ -6,6 +6,7 @@ object, for as long as that exists. engine/state/placement.py reads it.
 """
 
 import enum
+from collections.abc import MutableMapping
 
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
@@ -20,7 +21,7 @@ class Origin(enum.Enum):
     UNKNOWN = enum.auto()
 
 
-_origins = WeakIdKeyDictionary()
+_origins: MutableMapping[torch.Tensor, Origin] = WeakIdKeyDictionary()
 
 
 def note_origin(tensor: object, origin: Origin) -> None:
@@ -30,5 +31,4 @@ def note_origin(tensor: object, origin: Origin) -> None:
 
 def origin_of(tensor: torch.Tensor) -> Origin:
     """Return the noted origin of a tensor in host memory, or else where the tensor is."""
-    origin: Origin = Origin.GPU if tensor.is_cuda else _origins.get(tensor, Origin.HOST)
-    return origin
+    return Origin.GPU if tensor.is_cuda else _origins.get(tensor, Origin.HOST)
