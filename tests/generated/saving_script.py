@@ -92,6 +92,8 @@ for epoch in manager.epochs(len(SCORES)):
         best["weights"].update(copy.deepcopy(net.state_dict()))
         save(best, "best.pt")
 
+with open(f"after-loop-{rank}", "a") as file:
+    print(os.getpid(), file=file)
 if rank == 0:
     save(best, "export.pt")
     if SAVING.upload != "works" and is_first_time("failed"):

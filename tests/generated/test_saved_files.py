@@ -105,9 +105,14 @@ def test_the_final_state_has_rank_0s_best_model(run, tmp_path, registers):
 
 
 @pytest.mark.soak
-def test_the_export_does_not_run_again_if_the_best_model_is_lost(run):
-    log = run(Saving(reloads_best=False, victim=None, upload="loses the copy"), code=1)
+@pytest.mark.parametrize(("registers", "ranks"), [(REGISTERS[0], 2), (REGISTERS[1], 1)])
+def test_no_rank_passes_its_loop_again_if_the_best_model_is_lost(run, tmp_path, registers, ranks):
+    saving = Saving(
+        registers=registers, ranks=ranks, reloads_best=False, victim=None, upload="loses the copy"
+    )
+    log = run(saving, code=1)
     assert "rank 0's is lost" in log
+    assert {len(it.read_text().split()) for it in tmp_path.glob("after-loop-*")} == {1}, log
 
 
 @pytest.mark.soak

@@ -91,6 +91,53 @@ if rank == 0 and now in (3, 20):
     assert "whole_steps" not in log
 
 
+FIRST_SCORE = """
+if rank == 0 and now == 10:
+    record["best"] = 9.0
+    torch.save({"record": record}, "last.pt")
+"""
+
+
+@soak
+@pytest.mark.parametrize("kind", ["dict", "object"])
+def test_rank_0_keeps_a_first_score_that_no_other_rank_has_compared(start, tmp_path, kind):
+    results, _ = results_of(
+        start,
+        tmp_path,
+        setup=RECORDS[kind],
+        each_step=FIRST_SCORE,
+        result='record["best"]',
+        deaths={10: 0},
+    )
+    assert results == [9, 0]
+
+
+@soak
+def test_a_checkpoint_that_replaces_such_a_score_is_named(start, tmp_path):
+    setup = """
+record = saved["record"] if saved and rank == 0 else {"best": 0.0}
+manager.register("record", record)
+while saved and not os.path.exists("all-died"):
+    time.sleep(0.05)
+es.Checkpointer(manager, "checkpoints", every_steps=5)
+"""
+    dies_alone = """
+if os.path.exists("checkpoints/step-15/.metadata") and not os.path.exists("all-died"):
+    open("all-died", "w").close()
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+    results, log = results_of(
+        start,
+        tmp_path,
+        setup=setup,
+        each_step=FIRST_SCORE + dies_alone,
+        result='record["best"]',
+        deaths={10: 0},
+    )
+    assert results == [0, 0]
+    assert log.count("saved by group 1, which had never changed the entry 'best'") == 1
+
+
 @soak
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_an_average_that_only_rank_0_registers_stays_with_it(start, tmp_path, ranks):

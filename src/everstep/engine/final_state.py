@@ -23,7 +23,7 @@ from everstep.engine.ranks.rank_layout import RankLayout
 from everstep.engine.state.kept_file import Box, Facts, KeptFile
 from everstep.engine.state.live_state import LiveState
 from everstep.engine.state.registry import Part
-from everstep.errors import ConfigError, first_line
+from everstep.errors import first_line
 from everstep.monitor import agent_notes, saves
 from everstep.net.memory_file import free_memory_bytes
 from everstep.recovery import Snapshot
@@ -38,10 +38,6 @@ _WRITER = "everstep.train.checkpoints.final"
 _NOT_KEPT = (
     "the final state cannot be kept in host memory, so a failure after the loop would end the "
     "job: %s"
-)
-_OWN_STATE_IS_LOST = (
-    "the last lines cannot run again: some of the registered state belongs to single ranks, as a "
-    "copy of the best weights does, and rank 0's is lost"
 )
 # A complete copy has the objects that only this rank has registered under this key of the engine's
 # part. Other ranks and Checkpointers would refuse them as parts.
@@ -114,15 +110,10 @@ class FinalState:
             participant.session.runtime.log.warning(_NOT_KEPT, first_line(error))
 
     def restore_own_parts(self) -> None:
-        """Load this rank's own parts for a rerun. Raises ConfigError if rank 0's are lost."""
+        """Load this rank's own parts for a rerun."""
         paths = final_state_paths()
         facts = None if paths is None else _file_at(paths[0]).facts()
         if paths is None or facts is None:
-            if (
-                self._participant.numbers.rank() == 0
-                and self._live_state.rank_values.lacks_own_state
-            ):
-                raise ConfigError(_OWN_STATE_IS_LOST)
             return
         state: dict[str, Any] = _file_at(paths[0]).read(lambda _, local: local)[0]
         state |= state.get("everstep", {}).get(_OWN_PARTS, {})

@@ -13,6 +13,9 @@ from everstep.engine.engine import Engine
 from everstep.engine.loop.listeners import Listener
 from everstep.engine.range_loop import Unit
 from everstep.engine.state.entry_digests import number_of
+from everstep.engine.state.kept_file import KeptFile
+from everstep.errors import ConfigError
+from everstep.settings.worker_environment import final_state_paths
 
 # The ranks exchange their names as a Bloom filter, with this many slots and marks for each name.
 SLOTS = 1024
@@ -23,12 +26,19 @@ _ONLY_SOME_REGISTER = (
     "only some ranks register %r, so Everstep neither copies nor saves it. Load it from the "
     "script's own checkpoint, or keep it on all ranks"
 )
+_OWN_STATE_IS_LOST = (
+    "the code after the training loop cannot run again: some of the registered state belongs to "
+    "single ranks, as a copy of the best weights does, and rank 0's is lost"
+)
 
 
 class RankState(Listener):
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._values = engine.live_state.rank_values
+        # In a rerun, all ranks know these two facts about rank 0.
+        self._has_rank_zero_lost_copy = False
+        self._has_rank_zero_own_parts = False
 
     def registered_names(self) -> torch.Tensor:
         """Return two rows, whose minimum says for each slot: do all ranks mark it, and which first?"""
@@ -52,6 +62,30 @@ class RankState(Listener):
         self._values.is_rerun = is_rerun
         group = participant.numbers.job_ranks().group_number
         self._values.begin(group, sum_of, may_warn=participant.group_place()[0] == 0)
+
+    def rank_zeros_facts(self) -> torch.Tensor:
+        """Return two flags, whose maximum over all ranks goes to `note_rank_zeros_facts`."""
+        flags = [False, False]
+        if self._values.is_rerun and self._engine.participant.numbers.rank() == 0:
+            paths = final_state_paths()
+            has_lost_copy = paths is None or KeptFile(paths[0]).facts() is None
+            flags = [has_lost_copy, bool(self._engine.registry.own_parts)]
+        return torch.tensor(flags, dtype=torch.int32, device="cpu")
+
+    def note_rank_zeros_facts(self, flags: torch.Tensor) -> None:
+        self._has_rank_zero_lost_copy, self._has_rank_zero_own_parts = map(bool, flags)
+
+    def check_rerun(self) -> None:
+        """Raise ConfigError in every group if rank 0's own state is lost.
+
+        A group that continued could become the main one, and export its own unchanged values.
+        """
+        # Only the leader of a group has compared its entries with rank 0's.
+        needs_copy = torch.tensor([self._values.lacks_rank_zeros_entries], device="cpu")
+        if (ranks := self._engine.rank_layout.among_ranks) is not None:
+            ranks.share([needs_copy])
+        if self._has_rank_zero_lost_copy and (self._has_rank_zero_own_parts or needs_copy):
+            raise ConfigError(_OWN_STATE_IS_LOST)
 
     def _names(self) -> list[str]:
         return [name for name, part in self._engine.registry.parts.items() if part.is_scripts]

@@ -191,6 +191,8 @@ class World:
         # These reductions also make the groups wait for each other, so that they begin together.
         names, _ = self.reduce(self._rank_state.registered_names(), "min", END.name)
         self._rank_state.setup_ends(names, is_rerun=is_rerun)
+        facts, _ = self.reduce(self._rank_state.rank_zeros_facts(), "max", END.name)
+        self._rank_state.note_rank_zeros_facts(facts)
         extremes, _ = self.reduce(self._streams.digests(), END.op, END.name)
         self._streams.note_extremes(extremes)
         is_job_running = torch.tensor([self._setup.is_job_running], device="cpu")
@@ -213,6 +215,7 @@ class World:
         if lineage is not None:
             self._setup.note_entered(lineage.history, self._donors_digest or self._setup.digest)
         if engine.last_lines.rerun is not Rerun.NO:
+            self._rank_state.check_rerun()
             engine.last_lines.final_state.restore_own_parts()
 
     def loop_begins(self) -> None:

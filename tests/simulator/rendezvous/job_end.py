@@ -177,6 +177,10 @@ class Node:
         self._steps = LAST_STEP * is_first
         endings = [job.next_ending(self.group, rank) for rank in range(job.workers)]
         self.was_last_start_killed = "killed" in endings
+        if "is slow to join" in endings:
+            job.has_joined[self] = False
+            self._notes = [ScriptNote()] * job.workers
+            return
         is_in_loop = "killed in the loop" in endings
         job.is_last_save_missing |= is_in_loop and self.group == MAIN
         note = ScriptNote(

@@ -130,6 +130,7 @@ class JobClock:
         self._places = Frontier()
         # The history in which the frontiers' current pass runs.
         self._history = ""
+        self._rerun_began_at = float("-inf")
         self._of_main = _Series()
         # The job has not begun with all its ranks, so it ends whatever the others do.
         self.refused_start: JobFailure | None = None
@@ -218,6 +219,9 @@ class JobClock:
         if self._stands_still_since is None:
             self._stands_still_since = now
         of_mains = [self._failures[group] for group in mains if group in self._failures]
+        # The main rank is stopped, and reports no failure, if another group fails before it joins.
+        of_mains = [it for it in of_mains if it.failed_at > self._rerun_began_at]
+        self._rerun_began_at = now
         self._reruns += 1
         if self._reruns == 1:
             self._first_failure = _latest_of(of_mains).failed if of_mains else None

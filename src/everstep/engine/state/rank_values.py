@@ -48,6 +48,11 @@ _ALL_CHANGE = (
     "%s differs between the ranks, and a rank that returns gets the value of another. If that "
     "matters, let each rank load its own from a file, and do not register it"
 )
+_REPLACED = (
+    "the checkpoint was saved by group %d, which had never changed %s. Its value replaces the one "
+    "that rank 0 has made or loaded. If only rank 0 keeps that, as with a best score, register it "
+    "on rank 0 alone"
+)
 _UNREADABLE = "the state of %r cannot be read, so no group can get it from here for now: %s"
 # Under this key, a joiner's state lists the parts of which it has only some entries.
 _LENT = "lends_changes"
@@ -122,10 +127,10 @@ class RankValues:
         return bool(self._own & self._jobs or self._registry.own_parts)
 
     @property
-    def lacks_own_state(self) -> bool:
-        """Whether there is such state, and the latest load has not brought this group's."""
-        has_entries = self._source == self._group or str(self._group) in self._passed_on
-        return bool(self._registry.own_parts) or (self.has_own_state and not has_entries)
+    def lacks_rank_zeros_entries(self) -> bool:
+        """Whether some entries belong to single ranks, and the latest load lacks those of group 0."""
+        has_entries = "0" in self._passed_on if self._passed_on else self._source == 0
+        return bool(self._own & self._jobs) and not has_entries
 
     def parts_of_rank(self, *, is_rank_zero: bool) -> list[str]:
         """Return the names of the parts that no other rank could give back to this one.
@@ -320,13 +325,25 @@ class RankValues:
         if name in self._names:
             digests = self._read(name, reads_all=True) or {}
             made = {it: self._first.pop(it) for it in self._first_numbers(name)}
-            # What the job's start has replaced is no value of this rank's own.
-            self._jobs |= {
+            replaced = {
                 it
                 for it in made | digests
                 if made.get(it, _ABSENT).differs_from(digests.get(it, _ABSENT))
             }
+            self._warn_if_rank_zeros(replaced - self._jobs)
+            # What the job's start has replaced is no value of this rank's own.
+            self._jobs |= replaced
             self._first |= digests
+
+    def _warn_if_rank_zeros(self, replaced: set[int]) -> None:
+        """Name the entries that rank 0 may have changed just before it died, unseen by the others.
+
+        They look like any constant that a checkpoint must restore, such as the run's name.
+        """
+        is_rank_zero = self._group == 0 and self._may_warn
+        if is_rank_zero and self._is_from_checkpoint and self._source and not self.is_rerun:
+            for number in sorted(replaced)[:NAMED_MAX]:
+                log.warning(_REPLACED, self._source, self._entries[number])
 
     def _with_own_entries(self, name: str, loaded: dict[str, Any], source: int) -> dict[str, Any]:
         """Replace the own entries of the group `source` with those of this group."""

@@ -7,6 +7,7 @@ import pytest
 
 from everstep.core.lighthouse.completion import Completion
 from everstep.core.lighthouse.failures.incident_lines import IncidentLines
+from everstep.core.lighthouse.job_clock import JobClock
 from everstep.core.rendezvous.node_messages import Ending
 from tests.simulator.checkers import Violation
 from tests.simulator.rendezvous.job_end import LAST_STEP, JobEnd, Node
@@ -140,6 +141,32 @@ def test_a_rerun_that_fails_in_another_way_is_the_last_and_names_the_first_failu
     job = JobEnd(0, {"0": ["outage", "lacks a variable", "finishes"]})
     assert job.run() == [1, 1, 1]
     assert job.log[-1].startswith("group 0 died (outage) after the loop")
+
+
+def fail_before_the_main_rank_joins(*lighthouse_type):
+    endings = {"0": ["outage", "is slow to join"], "1": ["finishes", "lacks a variable"]}
+    for seed in range(5):
+        job = JobEnd(seed, endings, *lighthouse_type)
+        assert job.run() == [1, 1, 1]
+        if "lacks a variable" not in job.nodes["0"].why_job_failed or job.now > 120.0:
+            raise Violation(f"G15 the reruns took {job.now:.0f} s: {job.log[-1]}")
+
+
+def test_a_rerun_that_fails_before_the_main_rank_has_joined_is_the_last():
+    fail_before_the_main_rank_joins()
+
+
+def test_a_clock_that_judges_a_rerun_by_an_earlier_failure_is_caught():
+    class Clock(JobClock):
+        def judge_rerun(self, mains, now):
+            self._rerun_began_at = 0.0
+            return super().judge_rerun(mains, now)
+
+    class Lighthouse(SabotagedLighthouse):
+        clock_type = Clock
+
+    with pytest.raises(Violation, match="the reruns took"):
+        fail_before_the_main_rank_joins(Lighthouse)
 
 
 def reruns_for(failures, *lighthouse_type):
