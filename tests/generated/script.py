@@ -57,6 +57,7 @@ class Script:
         # This is not registered: the index of each batch, if the loop has given it a wrong one.
         self.wrong_batches = []
         self.sampler = None
+        self.has_step_aborted = False
 
     def train(self):
         manager = self.manager
@@ -172,6 +173,7 @@ class Script:
                 self.manager.allreduce(parameter.grad).wait()
         self.point()
         result = trainee.optimizer.step()
+        self.has_step_aborted |= not result
         if self.habits.zero_grad == "last":
             trainee.optimizer.zero_grad()
         return result

@@ -81,6 +81,8 @@ class Return:
         self._has_died = False
         self._may_return = threading.Event()
         self.points = 0
+        self.are_exact = set()
+        self.has_step_aborted = False
         self.results = run_groups(GROUPS, self._train, **options)
 
     def _train(self, manager, group):
@@ -107,8 +109,10 @@ class Return:
         finally:
             if group == 0:
                 self._may_return.set()
-        # After an abort, the sampler cannot know that this script breaks by the job's step.
-        assert self._habits.loop != "exact" or script.sampler.is_exact or self._habits.breaks
+        if self._habits.loop == "exact":
+            self.are_exact.add(script.sampler.is_exact)
+        if group == 0:
+            self.has_step_aborted = script.has_step_aborted
         return script.result()
 
 
@@ -123,6 +127,9 @@ def test_a_group_that_returns_has_each_update_once(seed):
     assert returned in ([survivor], []), (habits, dies_at, is_ready_at)
     expected = undisturbed.results[0]
     if habits.loop == "exact":
+        assert undisturbed.are_exact == {True}
+        # The sampler cannot know whether a script breaks by the job's step or by its own count.
+        assert job.are_exact == {not (habits.breaks and job.has_step_aborted)}
         names = ("weights", "average", "rate", "steps", "heads", "tails")
         assert all(survivor[name] == pytest.approx(expected[name], abs=1e-12) for name in names)
     elif habits.loop in ("sampler", "shards"):

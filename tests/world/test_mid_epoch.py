@@ -10,7 +10,7 @@ from tests.world.jobs import DEADLINE_S
 
 soak = pytest.mark.soak
 
-# The last rank is killed early in epoch 0. That epoch lasts until its group waits for the next one.
+# The victim is killed early in epoch 0. That epoch lasts until its group waits for the next one.
 SOURCE = """
 import json, os, random, time
 import torch, torch.distributed as dist
@@ -18,7 +18,7 @@ import everstep as es
 
 manager = es.init_process_group("gloo", min_replicas={min_replicas})
 rank = dist.get_rank()
-is_victim = rank == dist.get_world_size() - 1
+is_victim = rank == {victim}
 torch.manual_seed(0)
 random.seed(0)
 model = es.DistributedDataParallel(manager, torch.nn.Linear(1, 1))
@@ -68,6 +68,7 @@ for epoch in manager.epochs({epochs}):
 json.dump(trained, open(f"trained-{{rank}}", "w"))
 """
 DEFAULTS = {
+    "victim": "dist.get_world_size() - 1",
     "min_replicas": 1,
     "epochs": 2,
     "loader": "plain",
@@ -146,3 +147,16 @@ def test_a_typo_on_rank_0_still_stops_a_job_with_one_epoch(start, tmp_path):
     ends = "(rank == 0 and i % 5 == 4 and typo) or replica.does_proposal_await_epoch"
     job = start(source(tmp_path, epochs=1, ends_epoch=ends))
     assert job.agents[0].wait(DEADLINE_S) == 93, job.log
+
+
+@soak
+def test_a_job_whose_rank_0_stays_out_says_why_and_fails_with_its_weights(start, tmp_path):
+    ends = 'os.path.exists("end")'
+    path = source(tmp_path, victim=0, epochs=1, ends_epoch=ends, **CAUSES["NameError"])
+    job = start("--notify", "tee -a notified", path)
+    notified = tmp_path / "notified"
+    wait_until(lambda: notified.exists() and "cannot rejoin" in notified.read_text(), DEADLINE_S)
+    (tmp_path / "end").touch()
+    assert job.agents[0].wait(DEADLINE_S) == 1, job.log
+    assert "this is the last epoch: its script raised NameError" in notified.read_text()
+    assert list(tmp_path.glob("everstep-final-*")), job.log
