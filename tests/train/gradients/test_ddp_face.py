@@ -126,3 +126,17 @@ def test_the_wrapper_and_a_copy_have_the_attributes_of_torchs_class(
 def test_device_ids_and_output_device_are_indices(manager, device):
     model = es.DistributedDataParallel(manager, torch.nn.Linear(2, 1), device_ids=[device])
     assert (model.device_ids, model.output_device) == ([3], 3)
+
+
+def test_a_copy_can_be_copied_after_its_process_group_was_read(default_group, manager):
+    average = copy.deepcopy(es.DistributedDataParallel(manager, torch.nn.Linear(2, 1)))
+    assert average.process_group is dist.group.WORLD
+    assert copy.deepcopy(average).process_group is dist.group.WORLD
+
+
+def test_a_copy_that_was_pickled_without_the_attributes_gets_them(manager):
+    earlier = copy.deepcopy(es.DistributedDataParallel(manager, torch.nn.Linear(2, 1)))
+    for name in vars(earlier).keys() - vars(torch.nn.Module()).keys():
+        delattr(earlier, name)
+    loaded = copy.deepcopy(earlier)
+    assert (loaded.device_ids, loaded.output_device, loaded.device_type) == (None, None, "cpu")

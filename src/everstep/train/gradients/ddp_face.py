@@ -71,6 +71,7 @@ class TorchsWrapper(torch.nn.parallel.DistributedDataParallel):
 
     broadcast_bucket_size = 250 * _MIB
     broadcast_buffers = True
+    device_ids: Any = None
     forward_sync_buffers = True
     logger = None
     mixed_precision = None
@@ -111,9 +112,19 @@ class TorchsWrapper(torch.nn.parallel.DistributedDataParallel):
         """Only set the attribute. The reduction does not depend on it."""
         self.static_graph = True
 
-    # torch's class overrides these, for its reducer and its process group.
-    __getstate__ = torch.nn.Module.__getstate__
-    __setstate__ = torch.nn.Module.__setstate__
+    def __getstate__(self) -> dict[str, Any]:
+        # Neither of these can be pickled.
+        left_out = ("process_group", "_compiled_call_impl")
+        return {name: it for name, it in vars(self).items() if name not in left_out}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        torch.nn.Module.__setstate__(self, state)  # type: ignore[no-untyped-call]
+        # A copy that an earlier release has pickled lacks the attributes. In a reference cycle, its
+        # module may still be empty here.
+        if "device_type" not in state and vars(self.module):
+            vars(self).update(attributes_for(self.module, {}) | state)
+
+    # torch's class overrides this, for its reducer.
     train = torch.nn.Module.train
 
     def join(self, *_: object, **__: object) -> NoReturn:
