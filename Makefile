@@ -211,7 +211,7 @@ docs: $(STAMP) ### regenerate the API page and the tables of docs/ from the code
 site: .venv-site/.installed ## the documentation as a web site with search, in build/site
 	rm -rf build/pages && mkdir -p build/pages
 	ln -s $(addprefix $(CURDIR)/,README.md CHANGELOG.md CONTRIBUTING.md SECURITY.md Containerfile LICENSE docs examples) build/pages
-	NO_MKDOCS_2_WARNING=1 .venv-site/bin/mkdocs build --strict --quiet
+	NO_MKDOCS_2_WARNING=1 .venv-site/bin/mkdocs build --strict
 	@echo "build/site is ready: python3 -m http.server -d build/site"
 
 dist: $(STAMP) ## wheel and source distribution in dist/; they and the git URL are tried in an empty environment
