@@ -165,7 +165,7 @@ def _saved_where_it_left(job: Job) -> int:
     """The step at which its last group left, as asked: none trains on until Slurm kills it."""
     saved, left = (
         max(int(step) for step in re.findall(pattern, job.log))
-        for pattern in (r"saved \S*/step-(\d+)", r"leaves the job at step (\d+), as asked")
+        for pattern in (r"saved \S*/step-(\d+)", r"leaves the job at step (\d+), as requested")
     )
     assert saved == left
     return saved

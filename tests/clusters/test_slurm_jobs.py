@@ -101,7 +101,7 @@ def test_the_manuals_batch_script_saves_before_its_time_is_over(slurm: Slurm) ->
     job = submit(slurm, *SMALL, *shorter, "own.sbatch")
     job.expect_state("FAILED", 180.0)
     assert job.ask("ExitCode") == "92:0"
-    left = re.findall(r"leaves the job at step (\d+), as asked", job.log)
+    left = re.findall(r"leaves the job at step (\d+), as requested", job.log)
     assert (slurm.home / f"checkpoints/step-{max(map(int, left))}").is_dir(), job.log
 
 

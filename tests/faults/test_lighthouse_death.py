@@ -336,7 +336,7 @@ def test_while_one_of_them_is_missing_nothing_begins_beside_the_others(
         )
         joiner = job.start(3)
         job.until(
-            lambda: said(joiner, "Nothing begins beside them"),
+            lambda: said(joiner, "Training will not start without them"),
             "a fresh group waits and is told why",
         )
         asking = spawn(["-m", "everstep.cli", "drain", "2", "--lighthouse", job.address])
@@ -395,7 +395,10 @@ def test_members_that_are_pointed_at_another_lighthouse_are_refused_there_and_co
             )
             job.until(lambda: all(m.participants == 2 for m in near), "the others go on")
             fresh = job.start(4, lighthouse=another.address)
-            job.until(lambda: said(fresh, "Nothing begins beside them"), "nothing is founded there")
+            job.until(
+                lambda: said(fresh, "Training will not start without them"),
+                "nothing is founded there",
+            )
             at = max(member.step for member in near)
             job.until_steps(near, at + 50)
             assert max(member.step for member in moved) <= at

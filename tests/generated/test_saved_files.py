@@ -81,7 +81,7 @@ def run(start, tmp_path):  # noqa: F811
 def test_rank_0_rejoins_behind_a_prefetcher_and_keeps_its_best_model(run):
     log = run(Saving())
     # The script has silenced the logging of rank 1.
-    assert log.count("nobody does rank 0's work") == 1
+    assert log.count("no rank does rank 0's work") == 1
 
 
 def test_a_checkpoint_of_another_rank_leaves_rank_0_its_best_model(run):

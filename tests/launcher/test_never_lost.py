@@ -256,7 +256,7 @@ def test_a_rank_that_is_done_waits_for_an_export_but_not_for_a_rank_that_waits_f
     agent = start_agent(spawn, tmp_path, *options.split(), *arguments, as_typed=True)
     assert agent.wait(PATIENCE_S) == code, agent.output()
     assert saved_steps(tmp_path) == saved
-    assert ("let all ranks make the same steps" in stderr_of(agent)) == bool(code)
+    assert ("all ranks must run the same steps" in stderr_of(agent)) == bool(code)
 
 
 # ---- checkpoints that never come

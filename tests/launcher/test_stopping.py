@@ -139,7 +139,7 @@ def test_groups_that_wait_for_another_one_end_at_the_first_signal(
     agent = start_agent(
         spawn, tmp_path, *TWO_GROUPS, "--num-replica-groups", "3", TRAINER, str(tmp_path / "never")
     )
-    wait_until(lambda: "2 of 3 replica groups are here" in stderr_of(agent), START_S)
+    wait_until(lambda: "2 of 3 replica groups are connected" in stderr_of(agent), START_S)
     send(agent, signal.SIGINT)
     assert agent.wait(LEAVE_S) == ExitCode.DRAINED
     assert "Traceback" not in stderr_of(agent)

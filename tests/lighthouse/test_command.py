@@ -216,7 +216,7 @@ def test_new_history_ends_the_groups_that_hold_state_and_those_started_next_begi
         assert "the state is discarded" in asking.read_line()
         refused = a.events.expect("message", lambda seen: isinstance(seen.value, Refused)).value
         assert refused.code is RefusalCode.JOB_ENDED
-        assert "start it again, from its checkpoint" in refused.detail
+        assert "restart it from its checkpoint" in refused.detail
         assert asking.wait() == 0
     with Member(f"http://{address}", "a") as again:
         second = again.events.expect(

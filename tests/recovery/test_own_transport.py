@@ -88,7 +88,7 @@ def test_an_arrival_is_whole_or_no_state() -> None:
     arrival.begin(snapshot.manifest_bytes)
     assert arrival.chunk_count == snapshot.chunk_count > 3
     for index in range(snapshot.chunk_count):
-        with pytest.raises(RecoveryFailed, match="have not landed"):
+        with pytest.raises(RecoveryFailed, match="have not arrived"):
             arrival.state()
         # Memory that is new may happen to hold the right bytes, from an earlier test.
         for piece in arrival.chunk(index):

@@ -76,7 +76,7 @@ class RankParty(GroupRank):
                 self.kill()
             return False
         if replica.can_never_rejoin:
-            self.team.fail(self, "the script has ended on another rank")
+            self.team.fail(self, "the script has exited on another rank")
             return False
         if self._settling is not None:
             if replica.awaits_plan and replica.quorum.id == self._settling:

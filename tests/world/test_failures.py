@@ -70,7 +70,7 @@ def test_a_killed_group_returns_with_its_ranks_at_the_top_of_the_loop(
     # The learning rate that the script has loaded from its checkpoint is no edit of the user's.
     assert "settings of the script are not used" not in job.log
     assert "the job begins at" not in job.log
-    assert ("nobody does rank 0's work" in job.log) == (0 not in survivors)
+    assert ("no rank does rank 0's work" in job.log) == (0 not in survivors)
     assert not list(tmp_path.glob("everstep-final-*"))
 
 
@@ -139,7 +139,7 @@ def test_a_group_that_was_left_behind_saves_nothing_and_returns_as_a_new_process
     wait_until(lambda: job.said("iteration", rank=0), DEADLINE_S)
     pid = job.said("setup", rank=0)[0]["pid"]
     os.kill(pid, signal.SIGSTOP)
-    wait_until(lambda: "rank 0 is away" in job.log, DEADLINE_S)
+    wait_until(lambda: "rank 0 is down" in job.log, DEADLINE_S)
     os.kill(pid, signal.SIGCONT)
     job.wait().weights(2)
     assert job.said("end", rank=0)[0]["pid"] != pid

@@ -114,7 +114,10 @@ def test_shared_generators_stay_in_sync_through_an_entry_in_mid_epoch(start, tmp
 def test_a_job_that_cannot_finish_the_epoch_without_it_fails_with_the_cause(start, tmp_path, cause):
     job = start(source(tmp_path, min_replicas=2, **CAUSES[cause]))
     assert job.agents[0].wait(DEADLINE_S) == 1, job.log
-    assert any(cause in it and "too few to finish the epoch" in it for it in job.log.splitlines())
+    assert any(
+        cause in it and "too few groups remain to finish the epoch" in it
+        for it in job.log.splitlines()
+    )
     assert list(tmp_path.glob("everstep-final-*")), job.log
 
 

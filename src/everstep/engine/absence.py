@@ -11,7 +11,7 @@ UNSAVED_AFTER_S = 60.0
 GROUPS_NAMED_MAX = 4
 
 _SHARE_IS_SKIPPED = "%s down, so %s of the data is skipped"
-_NO_RANK_ZERO = "nobody does rank 0's work, such as logging and saving, until it is back"
+_NO_RANK_ZERO = "no rank does rank 0's work, such as logging and saving, until it rejoins"
 _UNSAVED = (
     "rank 0 has been down for over a minute, and the script has no es.Checkpointer, so rank 0's "
     "checkpoints are not being written. Add es.Checkpointer(manager, DIRECTORY), which any group "

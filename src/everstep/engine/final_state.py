@@ -216,7 +216,9 @@ _file_at = functools.cache(KeptFile)
 
 def _check_fits(needed: int) -> None:
     if needed > FREE_MEMORY_SHARE * (free := free_memory_bytes()):
-        raise MemoryError(f"it has {needed / 1e9:.1f} GB, and {free / 1e9:.1f} GB are free")
+        raise MemoryError(
+            f"it needs {needed / 1000000000.0:.1f} GB, but only {free / 1000000000.0:.1f} GB are free"
+        )
 
 
 def _clear(path: str) -> None:
@@ -224,7 +226,7 @@ def _clear(path: str) -> None:
         _file_at(path).clear()
     except OSError as error:
         # A worker in a container of its own may not see the agent's files.
-        log.debug("the agent's file for the final state is out of reach: %s", error)
+        log.debug("the agent's file for the final state is not accessible: %s", error)
 
 
 if __name__ == "__main__":

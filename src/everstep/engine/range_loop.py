@@ -48,8 +48,8 @@ _RETURNS_AT_EPOCH = (
     f"a group can rejoin only at the start of the next epoch. To rejoin at any step, {_THE_LINE}"
 )
 _NEVER_RETURNS = (
-    "this is the last epoch, so a group that is away does not train again. To let it return at any "
-    f"step, {_THE_LINE}"
+    "this is the last epoch, so a group that is down will not train again. To let it rejoin at "
+    f"any step, {_THE_LINE}"
 )
 _NO_CALL = (
     "the job is at batch {batch} of epoch {epoch}, but this script finished that epoch without "

@@ -278,7 +278,7 @@ class Arrival:
         """Return the complete state. Raise RecoveryFailed if a chunk is missing."""
         if self._manifest is None or self._unverified:
             raise RecoveryFailed(
-                f"{len(self._unverified)} of {self.chunk_count} chunks have not landed"
+                f"{len(self._unverified)} of {self.chunk_count} chunks have not arrived"
             )
         self._use_kept_regions(self._manifest)
         # `Meshes` rebuilds the peer's DTensors on the device meshes of our own.

@@ -61,8 +61,8 @@ _REMEDY = (
     "can be sent; register an object whose state_dict() is made of these"
 )
 _KEY_REMEDY = (
-    "use text, numbers or tuples of them. For a module or a parameter use its name, which is the "
-    "same in every process"
+    "use strings, numbers or tuples of them. For a module or a parameter use its name, which is "
+    "the same in every process"
 )
 _KEY_CHARS_MAX = 80
 _CONTAINERS = (dict, list, tuple, set, frozenset, deque)
@@ -464,9 +464,7 @@ def _locate(number: int, path: str, tensor: torch.Tensor) -> _View:
         )
     view = _View(number, path, tensor, begin, begin + covered * tensor.element_size())
     if covered and view.end > tensor.untyped_storage().nbytes():
-        raise ConfigError(
-            f"{path} has had its storage taken away; gather it before it is registered"
-        )
+        raise ConfigError(f"{path} has had its storage freed; gather it before it is registered")
     return view
 
 

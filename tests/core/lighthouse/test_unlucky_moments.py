@@ -119,5 +119,5 @@ def test_a_job_that_does_not_know_how_many_groups_it_has_says_why_it_waits() -> 
     assert stage.lighthouse is not None
     waits = stage.lighthouse.status(stage.now)["waits"]
     assert str(waits).startswith(
-        "3 replica groups are here; more may come, as --num-replica-groups is not given"
+        "3 replica groups are connected; more may join, because --num-replica-groups is not set"
     )

@@ -91,7 +91,7 @@ def test_a_group_that_cannot_serve_trains_on_and_the_joiner_is_told_why(state, s
     results, _ = run_groups(2, script, join="wait")
     assert all(results)
     assert said in refusals[0]
-    assert "no group can join this one, which trains on" in caplog.text
+    assert "no group can join this one, which keeps training" in caplog.text
 
 
 def train_with_a_module_as_key(manager, _, steps, folder=None):
@@ -110,7 +110,9 @@ def test_after_the_second_step_the_log_names_the_key_and_the_remedy(caplog):
     steps = []
     run_groups(1, train_with_a_module_as_key, steps)
     assert steps == [1, 2, 3, 4, 5]
-    (record,) = [it for it in caplog.records if "no group could come back" in it.getMessage()]
+    (record,) = [
+        it for it in caplog.records if "no group will be able to rejoin" in it.getMessage()
+    ]
     assert "factors has the key Linear(in_features=4" in record.getMessage()
     assert "use its name" in record.getMessage()
 
@@ -139,7 +141,7 @@ def test_the_state_is_checked_again_before_each_checkpoint(tmp_path):
                 own["freed"] = torch.ones(5)
                 own["freed"].untyped_storage().resize_(0)
 
-    said = r"own\.freed has had its storage taken away"
+    said = r"own\.freed has had its storage freed"
     with pytest.raises(es.ConfigError, match=said), es.Manager() as manager:
         train(manager)
     assert manager.current_step() == 4

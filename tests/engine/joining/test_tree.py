@@ -227,5 +227,5 @@ def test_many_groups_return_to_one_at_once(caplog, uses_model_first):
     lives = with_a_return(loop, groups=8, victims=victims)
     lives[0].assert_lost_no_step()
     assert_same_weights([life.seen for life in lives])
-    assert bool(said(caplog, "all donors serve other groups")) == uses_model_first
+    assert bool(said(caplog, "all donors are busy with other groups")) == uses_model_first
     assert len(said(caplog, "fetching the weights from=0#", logging.DEBUG)) < len(victims)

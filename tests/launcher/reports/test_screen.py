@@ -115,8 +115,8 @@ def test_the_native_example_shows_a_kill_a_drain_and_a_stop_as_they_happened(tmp
 
     # The steps agree with the script's own count, and with the files.
     back = one(ours, r"INFO \[group 1, .* is back, .* from step (\d+) on \(2 groups\)")
-    drained = one(ours, r"INFO \[group 0, .* at step (\d+), as asked; the others continue")
-    stopped = one(ours, r"INFO \[group 1, .* at step (\d+), as asked; .* the job ends")
+    drained = one(ours, r"INFO \[group 0, .* at step (\d+), as requested; the others continue")
+    stopped = one(ours, r"INFO \[group 1, .* at step (\d+), as requested; .* the job ends")
     copied = max(it["step"] for it in events if it["kind"] == "recovery-ended")
     assert copied < int(back[1]) <= int(drained[1])
     # A group that has just left is no longer the main one, so its bar may lack the last step.

@@ -116,7 +116,11 @@ class Admission:
         if not is_same and self._detector.is_watched(other.member):
             return self._answer_contender(link, hello, other, now)
         stale = other.link
-        why = "the member connected again" if is_same else "silent; superseded by a newer process"
+        why = (
+            "the member connected again"
+            if is_same
+            else "unresponsive; superseded by a newer process"
+        )
         self._roster.disconnect(stale)
         return [Close(stale, why), *self._admit(link, hello, now)]
 
@@ -192,9 +196,9 @@ class Admission:
         if self._config.job_id != DEFAULT_JOB_ID or hello.report.has_state or not is_one_more:
             return []
         why = (
-            f"the job here has no name, and already has all the groups that were announced; {name} "
-            "joins it as one more group, and takes over its weights. If this group belongs to "
-            "another job, end that job and name it with EVERSTEP_JOB_ID or `everstep run --rdzv-id`"
+            f"the job here has no name, and already has all its expected groups; {name} joins it "
+            "as one more group, and copies its weights. If this group belongs to another job, "
+            "stop that job and name it with EVERSTEP_JOB_ID or `everstep run --rdzv-id`"
         )
         return [Send(Waiting(why, is_warning=True), (link,))]
 
@@ -221,7 +225,7 @@ class Admission:
                 Send(Refused(RefusalCode.REPLICA_ID_TAKEN, detail), (link,)),
                 Close(link, detail),
             ]
-        why = f"replica_id {name} is connected from another process; checking whether that is alive"
+        why = f"replica_id {name} is connected from another process; checking whether that process is alive"
         return [Send(Waiting(why), (link,)), Close(link, why)]
 
     def _admit(self, link: int, hello: Hello, now: float) -> list[Effect]:
@@ -343,7 +347,7 @@ class Admission:
             out += self._rounds.open_round(
                 state.current_suspects(),
                 Cause.OUT_OF_STEP,
-                f"{member} reconnected out of step",
+                f"{member} reconnected at a different step",
                 now,
             )
         elif has_quorum_changed:
@@ -409,8 +413,8 @@ class Admission:
 
     def _evict_on_hello(self, peer: Peer) -> list[Effect]:
         detail = (
-            f"{peer.member} was left out of the quorum while it was away; "
-            "it recovers and joins again"
+            f"{peer.member} was evicted from the quorum while it was disconnected; it will "
+            "recover and rejoin"
         )
         evicted = of_member(
             EventKind.MEMBER_EVICTED,

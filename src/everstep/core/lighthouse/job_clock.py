@@ -45,8 +45,8 @@ _WOULD_FAIL_AGAIN = f"{ATTEMPTS} attempts in a row raised this error, so it woul
 _NOBODY_SAVES = (
     f"{ATTEMPTS} attempts in a row raised this error on the main rank, so no rank would save"
 )
-_DISAGREES = "the job cannot begin with all its ranks, so all of them end"
-_CANNOT_REJOIN = "it cannot enter in mid-epoch, and the others are too few to finish the epoch"
+_DISAGREES = "the job cannot start with all its ranks, so all of them are stopped"
+_CANNOT_REJOIN = "it cannot rejoin mid-epoch, and too few groups remain to finish the epoch"
 _OTHER_ERROR = "a restarted process lacks state that the original process had"
 _NO_FIRST_STEP = f"{ATTEMPTS} attempts in a row ended before the first step"
 

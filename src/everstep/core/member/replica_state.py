@@ -327,11 +327,10 @@ class ReplicaState:
             return Wait(self.waiting_for)
         if self.is_frozen:
             return Wait(
-                "a group may have failed; the lighthouse asks every group, and decides who "
-                "continues"
+                "a group may have failed; the lighthouse is checking which groups can continue"
             )
         if self.is_in_doubt:
-            return Wait("a collective failed; the lighthouse decides")
+            return Wait("a collective failed; the lighthouse is deciding how to continue")
         if not self.is_settled:
             if self.plan is not None and self.lineage is None:
                 # The barrier is over and has yielded the plan, but this member lacks the state.

@@ -56,15 +56,15 @@ ROUNDINGS_MAX = 2.0
 LACKING_STEPS_MAX = 100
 
 _UNSETTLED = (
-    "{path} differs from the other groups' again, one step after it was taken over. Usually the "
+    "{path} differs from the other groups' again, one step after it was copied. Usually the "
     "script changes it using unregistered state, or its own counter or random numbers: call "
     "manager.register() for that state, and count with manager.current_step(). If that is not the "
     "cause, test this machine"
 )
 _LACKING = (
-    "the others' scripts have made {names}, and this one has not: make it and call "
+    "the other groups have created {names}, but this one has not: create it and call "
     "manager.register() before the first step, or as soon as manager.current_step() is at or past "
-    "the step at which the others made it"
+    "the step at which the others created it"
 )
 
 

@@ -53,8 +53,8 @@ BUSY_INTERVAL_S = 2.0
 TRIES_MAX = 3
 
 _NO_ANSWER = (
-    "the lighthouse has not said within %.0f s whether other groups hold trained weights. Until "
-    "its first step, this group computes with the weights that its script has made or loaded"
+    "the lighthouse did not report within %.0f s whether other groups hold trained weights. Until "
+    "its first step, this group computes with the weights that its script created or loaded"
 )
 
 
@@ -189,8 +189,8 @@ class FirstWeights:
             reusable_regions=self.unplaced_tensors,
         )
         address = donor.addresses[runtime.group_rank]
-        runtime.log.info("copying the weights from a group that trains on")
-        runtime.log.debug("fetching the weights from=%s, which trains on", donor.name)
+        runtime.log.info("copying the weights from a running group")
+        runtime.log.debug("fetching the weights from=%s, which keeps training", donor.name)
         key = pre_join_key(runtime)
         fetch = BackgroundFetch(self._fetches.read_inexactly(address, key, pieces, donor.name))
         fetch.start()
@@ -205,7 +205,7 @@ class FirstWeights:
             self.has_written |= bool(pieces.fetched)
         if fetch.state is None:
             self._fetches.withdraw()
-            runtime.log.info("copying the weights has failed: %s", fetch.error)
+            runtime.log.info("copying the weights failed: %s", fetch.error)
             # A StateMismatch is not an error yet, and no reason to retry. The state is checked
             # again when the group joins, after its script has registered everything.
             return not isinstance(fetch.error, StateMismatch)
@@ -222,7 +222,7 @@ class FirstWeights:
         """Ask the lighthouse until a donor is free, or there is none."""
         donor = self._wait_for_answer()
         if donor.are_all_busy:
-            self._runtime.log.info("waiting for the weights: all donors serve other groups")
+            self._runtime.log.info("waiting for the weights: all donors are busy with other groups")
         while donor.are_all_busy:
             self._runtime.wait_until(lambda view: view.has_left, BUSY_INTERVAL_S)
             donor = self._ask_for_donor(current=donor)

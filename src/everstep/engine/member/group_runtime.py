@@ -58,10 +58,10 @@ EXIT_GRACE_S = 5.0
 EVERY_QUORUM = QuorumId((1 << 31) - 1, (1 << 32) - 1)
 
 _ABANDONED = (
-    "the script has ended on another rank of this replica group, and this rank has waited "
-    f"{ABANDONED_S:g} s for it: let all ranks make the same steps"
+    "the script has exited on another rank of this replica group, and this rank has waited "
+    f"{ABANDONED_S:g} s for it: all ranks must run the same steps"
 )
-_EVICTED_AT_END = "this replica group was evicted, and cannot rejoin: the script has ended on another of its ranks"
+_EVICTED_AT_END = "this replica group was evicted, and cannot rejoin: the script has exited on another of its ranks"
 
 log = logging.getLogger("everstep")
 
@@ -215,8 +215,7 @@ class RankRuntime(MemberRuntime):
         if self.is_in_last_lines:
             return
         self.log.error(
-            "this group has failed (%s); this process ends; "
-            "whatever started the group starts it again",
+            "this group has failed (%s); exiting so that its launcher can restart it",
             detail,
         )
         self._exit_timer = threading.Timer(EXIT_GRACE_S, self._exit)
@@ -228,7 +227,7 @@ class RankRuntime(MemberRuntime):
         if self.is_in_last_lines:
             return
         log.error(
-            "the script did not end within %g s of the failure of its group: exiting", EXIT_GRACE_S
+            "the script did not exit within %g s of the failure of its group: exiting", EXIT_GRACE_S
         )
         os._exit(1)
 

@@ -77,7 +77,7 @@ class NewsLog:
                     consequence = "the others continue"
                 announce(
                     self._log,
-                    "this group leaves the job at step %d, as asked; %s",
+                    "this group leaves the job at step %d, as requested; %s",
                     record.step,
                     consequence,
                 )

@@ -135,8 +135,8 @@ class Checkpoints:
         if newest != lineage.step:
             found = "this group has none" if newest is None else f"the newest is of step {newest}"
             raise RecoveryFailed(
-                f"the job was to begin with the checkpoint of step {lineage.step}, but {found}: "
-                "let all groups see the same checkpoints, and start this one again"
+                f"the job must resume from the checkpoint of step {lineage.step}, but {found}: "
+                "make sure that all groups see the same checkpoints, and restart this one"
             )
         return lineage.step, self.load(lineage.step, own())
 
@@ -259,7 +259,7 @@ class LiveState:
             # The script's own `state_dict` functions may raise anything.
             if self.has_checkpointer:
                 raise
-            log.error("after a failure no group could come back: %s", _why_unsendable(error))
+            log.error("no group will be able to rejoin after a failure: %s", _why_unsendable(error))
             return
         parts = self.registry.own_parts | self.registry.parts
         saved = SavedValues(state, {name: part.owner for name, part in parts.items()})
@@ -280,10 +280,10 @@ class LiveState:
             why = _why_unsendable(error)
             is_unexpected = not isinstance(error, ConfigError)
             if why != self._last_refusal:
-                text = "no group can join this one, which trains on: %s"
+                text = "no group can join this one, which keeps training: %s"
                 log.error(text, why, exc_info=is_unexpected)
             self._last_refusal = why
-            return Snapshot.lend({REFUSAL: f"a member cannot lend its state: {why}"})
+            return Snapshot.lend({REFUSAL: f"a member cannot send its state: {why}"})
 
     def load(self, state: dict[str, object], *, is_from_checkpoint: bool = False) -> None:
         """Load `state` into the registered parts. The caller has verified all its bytes."""
@@ -376,8 +376,8 @@ class LiveState:
         self.is_from_checkpoint = False
         if unknown and not may_lack_parts:
             raise ConfigError(
-                f"the others' scripts have registered {unknown}, and this one has not: "
-                "run the same script everywhere"
+                f"the other groups have registered {unknown}, but this one has not: run the same "
+                "script everywhere"
             )
 
 

@@ -41,11 +41,11 @@ NAMED_MAX = 5
 _IS_JOBS, _HAS_CHANGED_HERE, _DIFFERS, _IS_OWN = 1, 2, 4, 8
 
 _ONLY_SOME_CHANGE = (
-    "only some ranks change %s, so a rank that returns keeps the value that its script has made. Let "
-    "the script load it from its checkpoint, or compute it on all ranks"
+    "only some ranks change %s, so a rejoining rank keeps the value that its script initialized. "
+    "Load it from the script's checkpoint, or compute it on all ranks"
 )
 _ALL_CHANGE = (
-    "%s differs between the ranks, and a rank that returns gets the value of another. If that "
+    "%s differs between the ranks, and a rejoining rank gets the value of another. If that "
     "matters, let each rank load its own from a file, and do not register it"
 )
 _REPLACED = (
@@ -53,7 +53,7 @@ _REPLACED = (
     "that rank 0 has made or loaded. If only rank 0 keeps that, as with a best score, register it "
     "on rank 0 alone"
 )
-_UNREADABLE = "the state of %r cannot be read, so no group can get it from here for now: %s"
+_UNREADABLE = "the state of %r cannot be read, so no group can copy it from this one for now: %s"
 # Under this key, a joiner's state lists the parts of which it has only some entries.
 _LENT = "lends_changes"
 # Under these keys, a state has the number of the group that it comes from, and `_passed_on`.

@@ -19,9 +19,9 @@ from everstep.train.world.world_group import WorldGroup
 
 _KEYS_DIFFER = (
     "after es.init_process_group(), all ranks must pass the same keys to "
-    "torch.distributed.checkpoint.save(), since a rank may be away. Collect what only one rank "
+    "torch.distributed.checkpoint.save(), since a rank may be down. Collect what only one rank "
     "has, such as its loader's position, with dist.all_gather_object(), and save that list under "
-    "one key. A rank that is away has another rank's value in that list"
+    "one key. A rank that is down has another rank's value in that list"
 )
 
 

@@ -29,8 +29,8 @@ _RULES = {
     "barrier": "waits only for the other ranks",
     "all_to_all": "fills their entries with zeros",
 }
-_STAND_IN = "dist.broadcast() from rank %d, which is away, sends the value of rank %d instead"
-_NO_SCATTER = "dist.scatter() from rank %d, which is away, changes nothing, and aborts the step"
+_STAND_IN = "dist.broadcast() from rank %d, which is down, sends the value of rank %d instead"
+_NO_SCATTER = "dist.scatter() from rank %d, which is down, changes nothing, and aborts the step"
 
 
 class WorldGroup(MembersGroup):
@@ -122,7 +122,9 @@ class WorldGroup(MembersGroup):
     def miss_scatter(self, source: int) -> None:
         self._break_off_whole_call()
         self._engine.warn_once(_NO_SCATTER, source, by=Voice.FIRST_RANK_PRESENT)
-        self._engine.report_error(RuntimeError(f"rank {source}, which was to scatter, is away"))
+        self._engine.report_error(
+            RuntimeError(f"rank {source}, which is the source of the scatter, is down")
+        )
 
     # ---- what the base class calls
 

@@ -32,16 +32,14 @@ JOB_FINISHED = Refused(
     "For a new run, start it again",
 )
 _NEEDS_FOUNDER = (
-    "the group with the weights to begin from is missing. That is usually rank 0's, which may have "
-    "loaded what the others have not"
+    "the group with the initial weights is missing. That is usually rank 0's group, which may be "
+    "the only one that loaded a checkpoint"
 )
 _FOUNDER_IS_AWAY = (
-    "group {group} is away, and only it has found the state of step {step}. To begin without that "
-    "state, run `everstep new-history`"
+    "group {group} is down, and it is the only group that found the state of step {step}. To "
+    "start without that state, run `everstep new-history`"
 )
-GIVEN_UP = (
-    "the operator discarded the state that this group holds: start it again, from its checkpoint"
-)
+GIVEN_UP = "the operator discarded the state that this group holds: restart it from its checkpoint"
 # A Cause says why a member is suspected of having failed. These four point to a dead process,
 # rather than a silent, slow or faulty one. PROCESS_EXITED and LEFT count as proof of the death. The
 # operator's word that a member is dead is recorded as PROCESS_EXITED, too. LINK_CLOSED and
@@ -173,14 +171,18 @@ class Founding:
         here = len(self._joiners)
         begins = f"after {self._state.config.join_timeout_s:g} s"
         if not self._expected_replicas and here >= self._min_replicas:
-            who = f"{here} replica groups are here" if here > 1 else "one replica group is here"
-            why = "more may come, as --num-replica-groups is not given"
+            who = (
+                f"{here} replica groups are connected"
+                if here > 1
+                else "one replica group is connected"
+            )
+            why = "more may join, because --num-replica-groups is not set"
             return f"{who}; {why}. Training begins {begins}"
         wanted = max(self._expected_replicas, self._min_replicas)
         then = "start the others, or lower min_replicas"
         if here >= self._min_replicas:
             then = f"training begins without the others {begins}"
-        return f"{here} of {wanted} replica groups are here; {then}"
+        return f"{here} of {wanted} replica groups are connected; {then}"
 
     def _reset_group_counts(self) -> None:
         self._why_no_founder = ""
@@ -204,12 +206,12 @@ class Founding:
         if operator_advice.has_just_begun(state, now):
             return operator_advice.JUST_BEGUN
         if text_about_missed := operator_advice.describe_missed(state, now):
-            return f"{text_about_missed}. Nothing begins beside them"
+            return f"{text_about_missed}. Training will not start without them"
         if state.holders.strangers:
-            return "the lighthouse is learning about the job from the groups that hold its state"
+            return "the lighthouse is restoring its record of the job from the groups that hold its state"
         return (
-            "the lighthouse's journal could not be read, so nobody knows which groups hold the "
-            "job's state. Nothing begins beside them until all groups are here. "
+            "the lighthouse's journal could not be read, so it is unknown which groups hold the "
+            "job's state. Training will not start until all groups are connected. "
             f"{operator_advice.how_to_begin_anew(state.config)}"
         )
 
@@ -336,7 +338,7 @@ class Founding:
             for member, cause in state.suspicions.suspects.items()
             if cause is Cause.PROCESS_EXITED and member not in state.suspicions.stuck
         ]
-        why = "this member was taken for dead: say Hello again"
+        why = "this member was presumed dead and must reconnect"
         return [Close(link, why) for link in self._roster.links_of(dead)]
 
     def _found_unless_outdated(self, now: float) -> list[Effect]:

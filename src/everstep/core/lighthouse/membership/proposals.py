@@ -190,7 +190,7 @@ class Proposer:
             # A member that has said Goodbye has had its MEMBER_LEFT event already.
             has_said_goodbye = member in state.departed
             if not has_said_goodbye:
-                why = "at a step boundary, as asked"
+                why = "at a step boundary, as requested"
                 announcements.append(
                     of_member(EventKind.MEMBER_LEFT, member, quorum=old, evidence=why)
                 )
