@@ -142,7 +142,7 @@ soak: $(STAMP) ## the long tests and the variants; several hours on 2 cores
 compat: ## the tests on each of COMPAT_PYTHONS that is installed (pythonX.Y, or under pyenv)
 	@scripts/compat.sh '$(COMPAT_PYTHONS)' '$(COMPAT_TORCH)' $(COMPAT_TESTS)
 
-BENCHES := converted steady_state node_cost checkpoints memory_checkpoints comparison sharded recovery live_recovery failures failover lighthouse scale rendezvous restart monitor step_watch inprocess
+BENCHES := converted timeline steady_state node_cost checkpoints memory_checkpoints comparison sharded recovery live_recovery failures failover lighthouse scale rendezvous restart monitor step_watch inprocess
 bench: $(STAMP) ## measure the tables of docs/reference/benchmarks.md again; `make bench-rival` beside torchft
 	@for bench in $(BENCHES); do echo "== bench/$$bench.py"; $(PY) bench/$$bench.py; done
 	@echo "== python -m tests.simulator --groups 100000"; $(PY) -m tests.simulator --groups 100000
@@ -158,7 +158,7 @@ bench-venv: .venv-bench/.installed ## create .venv-bench, with torchft beside Ev
 	touch $@
 
 bench-rival: bench-venv ## the benchmarks that compare Everstep with torchft, both in the same run
-	@for bench in steady_state node_cost recovery live_recovery; do echo "== bench/$$bench.py"; .venv-bench/bin/python bench/$$bench.py --with torchft; done
+	@for bench in steady_state node_cost recovery kills live_recovery; do echo "== bench/$$bench.py"; .venv-bench/bin/python bench/$$bench.py --with torchft; done
 
 # `make campaign CAMPAIGN="--failures 15 --model tiny --rivals"` is a short one; --help lists the options.
 CAMPAIGN ?=
