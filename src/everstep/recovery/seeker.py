@@ -10,6 +10,10 @@ A state may be incomplete: a shuffled stream of the `datasets` library leaves it
 bookmark also has a checksum of the batch that came next, and the seeker compares that. A bookmark
 whose batch could not be hashed is never loaded.
 
+Batches with random contents never match. For those, `has_complete_state` compares the loader's next
+state instead: one that has lost its buffer usually reads further ahead to fill it again. That is no
+proof, so a state that passes is used with a warning.
+
 Opening and reading a loader draws from the global random generators. So restore those after the
 seek, and not before it.
 """
@@ -67,6 +71,10 @@ class Seeker:
         self.bookmark: Bookmark | None = None
         self._first_checksum = UNKNOWN
         self._first_state = b""
+        # The checksum of the loader's state after the read that `begin` makes.
+        self._after_first_read = UNKNOWN
+        # `has_complete_state` has found that the same state gives different batches.
+        self.is_random = False
 
     def read(self, *, takes_bookmark: bool = False) -> list[Any]:
         """Return the next batches. They are fewer than asked for only at the loader's end."""
@@ -88,9 +96,12 @@ class Seeker:
 
     def begin(self) -> list[Any]:
         """Make the first read in such a way that the loader can be rewound, if it has a state."""
-        if is_stateful(self.loader):
-            self._first_state = pack(self.loader.state_dict())
-        return self.read()
+        if not is_stateful(self.loader):
+            return self.read()
+        self._first_state = pack(self.loader.state_dict())
+        batches = self.read()
+        self._after_first_read = self._state_checksum()
+        return batches
 
     def skip_to(self, position: int) -> None:
         while self.position < position and self.read():
@@ -110,7 +121,10 @@ class Seeker:
         if bookmark.next_checksum == UNKNOWN:
             log.warning(_CANNOT_VERIFY)
             return self.position <= bookmark.position or self.rewind()
-        is_repeatable = self._reopen is not None or self._repeats(bookmark.first_checksum)
+        is_repeatable = self._reopen is not None or self.repeats(bookmark.first_checksum)
+        if is_repeatable and 0 < bookmark.position * self._batches_per_read < self._workers:
+            # The next batch is a worker's first, which is right whatever the other workers have lost.
+            return self.position <= bookmark.position or self.rewind()
         self._first_checksum = bookmark.first_checksum
         if self._load(bookmark):
             return True
@@ -129,32 +143,54 @@ class Seeker:
         """Whether the loader has a state, and batches that can be hashed. Call `begin` first."""
         return self._first_checksum != UNKNOWN
 
+    @property
+    def may_be_random(self) -> bool:
+        """Workers can hide random contents, since torchdata seeds them alike at each load."""
+        return self.is_random or self._workers > 0
+
     def has_complete_state(self) -> bool:
         """Return whether a bookmark of this reader's own can be used. Call `begin` first."""
+        self.skip_to(self._workers)
+        before = self._state_checksum()
         self.read(takes_bookmark=True)
+        # The loader learns a worker's state only with a batch, so each must deliver one.
+        end = self.position + max(0, self._workers - 1)
+        self.skip_to(end)
+        after = self._state_checksum()
         bookmark = self.bookmark
         assert bookmark is not None
         if self._load(bookmark):
             return True
-        # A loader that gives different batches after the same state has random contents.
-        once = checksum_of(self.read())
-        return once != UNKNOWN and not self._load(bookmark._replace(next_checksum=once))
+        again = bookmark._replace(next_checksum=checksum_of(self.read()))
+        self.skip_to(end)
+        has_advanced_alike = self._state_checksum() == after != before
+        self.is_random = not self._load(again)
+        return self.may_be_random and has_advanced_alike
 
     def rewind(self) -> bool:
         """Go back to the beginning. Return False if the loader does not begin as it has before."""
         self.bookmark = None
         if self._reopen is None:
-            return self._load(Bookmark(0, self._first_state, self._first_checksum))
+            if self._load(Bookmark(0, self._first_state, self._first_checksum)):
+                return True
+            return self.is_random and self._state_checksum() == self._after_first_read
         self.loader = self._reopen()
         self._batches = None
         self.position = 0
         return True
 
-    def _repeats(self, first_checksum: int) -> bool:
+    def repeats(self, first_checksum: int) -> bool:
         """Return whether the loader begins with the batch with which the earlier reader's did."""
         if not self._first_state:
             self.begin()
         return first_checksum in (UNKNOWN, self._first_checksum)
+
+    @property
+    def _workers(self) -> int:
+        return getattr(self.loader, "num_workers", 0) or 0
+
+    def _state_checksum(self) -> int:
+        return checksum_of([self.loader.state_dict()])
 
     def _load(self, bookmark: Bookmark) -> bool:
         """Load the state, and return whether the loader then yields the expected batches."""

@@ -224,7 +224,8 @@ def test_a_stream_with_random_contents_resumes_by_its_state_and_says_so(tmp_path
         train()
     train()
     assert trained == [int(it) for it in ShuffledStream(BATCHES, saves_buffer=True)]
-    assert len(read) < len(BATCHES) + 10
+    # The trial of the state takes three reads. Reading from the start would take over 50.
+    assert len(read) < len(BATCHES) + 13
     assert said(caplog, "cannot be checked")
 
 

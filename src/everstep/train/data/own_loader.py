@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset, SequentialSampler
 from everstep.core.loop.position import LoaderState
 from everstep.engine.batch_loop import STATE_EVERY_BATCHES
 from everstep.errors import ConfigError
+from everstep.recovery.batch_checksum import UNKNOWN
 from everstep.recovery.seeker import Bookmark, Seeker, is_stateful
 
 _UNSENDABLE = (
@@ -42,8 +43,10 @@ class OwnLoader:
         self.is_stateful = is_stateful(self._loader)
         self.has_indices = _has_indices(self._loader)
         self._takes_bookmarks = self.is_stateful and not self.has_indices
-        # A state that has failed its trial is not loaded again.
-        self._is_state_incomplete = False
+        # The script has given torchdata's loader a state from its own checkpoint.
+        self._is_resumed_by_script = getattr(self._loader, "next_iter_state", None) is not None
+        # This is None until the state has had its trial.
+        self._is_state_complete: bool | None = None
 
     @property
     def position(self) -> int:
@@ -52,7 +55,7 @@ class OwnLoader:
     def forget_scripts_state(self) -> None:
         # torchdata's loader keeps a loaded state until its next pass, even if that is an epoch
         # away.
-        if getattr(self._loader, "next_iter_state", None) is not None:
+        if self._is_resumed_by_script:
             self._loader.next_iter_state = None
             self.has_indices = _has_indices(self._loader)
             self._takes_bookmarks = not self.has_indices
@@ -61,22 +64,44 @@ class OwnLoader:
         if self.has_indices:
             return True
         self._seeker.begin()
-        if not self._seeker.can_verify:
-            self._is_state_incomplete = True
-            return False
-        if self._seeker.has_complete_state():
-            return True
-        self._is_state_incomplete = True
-        if not self._seeker.rewind():
+        if not self._try_state():
             raise ConfigError(_CANNOT_REWIND)
-        return False
+        return bool(self._is_state_complete)
+
+    def _try_state(self) -> bool:
+        """Find out if the state is complete. Return False if it is not, and rewinding has failed."""
+        seeker = self._seeker
+        if not seeker.can_verify:
+            self._is_state_complete = False
+            return True
+        self._is_state_complete = seeker.has_complete_state()
+        if self._is_state_complete or seeker.rewind():
+            return True
+        # If neither its batches nor its states repeat, the trial has proved nothing.
+        self._is_state_complete = seeker.is_random
+        return seeker.is_random
+
+    def _should_load(self, bookmark: Bookmark) -> bool:
+        """Return whether to load the bookmark's state, rather than to read forward."""
+        seeker = self._seeker
+        if not self.is_stateful:
+            return False
+        if bookmark.first_checksum == UNKNOWN or seeker.repeats(bookmark.first_checksum):
+            return self._is_state_complete is not False
+        # Either the batches are random, or the earlier pass has begun elsewhere in the data. In the
+        # second case only the state leads there, even if it is incomplete.
+        if self._is_resumed_by_script:
+            return True
+        if self._is_state_complete is None and not self._try_state():
+            return True
+        return self._is_state_complete or not seeker.may_be_random
 
     def seek(self, batch: int, state: LoaderState | None = None) -> bool:
         seeker = self._seeker
         is_found = True
-        if state is not None and self.is_stateful and not self._is_state_incomplete:
+        bookmark = None if state is None else Bookmark(state.batch, state.content, *state.checksums)
+        if state is not None and bookmark is not None and self._should_load(bookmark):
             self._takes_bookmarks = True
-            bookmark = Bookmark(state.batch, state.content, *state.checksums)
             if state.checksums:
                 is_found = seeker.go_to(bookmark)
             else:
