@@ -16,7 +16,7 @@ RANKS_TRIED_MAX = 16
 
 _ADVICE = (
     "%s is missing, but %s exists. If each rank writes such a file, rank %d has not written its "
-    "own, as a rank that is away writes nothing. Let the script do without a missing file, or "
+    "own, because a rank that is down writes nothing. Make the script tolerate a missing file, or "
     "collect the ranks' values with dist.all_gather_object() and save them in one file (`everstep "
     "help converted-scripts`)"
 )
