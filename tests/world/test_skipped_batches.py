@@ -27,6 +27,16 @@ def test_the_ranks_that_skip_are_named_at_once_and_the_one_that_does_not_trains_
 
 
 @pytest.mark.soak
+def test_leftover_batches_of_an_accumulation_do_not_count_as_skipped(start, tmp_path):
+    loop = LOOP.replace("range(10)", "range(8 if dist.get_rank() == 2 else 7)")
+    loop = loop.replace("epoch == 0 and i == {skips}.get(dist.get_rank())", "i % 4 != 3")
+    job = start("--max-restarts=0", script(tmp_path, FRAME + CONVERTED + loop), groups=3)
+    codes_of(job)
+    assert "skipped more batches" not in job.log
+    assert steps_in("model.pt") == {2.0}
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize("skips", [{1: 9, 2: 9}, {1: 3, 2: 9}])
 def test_ranks_that_skip_the_last_batch_of_an_epoch_are_named_too(start, tmp_path, skips):
     source = FRAME + CONVERTED + LOOP.format(skips=skips)

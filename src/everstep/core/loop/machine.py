@@ -99,6 +99,8 @@ class LoopMachine:
         self._has_stepped = True
         # The script's iterations go on after their step, as with a reduction for its log.
         self._has_work_after_step = False
+        # The latest step took several batches, so batches left over at the end are not skipped.
+        self._accumulates = False
         self._is_step_at_vote = False
         self._steps_while_left_out = 0
         self._actions: list[Action] = []
@@ -433,6 +435,8 @@ class LoopMachine:
             return
         # The vote on a step that the script has skipped may come in the middle of the next one.
         self._has_stepped = turn != ANY_OPTIMIZER
+        if not self.offset.steps:
+            self._accumulates = self.offset.batches > 0
         self.offset.steps += 1
         self.offset.batches = 0
         self.offset.reductions = 0
@@ -493,7 +497,7 @@ class LoopMachine:
         """Note that the loop over an epoch's batches has run out."""
         self.is_between_epochs = True
         if self.phase is Phase.RUNNING and self.position.call and not self.offset.steps:
-            self.since_vote.has_skipped_last_batch = True
+            self.since_vote.has_skipped_last_batch = not self._accumulates
         if self.position.is_after_batches is False:
             self._leave_replay()
         if self.phase not in OFF_POSITION:
