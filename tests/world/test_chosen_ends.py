@@ -114,6 +114,7 @@ def test_after_rank_0_is_drained_the_job_succeeds_if_another_rank_does_its_work(
 @pytest.mark.parametrize(("fails_in", "code"), [(3, 0), (1, 93)])
 def test_a_whole_epoch_without_rank_0s_error_resets_the_count(start, tmp_path, fails_in, code):
     source = f"""
+es.Checkpointer(manager, "checkpoints", every_steps=3)
 for own_epochs, _ in enumerate(manager.epochs(0, 10**9), 1):
     for _ in manager.enumerate(range(3)):
         step()

@@ -28,10 +28,11 @@ class SavePoints(Listener):
         self._first_step_at = math.inf
         self._has_seen_start = False
         self._has_trained_from_start = False
-        self._has_told_agent = False
+        self._has_run_whole_epoch = False
+        self._has_passed = False
 
     def step_decided(self, step: DecidedStep) -> None:
-        if self._has_told_agent or not step.result.committed:
+        if self._has_run_whole_epoch or not step.result.committed:
             return
         # A group that joins at the start of an epoch passes no boundary there.
         is_at_start = self._machine.kind.is_range and not self._machine.position.call
@@ -41,16 +42,24 @@ class SavePoints(Listener):
         saved_at = self._live_state.checkpoints.saved_at
         has_saved = saved_at is not None and saved_at > self._first_step_at
         # A Checkpointer saves in the oldest group, which is not that of a restarted rank 0.
-        if has_saved or step.result.saves:
-            self._tell_agent()
+        is_new_save = has_saved or step.result.saves
+        # With the script's own loader, the code at the epoch's end cannot be told from the rest.
+        if is_new_save and not self._machine.kind.is_epoch:
+            self._tell_agent(has_passed=True)
+
+    def batches_end(self) -> None:
+        # A checkpoint proves nothing about the code at the epoch's end, which may save as well.
+        self._tell_agent(has_passed=self._has_run_whole_epoch)
 
     def at_boundary(self) -> None:
-        if self._has_told_agent or not self._machine.kind.is_epoch:
+        if not self._machine.kind.is_epoch:
             return
         self._has_seen_start = True
         if self._has_trained_from_start:
-            self._tell_agent()
+            self._has_run_whole_epoch = True
+            self._tell_agent(has_passed=True)
 
-    def _tell_agent(self) -> None:
-        self._has_told_agent = True
-        self._participant.session.runtime.steps_file.note(has_passed_save_point=True)
+    def _tell_agent(self, *, has_passed: bool) -> None:
+        if has_passed != self._has_passed and self._participant.is_running:
+            self._has_passed = has_passed
+            self._participant.session.runtime.steps_file.note(has_passed_save_point=has_passed)
