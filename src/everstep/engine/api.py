@@ -27,7 +27,6 @@ from everstep.engine.files_of_ranks import explain_missing_file
 from everstep.engine.member.job_ranks import JobRanks
 from everstep.engine.member.rank_exchange import RankExchange
 from everstep.engine.member.script_status import ScriptStatus
-from everstep.engine.member.trainer_timeout import chosen_timeout_s
 from everstep.engine.member.whereabouts import Whereabouts
 from everstep.engine.range_loop import Unit as Unit
 from everstep.engine.ranks.copies import Copies
@@ -233,12 +232,14 @@ class EngineApi:
     def has_world(self) -> bool:
         return self._engine.ranges.world is not None
 
-    def set_trainer_timeout(self, seconds: float | None) -> None:
+    def set_trainer_timeout(self, seconds: float | None, default_s: float) -> None:
         """Apply this timeout outside of training steps. Call this before the Manager starts.
 
         If the script has made torch's default group with a longer timeout, that one applies.
+        A timeout of `default_s` is ignored, since the script need not have chosen it.
         """
-        self._engine.trainer_timeout_s = chosen_timeout_s(seconds, default_group_timeout_s())
+        chosen = [it for it in (seconds, default_group_timeout_s()) if it and it != default_s]
+        self._engine.trainer_timeout_s = max(chosen, default=None)
 
     def declare(self, *traits: Trait) -> None:
         engine = self._engine

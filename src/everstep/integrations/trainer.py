@@ -29,6 +29,7 @@ from everstep.train.sampler import DistributedSampler
 _ENDLESS_EPOCHS = 1 << 40
 # Weights that have diverged are saved under this name, where no trainer looks for a checkpoint.
 NOT_FINITE = "not-finite"
+_DEFAULT_TIMEOUTS_S = {"nccl": 600.0, "gloo": 1800.0}
 
 log = logging.getLogger("everstep")
 
@@ -72,6 +73,7 @@ def make_manager(
     *,
     is_sharded: bool = False,
     timeout_s: float | None = None,
+    default_timeout_s: float | None = None,
 ) -> Manager:
     """Return the Manager of a trainer on this device. `arguments` come from the script.
 
@@ -83,7 +85,8 @@ def make_manager(
     If the model `is_sharded`, the workers stay as they are: it may not fit into a smaller group.
 
     `timeout_s` is what the script has given its trainer for collectives, and applies outside of
-    training steps. Without one, the learned timeouts apply there too.
+    training steps. If it is missing or the default, the learned timeouts apply there too. The
+    default is torch's, unless the trainer has a `default_timeout_s` of its own.
     """
     script_chooses_lighthouse_or_group = any(
         arguments.get(name) is not None for name in PLACE_ARGUMENTS
@@ -93,7 +96,9 @@ def make_manager(
     default_backend = "nccl" if device.type == "cuda" else "gloo"
     manager = Manager(**{"backend": default_backend, **arguments})
     engine_of(manager).declare(Trait.IS_TRAINER, Trait.MAY_CATCH_UP)
-    engine_of(manager).set_trainer_timeout(timeout_s)
+    engine_of(manager).set_trainer_timeout(
+        timeout_s, default_timeout_s or _DEFAULT_TIMEOUTS_S[default_backend]
+    )
     return manager
 
 

@@ -14,15 +14,6 @@ from everstep.monitor.beats import here
 
 # This much time outside of a step is small against every learned timeout.
 SHORT_S = 1.0
-# torch and the trainers give the default process group one of these if the script chooses none.
-_DEFAULT_GROUP_TIMEOUTS_S = (600.0, 1800.0)
-
-
-def chosen_timeout_s(of_trainer_s: float | None, of_default_group_s: float) -> float | None:
-    """Return the longer of the timeouts that the script has chosen, or None if there is none."""
-    if not of_default_group_s or of_default_group_s in _DEFAULT_GROUP_TIMEOUTS_S:
-        return of_trainer_s
-    return max(of_trainer_s or 0.0, of_default_group_s)
 
 
 class TrainerTimeout:

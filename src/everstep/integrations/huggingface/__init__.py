@@ -112,9 +112,12 @@ def prepare(
     if trainer.is_fsdp_enabled:
         warn_of_grouping(args)
     default_s = importlib.import_module("transformers").TrainingArguments.ddp_timeout
-    timeout_s = None if args.ddp_timeout == default_s else args.ddp_timeout
     own_manager = make_manager(
-        args.device, manager, is_sharded=trainer.is_fsdp_enabled, timeout_s=timeout_s
+        args.device,
+        manager,
+        is_sharded=trainer.is_fsdp_enabled,
+        timeout_s=args.ddp_timeout,
+        default_timeout_s=default_s,
     )
     exact_steps = ExactSteps(trainer, own_manager, global_batch_size) if exact else None
     # The _ReplicaGroup installs its methods in the trainer, so no other reference is needed.
