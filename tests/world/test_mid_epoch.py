@@ -101,7 +101,7 @@ def test_it_trains_from_the_next_epoch_and_uses_up_no_restart(start, tmp_path, c
     job = start("--max-restarts=1", source(tmp_path, **CAUSES[cause]), ranks=ranks).wait()
     assert trained_by(tmp_path, ranks) == trained_by(tmp_path, 0)[-4:]
     assert len(list(tmp_path.glob(f"start-{ranks}-*"))) == 3
-    (warning,) = [it for it in job.log.splitlines() if "waits for the start of the next" in it]
+    (warning,) = [it for it in job.log.splitlines() if "is waiting for the start of the next" in it]
     assert cause in warning
 
 

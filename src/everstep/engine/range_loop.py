@@ -38,7 +38,7 @@ _REPEATS_EPOCH = (
 _JOINS_AT_EPOCH = (
     "this group joins at the start of the next epoch, or at a batch of manager.enumerate()"
 )
-_WAITS_FOR_EPOCH = "this group waits for the start of the next epoch, because %s"
+_WAITS_FOR_EPOCH = "this group is waiting for the start of the next epoch, because %s"
 _REPEATS_LINES = (
     "rank 0 continues in a later loop of the script, so it runs the code between the loops again, with "
     "the job's current weights. A model that it saves there overwrites that of the earlier stage. "

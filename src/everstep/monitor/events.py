@@ -80,7 +80,7 @@ class RankHung(Finding, frozen=True):
         if self.culprit == self.rank:
             parts.append(f"the others wait for {name}")
         elif self.culprit is not None:
-            blame = f"it waits for {self.names[self.culprit]}, which is where the trouble is"
+            blame = f"it is waiting for {self.names[self.culprit]}, which is the cause"
             line = self._line_of(self.culprit)
             parts.append(f"{blame}: at {line}" if line else blame)
         for rank, where in self.waiting:

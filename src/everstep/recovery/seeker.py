@@ -36,8 +36,8 @@ _CANNOT_VERIFY = (
     "from its beginning. To avoid that, let it yield batches that copy.deepcopy() accepts"
 )
 _IS_RANDOM = (
-    "a loader gives other batches than it did before, as with an augmentation that is not seeded. "
-    "So its position after load_state_dict() cannot be checked"
+    "a loader yields different batches than it did before, for example because of unseeded "
+    "augmentation. So its position after load_state_dict() cannot be checked"
 )
 
 log = logging.getLogger("everstep")

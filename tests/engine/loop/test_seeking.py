@@ -145,7 +145,7 @@ def test_a_stream_whose_state_lacks_its_buffer_is_read_from_its_beginning(prepar
 
 def test_a_loader_that_cannot_be_brought_there_joins_in_the_next_epoch(caplog):
     Job(Stuck, ready_in=1, falls_back=True).assert_returned()
-    assert len(said(caplog, "waits for the start of the next epoch")) == 1
+    assert len(said(caplog, "is waiting for the start of the next epoch")) == 1
 
 
 def test_a_generator_is_read_forward_without_the_loops_body():
@@ -159,7 +159,7 @@ def test_a_logger_within_the_call_waits_for_the_next_epoch_and_is_told_where_it_
     Job(
         within_logger, ready_in=1, is_slow=is_slow, prepares=is_slow, falls_back=True
     ).assert_returned()
-    (warning,) = said(caplog, "waits for the start of the next epoch")
+    (warning,) = said(caplog, "is waiting for the start of the next epoch")
     assert "ZeroDivisionError" in warning
     assert "around the call" in warning
 

@@ -391,7 +391,7 @@ def test_the_documented_script_is_hang_proof_without_a_setting(
     said = stderr_of(agent)
     assert "(timeout 1" in said
     assert (
-        "it waits for rank 1, which is where the trouble is" in said
+        "it is waiting for rank 1, which is the cause" in said
         or "the others wait for rank 1" in said
     )
     assert "in stuck_layer" in said

@@ -170,7 +170,7 @@ def _wait_for_epoch(state: JobState, group: str) -> dict[str, object]:
     """Return the entries that say why this group is not admitted in mid-epoch."""
     loop = next((holder.heartbeat.loop for holder in state.connected_holders()), None)
     is_last_epoch = loop is not None and loop.epoch + 1 >= loop.epochs
-    what = "it waits for the start of the next epoch"
+    what = "it is waiting for the start of the next epoch"
     if is_last_epoch:
         what = "it cannot rejoin mid-epoch, and this is the last epoch"
     reason = state.waiting_for_epoch[group]

@@ -19,11 +19,11 @@ from everstep.recovery.batch_checksum import UNKNOWN
 from everstep.recovery.seeker import Bookmark, Seeker, is_stateful
 
 _UNSENDABLE = (
-    "the loader's state_dict() cannot be sent, so a group that returns reads its epoch from the "
+    "the loader's state_dict() cannot be sent, so a rejoining group reads its epoch from the "
     "beginning: %s"
 )
 _CANNOT_REWIND = (
-    "load_state_dict() neither takes it to a saved position, nor back to the beginning of its epoch"
+    "load_state_dict() neither restores a saved position nor rewinds it to the start of its epoch"
 )
 
 log = logging.getLogger("everstep")
