@@ -12,6 +12,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 
+from tests.fakegpu import IS_EMULATED
 from tests.support.fork_server import ForkingPopen, ForkServer
 from tests.support.leaks import LeakWatch, use_temp_dir
 from tests.support.processes import Spawner
@@ -128,8 +129,9 @@ def fork_server(leak_watch: LeakWatch) -> Iterator[ForkServer]:
 
 
 def _starts_cold(node: pytest.Item | pytest.Module) -> bool:
-    # CUDA, real or emulated, does not survive a fork.
-    return node.config.getoption("--cold") or any(map(node.get_closest_marker, ("cold", "gpu")))
+    # The fork server has not been tried with a real driver.
+    markers = ("cold",) if IS_EMULATED else ("cold", "gpu")
+    return node.config.getoption("--cold") or any(map(node.get_closest_marker, markers))
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -19,6 +19,9 @@ from everstep.recovery.packing import pack, unpack
 from everstep.train.checkpoints.tree import empty_state
 from tests.gpu import EMULATED
 from tests.gpu.devices_script import Average
+from tests.kit.groups import Processes
+from tests.kit.loop import make_step, wrap
+from tests.kit.returns import with_a_return
 from tests.world.conftest import start
 
 __all__ = ["start"]
@@ -99,6 +102,25 @@ def test_the_start_a_rejoin_and_a_rerun_after_the_loop_keep_all_devices(start):
             assert device == ("cpu" if "cpu" in name else f"cuda:{said['rank']}"), name
             assert values == before[name][1], name
     assert "same device" not in job.log
+
+
+def train_with_functions(run):
+    net = torch.nn.Linear(300, 300).cuda()
+    model, optimizer = wrap(run.manager, net, torch.optim.AdamW(net.parameters()))
+    weight = net.weight.detach()
+    state = {"ema": weight.clone(), "rows": weight[:1].clone()}
+    run.manager.register_state_dict_fn("default", state.update, state.copy)
+    while run.manager.current_step() < run.end:
+        if run.note(make_step(model, optimizer, run.batch(2, 300).cuda())):
+            state["ema"].lerp_(weight, 0.5)
+            state["rows"] = torch.cat([state["rows"], weight[:1]])
+    return {name: it.cpu() for name, it in state.items()}
+
+
+@pytest.mark.parametrize("join", ["wait", "run_along"])
+def test_state_that_functions_load_stays_on_the_gpu_in_the_native_loop(join):
+    member, joiner = with_a_return(train_with_functions, on=Processes(), join=join, backend="nccl")
+    torch.testing.assert_close(joiner.seen, member.seen, rtol=0, atol=0)
 
 
 def test_a_checkpoint_from_another_gpu_resumes_on_this_one(tmp_path):

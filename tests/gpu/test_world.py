@@ -58,6 +58,7 @@ atexit.register(setattr, threading.Thread, "start", refuse)
 """
 
 
+@pytest.mark.cold
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_a_script_leaves_and_saves_at_its_exit_although_no_thread_may_start(start, tmp_path, ranks):
     job = start(script(tmp_path, ENDS_AT_EXIT), ranks=ranks).wait()
