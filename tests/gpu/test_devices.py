@@ -138,12 +138,27 @@ def test_an_in_memory_checkpoint_from_another_gpu_resumes_on_this_one():
     assert described(read["state"]) == described(trained_state("cuda:1"))
 
 
-@pytest.mark.parametrize(("saved", "own"), [("cpu", "cuda"), ("cuda", "cpu")])
-def test_the_scripts_device_wins_over_the_checkpoints(tmp_path, saved, own):
-    step_with_checkpoints(tmp_path, average=Average(torch.ones(3, device=saved)))
-    average = Average(torch.zeros(3, device=own))
+def test_a_checkpoint_of_a_job_on_cpus_resumes_on_the_gpu(tmp_path):
+    step_with_checkpoints(tmp_path, average=Average(torch.ones(3)))
+    average = Average(torch.zeros(3).cuda())
     step_with_checkpoints(tmp_path, average=average)
-    assert torch.equal(average.tensors[0], torch.ones(3, device=own))
+    assert torch.equal(average.tensors[0], torch.ones(3).cuda())
+
+
+def test_tensors_that_the_script_has_moved_return_to_where_they_were_saved(tmp_path):
+    saved = {"best": torch.ones(3), "center": torch.ones(3).cuda()}
+    step_with_checkpoints(tmp_path, state=saved)
+    state = {"best": torch.zeros(3).cuda(), "center": torch.zeros(3)}
+    step_with_checkpoints(tmp_path, state=state)
+    assert described(state) == described(saved)
+
+
+def test_an_object_that_clones_its_state_resumes_on_a_full_gpu(tmp_path):
+    step_with_checkpoints(tmp_path, average=Average(large(1)))
+    average = Average(large(0))
+    with room_for(0):
+        step_with_checkpoints(tmp_path, average=average)
+    assert torch.equal(average.tensors[0], large(1))
 
 
 class WithExtraState(torch.nn.Linear):

@@ -114,9 +114,9 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     # A sample for each chunk. With it a joiner can tell cheaply that its own version of a chunk
     # differs. A manifest on disk has no samples.
     samples: bytes = b""
-    # These regions were on a GPU in the process that sent or saved them. The checkpoints of
-    # releases up to 0.6 have None.
-    on_gpu: tuple[int, ...] | None = None
+    # These regions were on a GPU in the process that sent or saved them. None means unknown.
+    # Stored checksums of batches cover the encoded manifest, so the default must not change.
+    on_gpu: tuple[int, ...] | None = ()
 
     @property
     def total_bytes(self) -> int:

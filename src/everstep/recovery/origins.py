@@ -17,7 +17,7 @@ class Origin(enum.Enum):
 
     HOST = enum.auto()
     GPU = enum.auto()
-    # The checkpoints of releases up to 0.6 do not record devices.
+    # Checkpoints record no devices if they are from a job on CPUs, or from release 0.6 or earlier.
     UNKNOWN = enum.auto()
 
 

@@ -2,13 +2,17 @@
 
 import dataclasses
 
+import msgspec
 import pytest
 
-from everstep.core.lighthouse.state import backends
+from everstep.core.lighthouse.admission import Admission
+from everstep.core.lighthouse.lighthouse import LighthouseMachine
 from everstep.core.member.replica_config import ReplicaConfig
+from everstep.core.messages import Effect, Hello
 from everstep.core.types import Quorum, RefusalCode
 from tests.simulator.checkers import Violation, Weights
 from tests.simulator.process import Process
+from tests.simulator.sabotage.sabotage import SabotagedLighthouse
 from tests.simulator.trainer import Trainer
 from tests.simulator.world import Outcome, World
 
@@ -46,8 +50,10 @@ class MixedWorld(World):
             super().left(process)
 
 
-def outcome(seed: int) -> Outcome:
-    return MixedWorld(seed, groups=2 + seed % 3, steps=10, process_type=WithBackend).run()
+def outcome(seed: int, lighthouse: type[LighthouseMachine] = LighthouseMachine) -> Outcome:
+    return MixedWorld(
+        seed, groups=2 + seed % 3, steps=10, process_type=WithBackend, lighthouse_type=lighthouse
+    ).run()
 
 
 @pytest.mark.parametrize("seeds", [SEEDS, pytest.param(range(300), marks=pytest.mark.soak)])
@@ -55,17 +61,14 @@ def test_no_quorum_has_two_backends_whatever_fails(seeds: range) -> None:
     assert [str(found) for found in map(outcome, seeds) if not found.is_ok] == []
 
 
-@pytest.mark.parametrize(
-    "sabotage",
-    [
-        {"refuse_founders": lambda *_: []},
-        {"refuse_joiners": lambda *_: [], "fits_job": lambda *_: True},
-    ],
-    ids=["founders", "joiners"],
-)
-def test_a_lighthouse_without_the_rule_is_caught(
-    monkeypatch: pytest.MonkeyPatch, sabotage: dict[str, object]
-) -> None:
-    for name, broken in sabotage.items():
-        monkeypatch.setattr(backends, name, broken)
-    assert any("G13a" in outcome(seed).verdict for seed in SEEDS)
+class _IgnoresBackends(Admission):
+    def hello(self, link: int, hello: Hello, now: float) -> list[Effect]:
+        return super().hello(link, msgspec.structs.replace(hello, backend=""), now)
+
+
+class IgnoresBackends(SabotagedLighthouse):
+    admission_type = _IgnoresBackends
+
+
+def test_a_lighthouse_without_the_rule_is_caught() -> None:
+    assert any("G13a" in outcome(seed, IgnoresBackends).verdict for seed in SEEDS)

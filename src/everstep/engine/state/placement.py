@@ -1,14 +1,15 @@
 """Puts the tensors of a restored state on the right devices, and loads them into a part.
 
-A dict keeps the tensors that it is given, and so do many `load_state_dict` methods. So a tensor goes
-to the device of its *counterpart*, the tensor that the part has at the same place now. One without
-a counterpart goes to this process's GPU if it was on a GPU when it was sent or saved.
+A dict keeps the tensors that it is given, and so do many `load_state_dict` methods. So a tensor
+returns to the host or to a GPU, wherever it was when it was sent or saved. Its *counterpart*, the
+tensor that the part has at the same place now, says which GPU, and decides if the origin is unknown.
 
 torch itself copies a module's weights and an optimizer's per-parameter state to their devices.
 Those are left where they have arrived, so that the GPU never holds them twice.
 """
 
 import collections
+import contextlib
 import copy
 import itertools
 import logging
@@ -39,8 +40,8 @@ _NO_ROOM = (
     "training loop, and let load_state_dict() copy into it"
 )
 _NOT_RECORDED = (
-    "%s%s was restored on the CPU, because checkpoints from Everstep 0.6 and earlier do not "
-    "record devices. If it belongs on the GPU, create it there before the training loop"
+    "%s%s was restored on the CPU, because the checkpoint does not record its device. "
+    "If it belongs on the GPU, create it there before the training loop"
 )
 
 log = logging.getLogger("everstep")
@@ -75,17 +76,24 @@ class Placement:
         for path, tensor in loaded.items():
             if origin_of(tensor) is Origin.UNKNOWN and path not in own and tensor.dim() > 0:
                 doubts[path] = _NOT_RECORDED
-        state = _with_tensors(state, moved) if moved else state
         # The part may free its old tensors before it makes new ones.
         del own
-        part.load(state)
+        if not moved:
+            part.load(state)
+        elif not _loads_within_memory(part, _with_tensors(state, moved)):
+            # The part makes copies of its own. It can make those in host memory.
+            moved.clear()
+            torch.cuda.empty_cache()
+            part.load(state)
+            _move_kept_tensors(part, {path: devices[path] for path in misplaced})
+            doubts |= dict.fromkeys(misplaced, _NO_ROOM)
         if own_state is None and part.is_scripts:
             _warn_if_on_cpu(part, doubts)
 
     def _gpu_of(self, part: Part, own: Tensors) -> torch.device | None:
         """Return the GPU for the part's new tensors. An optimizer on the CPU has none."""
         if isinstance(part.owner, torch.optim.Optimizer):
-            return _first_gpu(it for group in part.owner.param_groups for it in group["params"])
+            return _first_gpu(_weights_of(part.owner))
         weights = map(_weights_of, self._registry.modules.values())
         used = _first_gpu(itertools.chain(own.values(), *weights))
         return used or torch.device("cuda", torch.cuda.current_device())
@@ -125,7 +133,7 @@ class Placement:
     ) -> dict[TensorsOfRegion, torch.Tensor]:
         """Return the part's regions, except those whose storage is known to have another use."""
         used = {address for address, name in self._overwritten.items() if name != part.name}
-        for other in self._registry.parts.values():
+        for other in (self._registry.parts | self._registry.own_parts).values():
             used.update(map(_address_of, _weights_of(other.owner)))
         regions = _regions_of(own)
         covered = collections.Counter[int]()
@@ -143,12 +151,28 @@ class Placement:
 def _device_for(
     tensor: torch.Tensor, counterpart: torch.Tensor | None, gpu: torch.device | None
 ) -> torch.device:
-    # An empty CPU tensor is a placeholder, like None.
-    if counterpart is not None and (counterpart.numel() > 0 or not counterpart.is_cpu):
-        return counterpart.device
-    if gpu is not None and origin_of(tensor) is Origin.GPU and not is_sharded(tensor):
-        return gpu
-    return tensor.device
+    origin = origin_of(tensor)
+    if origin is Origin.UNKNOWN or is_sharded(tensor):
+        return tensor.device if counterpart is None else counterpart.device
+    if origin is Origin.HOST or gpu is None:
+        return tensor.device
+    return counterpart.device if counterpart is not None and counterpart.is_cuda else gpu
+
+
+def _loads_within_memory(part: Part, state: dict[str, object]) -> bool:
+    try:
+        part.load(state)
+    except torch.OutOfMemoryError:
+        return False
+    return True
+
+
+def _move_kept_tensors(part: Part, devices: Mapping[str, torch.device]) -> None:
+    """Move the part's own tensors, as `Module.to` does, into the room that its old ones have left."""
+    with contextlib.suppress(torch.OutOfMemoryError):
+        for path, tensor in _tensors_of(part).items():
+            if path in devices and not is_sharded(tensor):
+                tensor.data = tensor.data.to(devices[path])
 
 
 def _not_copied_by_torch(part: Part, loaded: Tensors, own: Tensors) -> Tensors:
@@ -240,6 +264,9 @@ def _views(layout: TensorsOfRegion, region: torch.Tensor) -> Tensors:
 def _weights_of(owner: object) -> Iterator[torch.Tensor]:
     if isinstance(owner, torch.nn.Module):
         yield from filter(_has_bytes, itertools.chain(owner.parameters(), owner.buffers()))
+    elif isinstance(owner, torch.optim.Optimizer):
+        for group in owner.param_groups:
+            yield from filter(_has_bytes, group["params"])
 
 
 def _first_gpu(tensors: Iterable[torch.Tensor]) -> torch.device | None:

@@ -292,7 +292,8 @@ def decode(data: bytes, url: str) -> Manifest:
         )
     # `manifests.decode` accepts only `manifests.VERSION`, which is not related to a tree's version.
     # The tree's version has been checked above, so it is replaced before decoding.
-    current = manifests.encode(fields | {"version": manifests.VERSION})
+    # A tree without `on_gpu` is from a job on CPUs, or from release 0.6 or earlier.
+    current = manifests.encode({"on_gpu": None} | fields | {"version": manifests.VERSION})
     # The limit on a manifest's size guards against a peer. A checkpoint opens whatever its size.
     return manifests.decode(current, manifests.Limits(manifest_bytes=len(current)))
 
