@@ -2,6 +2,8 @@
 
 import signal
 
+import pytest
+
 from tests.gpu import EMULATED
 from tests.kit.agents import stderr_of
 from tests.launcher.workers import test_collective_watch as watch
@@ -20,6 +22,7 @@ reduce()
 """
 
 
+@pytest.mark.cold
 def test_the_watchdogs_abort_counts_against_the_node_of_the_missing_rank(start):
     options = ("--max-restarts=3", "--max-node-failures=1")
     # By default the watchdog sleeps for a minute before it aborts.
