@@ -49,7 +49,7 @@ def test_without_a_folder_nothing_happens_to_checkpoints(plan):
         ({"script": ("trian.py",)}, "there is no file trian.py"),
         ({"replay": Path("plian.py")}, "there is no file plian.py"),
         ({"nodes": 2}, "3 or more"),
-        ({"kinds": ("fire",)}, "it has process, node"),
+        ({"kinds": ("fire",)}, "choose from process, node"),
         ({"kinds": ("damage",), "checkpoints": None}, "needs --checkpoints"),
         ({"failures": 3000}, "fewer --failures"),
         ({"results": Path(__file__).parent}, "is not empty"),

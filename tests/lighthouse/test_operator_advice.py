@@ -47,7 +47,7 @@ def test_a_missed_group_is_named_everywhere_with_the_command_that_gives_it_up(ev
         with Member(lighthouse.url, "b", job_id=JOB) as holder:
             wait_until(lambda: holder.replica.lineage, what="b holds the state")
         with Member(lighthouse.url, "a", job_id=JOB) as newcomer:
-            wait_until(lambda: "missed" in newcomer.replica.waiting_for, what="a is told")
+            wait_until(lambda: "unreachable" in newcomer.replica.waiting_for, what="a is told")
             drain = f"everstep drain b {where(lighthouse)}"
             _, status = everstep(f"everstep status {where(lighthouse)}")
             _, why_a = everstep(f"everstep why a {where(lighthouse)}")

@@ -257,7 +257,7 @@ def test_every_shell_command_is_one_that_this_file_knows() -> None:
     known = (
         r"make \w+",  # the Makefile's targets: checked above; `test` and `lint` are what runs this
         r"pip install \.(\[uvloop\])?",  # the wheel is built by test_packaging
-        r"\.venv/bin/python bench/converted\.py",  # test_bench
+        r"\.venv/bin/python bench/timeline\.py",  # test_bench
         r"everstep demo( --json)?",  # tests of the demo
         r"everstep campaign .*train\.py .*",  # campaigns/test_campaigns
         r"everstep lighthouse( --[\w-]+ \S+)*",  # the flags: below

@@ -132,7 +132,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
     With `exact=True` as well, the weights do not depend on failures, stops, or the number of groups
     and ranks, beyond rounding. A step that lacks a batch is repeated. And the global generators of
     torch, Python and NumPy are seeded for each batch, both while it is read and while it is
-    computed. `everstep help exact` lists the limits.
+    computed. `everstep help exact runs` lists the limits.
 
     A script may have several samplers, and use them in the same step or one after the other. Each
     saves its position under its `name`. By default they are numbered in order of creation.
@@ -164,7 +164,7 @@ class DistributedSampler(torch.utils.data.Sampler[list[int]]):
         if exact and global_batch_size is None:
             raise ConfigError(
                 "exact=True needs a global_batch_size, since a step's size would otherwise depend "
-                "on the number of groups (`everstep help exact`)"
+                "on the number of groups (`everstep help exact runs`)"
             )
         if len(dataset) == 0:
             raise ConfigError("the dataset is empty")

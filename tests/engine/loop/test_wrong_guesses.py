@@ -178,7 +178,7 @@ def draws_for_replicated_dtensors(manager, group):
         log.clear()
         for _ in range(2):
             first = next(sampler.batches(DataLoader(range(8), batch_sampler=sampler)))
-        found.append((first.tolist(), "".join(log).count("shard=(")))
+        found.append((first.tolist(), "".join(log).count("shard=(rank, ranks)")))
     return found
 
 

@@ -39,7 +39,7 @@ class ExactLoader(ReplicaGroupLoader):
         ):
             raise ConfigError(
                 "exact=True needs a dataset with a length, and no sampler of your own: set "
-                "train_sampling_strategy to 'random' or 'sequential' (`everstep help exact`)"
+                "train_sampling_strategy to 'random' or 'sequential' (`everstep help exact runs`)"
             )
         super().__init__(
             manager, loader, seed=seed, exact=True, global_batch_size=global_batch_size

@@ -12,7 +12,7 @@ from everstep.engine.reductions.module_buffers import buffers_of
 
 log = logging.getLogger("everstep")
 
-_NOT_COVERED = "exact=True does not cover %s (`everstep help exact`)"
+_NOT_COVERED = "exact=True does not cover %s (`everstep help exact runs`)"
 _BUFFER = (
     "{name}, a buffer that each forward pass changes. Its value depends on which batches a group "
     "computes. Instead of BatchNorm, use GroupNorm or LayerNorm"

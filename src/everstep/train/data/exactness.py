@@ -20,7 +20,7 @@ from everstep.train.data.sampler_progress import SamplerProgress, Share
 
 log = logging.getLogger("everstep")
 
-_HELP = "(`everstep help exact`)"
+_HELP = "(`everstep help exact runs`)"
 _LACKS_BLOCKS = (
     "batches are missing, for example after a group's failure. An exact job repeats such a step"
 )
