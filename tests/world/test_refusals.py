@@ -137,7 +137,11 @@ def test_torchs_functions_are_its_own_again_after_the_end(manager):
 
 @pytest.mark.parametrize(
     ("arguments", "remedy"),
-    [({"backend": "mpi"}, "nccl"), ({"timeout": 60}, "timedelta"), ({"join": "run_along"}, "out")],
+    [
+        ({"backend": "mpi"}, "nccl"),
+        ({"timeout": 60}, "timedelta"),
+        ({"join": "run_along"}, "remove `join`"),
+    ],
 )
 def test_a_wrong_argument_gets_its_remedy(arguments, remedy):
     with pytest.raises(es.ConfigError, match=remedy):
