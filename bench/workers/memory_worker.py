@@ -41,7 +41,9 @@ args = parser.parse_args()
 
 rank = int(os.environ["RANK"])
 devices.take_own(args.device, rank)
-dist.init_process_group(devices.backend(args.device))
+# torch 2.16 would choose the GPU by LOCAL_RANK, which is 0 on both of the nodes on this machine.
+gpu = torch.device("cuda", torch.cuda.current_device()) if args.device == "cuda" else None
+dist.init_process_group(devices.backend(args.device), device_id=gpu)
 on_host = dist.new_group(backend="gloo")
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(512, 512), nn.GELU(), nn.Linear(512, 512)).to(args.device)
