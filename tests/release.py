@@ -3,6 +3,7 @@
 Each commit has a record in build/release-check, with every test that has passed. So the command
 can be stopped at any time, and goes on where it was. `--status` only prints what is left.
 `-k` runs some tests of a part first. Two commands can run at once, with different parts.
+The report of a failed test is added to PART.failed in the record as soon as the test ends.
 
 The soak and the injected faults are samples. The table shows their seed, and `--seed` repeats them.
 `--full` runs everything instead, which takes many hours.

@@ -1,4 +1,4 @@
-"""Records passed and skipped tests for `make release-check`, and leaves out those that have passed."""
+"""Records the tests' results for `make release-check`, and leaves out those that have passed."""
 
 import os
 from pathlib import Path
@@ -25,6 +25,10 @@ class Memory:
 
     def pytest_runtest_logreport(self, report):
         self._note_skip(report)
+        if report.failed:
+            # pytest prints failures only at the end, which can be an hour away.
+            texts = [report.longreprtext, *(text for _, text in report.sections)]
+            _append(self._file.with_suffix(".failed"), "\n".join([f"== {report.nodeid}", *texts]))
         if not report.passed:
             self._failed.add(report.nodeid)
         elif report.when == "teardown" and report.nodeid not in self._failed:
@@ -44,7 +48,7 @@ class Memory:
 def _append(path, line):
     # Under xdist the reports also reach the controller, which alone writes.
     if "PYTEST_XDIST_WORKER" not in os.environ:
-        with path.open("a") as file:
+        with path.open("a", errors="backslashreplace") as file:
             file.write(f"{line}\n")
 
 

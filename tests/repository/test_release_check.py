@@ -43,6 +43,7 @@ def test_a_second_run_repeats_only_what_has_not_passed(tmp_path, monkeypatch, ca
 
     assert run("tests", keywords="not test_b") == (1, ["begun", "left"], "a")
     assert run("tests") == (1, ["failed", "left"], "ab")
+    assert "test_two.py:14: AssertionError" in (tmp_path / "first" / "tests.failed").read_text()
     Record(tmp_path / "second").take_over(parts[0], Record(tmp_path / "first"))
     Record(tmp_path / "first").save(tmp_path / "saved", parts)
     (tmp_path / "mended").touch()
