@@ -122,10 +122,9 @@ def judge(ending, folder):
         assert list(final_weights_in(folder)) == [LAST], story
     if ending.place in ("other rank", "neighbour"):
         assert exports == [LAST], story
+        assert sorted(codes) == [0] * (ending.groups - 1) + [1], story
         # A lone group needs all its ranks for its last checkpoint.
         lacks_checkpoint = ending.groups == 1 and "the job's last checkpoint, of step" in log
-        code = int(ending.fault == "error" or lacks_checkpoint)
-        assert sorted(codes) == [0] * (ending.groups - 1) + [code], story
         assert lacks_checkpoint or not list(folder.glob("everstep-final-*")), story
 
 
