@@ -11,6 +11,7 @@ import json
 import os
 import shutil
 import signal
+import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -112,7 +113,7 @@ class Page:
 
 @contextlib.asynccontextmanager
 async def browser(profile: Path) -> AsyncIterator[Page]:
-    """`profile`: a folder that is not there yet; what the browser leaves behind is left beside it."""
+    """Start a browser. `profile` is a directory that does not exist yet."""
     program = shutil.which("chromium")
     assert program is not None, "this test needs a browser: apt-get install chromium"
     flags = [
@@ -121,17 +122,20 @@ async def browser(profile: Path) -> AsyncIterator[Page]:
         f"--user-data-dir={profile}",
         "about:blank",
     ]
-    env = os.environ | {"TMPDIR": str(profile.parent)}
+    # Chromium creates a socket there, and a test's own directory can be too long for its address.
+    temp_dir = tempfile.mkdtemp(dir="/tmp")
+    env = os.environ | {"TMPDIR": temp_dir}
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
         program, *flags, stderr=pipe, start_new_session=True, env=env
     )
     try:
         assert process.stderr is not None
-        address = b""
+        address = output = b""
         while not address.startswith(b"DevTools listening on"):
             address = await asyncio.wait_for(process.stderr.readline(), ANSWER_S)
-            assert address, "the browser has ended"
+            assert address, f"the browser has ended:\n{output.decode()}"
+            output += address
         port = address.decode().split("/")[2].rpartition(":")[2]
         async with aiohttp.ClientSession() as session:
             async with session.get(f"http://127.0.0.1:{port}/json") as response:
@@ -147,3 +151,4 @@ async def browser(profile: Path) -> AsyncIterator[Page]:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         await asyncio.wait_for(process.wait(), ANSWER_S)
+        shutil.rmtree(temp_dir)
