@@ -387,7 +387,8 @@ CATCHES_UP = """
 class Late(pl.Callback):
     has_begun = False
     def state_dict(self):
-        return {"count": 7}
+        # A group that catches up loads a state again only if it differs from its own.
+        return {"group": group}
     def load_state_dict(self, state):
         if self.has_begun:
             Path("loaded").touch()
