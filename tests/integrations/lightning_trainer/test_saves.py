@@ -387,8 +387,8 @@ CATCHES_UP = """
 class Late(pl.Callback):
     has_begun = False
     def state_dict(self):
-        # A group that catches up loads a state again only if it differs from its own.
-        return {"group": group}
+        # A group that catches up loads a state again only if its tensors differ.
+        return {"group": torch.tensor(group)}
     def load_state_dict(self, state):
         if self.has_begun:
             Path("loaded").touch()
