@@ -12,6 +12,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 
+from everstep.settings.nccl_variables import NCCL_DEFAULTS, NCCL_VARIABLES
 from tests.fakegpu import IS_EMULATED
 from tests.support.fork_server import ForkingPopen, ForkServer
 from tests.support.leaks import LeakWatch, use_temp_dir
@@ -120,6 +121,17 @@ def _use_one_thread_in_torch() -> None:
     """The tests' tensors are tiny, so waking a second thread takes longer than the operation."""
     if "torch" in sys.modules:
         sys.modules["torch"].set_num_threads(1)
+
+
+@pytest.fixture(autouse=True)
+def _restore_nccl_variables() -> Iterator[None]:
+    """A Manager sets these in its process. They would turn NCCL's watchdog off in later tests."""
+    names = NCCL_VARIABLES.keys() | NCCL_DEFAULTS.keys()
+    before = {name: os.environ[name] for name in names if name in os.environ}
+    yield
+    for name in names:
+        os.environ.pop(name, None)
+    os.environ.update(before)
 
 
 @pytest.fixture(scope="session")
