@@ -72,6 +72,8 @@ _ENDS_EARLY = "|".join(
         # Zip files, torch's files and Parquet have their index at the end.
         r"File is not a zip file|failed finding central directory|not a ZIP archive|negative seek",
         r"Parquet file size is|magic bytes not found in footer",
+        # torch 2.16 takes an empty file for its legacy format.
+        r"checkpoint that is not in the zipfile format",
         # These are from pyarrow's other formats, and pandas.
         r"Expected to (be able to )?read \d+|was null or length 0|File is too small",
         r"Not an Arrow file|Empty (CSV|JSON) |No columns to parse|EOF inside string",
