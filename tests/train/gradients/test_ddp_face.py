@@ -83,6 +83,17 @@ def test_a_pipeline_stage_may_be_the_wrapper(default_group, manager):
     assert optimizer.step()
 
 
+def test_a_script_may_finalize_its_backward_pass_as_in_torch_2_16(manager):
+    model, optimizer = wrap(manager, torch.nn.Linear(2, 1))
+    model.require_manual_backward_finalization = True
+    loss = model(BATCH).sum()
+    assert model.should_finalize_after_backward
+    loss.backward()
+    model.finalize_backward()
+    assert torch.equal(model.module.weight.grad[0], BATCH.sum(0))
+    assert optimizer.step()
+
+
 def test_torchs_join_is_refused_with_the_remedy(manager):
     model = es.DistributedDataParallel(manager, torch.nn.Linear(2, 1))
     with pytest.raises(es.ConfigError, match="remove join"):

@@ -78,6 +78,7 @@ class TorchsWrapper(torch.nn.parallel.DistributedDataParallel):
     reducer: Any = _NoReducer()
     require_backward_grad_sync = True
     require_forward_param_sync = True
+    require_manual_backward_finalization = False
     use_side_stream_for_tensor_copies = True
 
     def __init__(self, module: torch.nn.Module, options: Mapping[str, Any]) -> None:
@@ -107,6 +108,14 @@ class TorchsWrapper(torch.nn.parallel.DistributedDataParallel):
     def modules_buffers(self) -> list[torch.Tensor]:  # type: ignore[override]
         """The values of `named_module_buffers`."""
         return list(self.named_module_buffers.values())
+
+    @property
+    def should_finalize_after_backward(self) -> bool:
+        """True with manual finalization, because gradients are not final in a backward hook."""
+        return self.require_manual_backward_finalization
+
+    def finalize_backward(self) -> None:
+        """Do nothing. The gradients are final when `backward()` returns."""
 
     def _set_static_graph(self) -> None:
         """Only set the attribute. The reduction does not depend on it."""
