@@ -42,8 +42,21 @@ def state():
 
 
 def saved_steps():
-    # dcp.save writes .metadata last, so a save that a failure has cut short has none.
-    return sorted(int(file.parent.name) for file in args.checkpoints.glob("*/.metadata"))
+    return sorted(int(file.parent.name) for file in args.checkpoints.glob("[0-9]*/.metadata"))
+
+
+def save(step):
+    """Write under a temporary name, so that a kill never damages a complete checkpoint."""
+    unfinished, finished = args.checkpoints / "unfinished", args.checkpoints / str(step)
+    dcp.save(state(), checkpoint_id=unfinished)
+    if rank == 0:
+        # A step that is repeated after a restart may have its checkpoint already.
+        if step not in saved_steps():
+            shutil.rmtree(finished, ignore_errors=True)
+            unfinished.rename(finished)
+        for old in saved_steps()[:-2]:
+            shutil.rmtree(args.checkpoints / str(old))
+    dist.barrier()
 
 
 done = max(saved_steps(), default=0)
@@ -65,10 +78,8 @@ for step in range(done + 1, args.steps + 1):
     loss.backward()
     optimizer.step()
     if step % args.save_every == 0 or step == args.steps:
-        dcp.save(state(), checkpoint_id=args.checkpoints / str(step))
+        save(step)
         if rank == 0:
             print(f"step {step}: loss {loss.item():.6f}")
-            for old in saved_steps()[:-2]:
-                shutil.rmtree(args.checkpoints / str(old))
 
 dist.destroy_process_group()

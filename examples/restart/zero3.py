@@ -8,6 +8,7 @@ for some minutes at its first start.
 """
 
 import argparse
+from pathlib import Path
 
 import deepspeed
 import torch
@@ -32,7 +33,18 @@ engine, *_ = deepspeed.initialize(
         "zero_optimization": {"stage": 3, "reduce_bucket_size": 100_000},
     },
 )
-# DeepSpeed notes a checkpoint in the file `latest` once all ranks have written it.
+
+
+def save(step):
+    """Name a checkpoint in the file `latest` once all ranks have written it."""
+    latest, tag = Path(args.checkpoints, "latest"), f"global_step{step}"
+    # DeepSpeed would rewrite `latest` in place, and a kill could leave it empty.
+    engine.save_checkpoint(args.checkpoints, tag, save_latest=False)
+    if rank == 0:
+        latest.with_suffix(".tmp").write_text(tag, encoding="utf-8")
+        latest.with_suffix(".tmp").replace(latest)
+
+
 resumed_from, _ = engine.load_checkpoint(args.checkpoints)
 if resumed_from and rank == 0:
     print(f"resumed after step {engine.global_steps}")
@@ -45,7 +57,7 @@ for step in range(engine.global_steps + 1, args.steps + 1):
     engine.backward(loss)
     engine.step()
     if step % args.save_every == 0 or step == args.steps:
-        engine.save_checkpoint(args.checkpoints)
+        save(step)
         if rank == 0:
             print(f"step {step}: loss {loss.item():.6f}")
 
