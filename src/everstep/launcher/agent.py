@@ -595,7 +595,7 @@ class Agent:
         if group == WORLD:
             is_restart = start.start_number > 1 or start.restarts > 0
             self._node.memory.prepare(
-                rendezvous.round, rendezvous.own_address, is_restart=is_restart
+                rendezvous.round, rendezvous.replica_address, is_restart=is_restart
             )
         self._workers[group] = GroupWorkers(self._node, rendezvous, start, rendezvous.round)
         self._workers[group].steps.on_training = self._warn_if_no_manager

@@ -5,6 +5,7 @@ happens into events for the agent (agent.py).
 """
 
 import dataclasses
+import functools
 import logging
 import queue
 import secrets
@@ -36,12 +37,14 @@ from everstep.errors import EverstepError, NodeNeededElsewhere, RendezvousEnded,
 from everstep.launcher.config.launched import launched
 from everstep.launcher.config.settings import JobSettings
 from everstep.launcher.health.health_verdict import NodeHealth
+from everstep.launcher.workers.replica_network import choose_replica_network
 from everstep.launcher.workers.store_host import StoreHost
 from everstep.launcher.workers.worker_variables import agent_hosts_store
 from everstep.link.node import NodeClient
 from everstep.link.operate import job_status
 from everstep.link.websocket.dial import LinkTarget
 from everstep.settings.hosts import is_loopback
+from everstep.settings.networks import Network
 
 REASON_CHARS_MAX = 1000
 # The timeout of one wait for a change in the round. When it expires, the thread just waits again.
@@ -244,6 +247,14 @@ class GroupRendezvous(NodeClient):
         # This host's name is the last resort, because it may resolve to loopback. The workers
         # would then listen only on loopback.
         return socket.getfqdn()
+
+    def replica_address(self) -> str:
+        """Return the address at which this node receives the replicas of in-memory checkpoints."""
+        return self._replica_network.address
+
+    @functools.cached_property
+    def _replica_network(self) -> Network:
+        return choose_replica_network(self._settings, self.own_address())
 
     def _exclude_this_node(self, why: str) -> None:
         """Exclude this node from the job, instead of joining a round."""

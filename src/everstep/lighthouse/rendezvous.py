@@ -118,8 +118,9 @@ class RendezvousServer:
 
     def status(self, job_id: str) -> dict[str, object]:
         """Return the status of the job's rendezvous, by group."""
+        now = time.monotonic()
         return {
-            name: rendezvous.machine.status()
+            name: rendezvous.machine.status() | {"fails_in_s": rendezvous.machine.fails_in_s(now)}
             for (job, name), rendezvous in self._by_job_and_group.items()
             if job == job_id
         }

@@ -43,7 +43,7 @@ from everstep.core.rendezvous.node_messages import (
 )
 from everstep.core.types import RendezvousRound, worker_name
 from everstep.errors import LighthouseUnreachable, RendezvousEnded
-from everstep.link.node_advice import refusal_error, say_who_is_missing
+from everstep.link.node_advice import refusal_error, say_deadline, say_who_is_missing
 from everstep.link.websocket import codec
 from everstep.link.websocket.client import LinkClient
 from everstep.link.websocket.dial import LinkTarget
@@ -154,6 +154,7 @@ class NodeClient:
             self._raise_if_closed()
             self._send(self._machine.join(restarts))
             has_said = False
+            asked_at = time.monotonic()
             quiet_until = self._end_of_usual_wait()
             while True:
                 self._raise_if_ended_or_refused()
@@ -174,8 +175,16 @@ class NodeClient:
                 # Without a link, LinkClient warns that the lighthouse is missing, which is more
                 # useful.
                 if is_overdue and not has_said and self.is_open:
-                    say_who_is_missing(self._machine.spec)
+                    self._explain_wait(time.monotonic() - asked_at)
                     has_said = True
+
+    def _explain_wait(self, waited_s: float) -> None:
+        spec = self._machine.spec
+        has_had_rank = self._machine.last is not None
+        if has_had_rank and spec.min_nodes > 1 and not spec.is_of_replica_group:
+            say_deadline(spec, waited_s)
+        else:
+            say_who_is_missing(spec)
 
     def _host_store(self, round_: RendezvousRound, open_store: Callable[[], str]) -> None:
         """Open the round's store, and tell the lighthouse its address.

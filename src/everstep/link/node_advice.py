@@ -7,6 +7,7 @@ import functools
 import logging
 
 from everstep.core.rendezvous.node_messages import NodeRefusal, NodeRefused, NodeSpec
+from everstep.core.status.explanation import exact_span
 from everstep.errors import ConfigError, NodeExcluded, NodeNeededElsewhere, RendezvousTimedOut
 from everstep.link.websocket.dial import LinkTarget
 from everstep.logs import announce
@@ -46,6 +47,18 @@ def say_who_is_missing(spec: NodeSpec) -> None:
             "spare; a separate replica group needs a different --replica-group-id",
             WAITING_PREFIX,
         )
+
+
+def say_deadline(spec: NodeSpec, waited_s: float) -> None:
+    """Log how long a job that has been running still waits for its missing nodes."""
+    announce(
+        log,
+        "waiting for other nodes: the job fails in %s unless %d nodes have joined by then "
+        "(--rdzv-conf join_timeout=%g). To replace a lost node, run the same command on another",
+        exact_span(max(0.0, spec.join_timeout_s - waited_s)),
+        spec.min_nodes,
+        spec.join_timeout_s,
+    )
 
 
 # Each replica group of a node has its own client. The cache limits them to one line in total.

@@ -209,6 +209,10 @@ class RendezvousMachine:
             "closed": self._closure.message.reason if self._closure.message is not None else None,
         }
 
+    def fails_in_s(self, now: float) -> float | None:
+        """Return the rest of the join timeout, or None unless too few nodes wait for a round."""
+        return self._rounds.fails_in_s(now) if self._may_change_rounds else None
+
     def spares(self) -> list[str]:
         """Return the ids of the nodes for which there is no place until another is lost."""
         assignments = self._assignments

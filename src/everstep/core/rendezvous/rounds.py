@@ -131,6 +131,13 @@ class Rounds:
     def next_forming_deadline(self) -> float | None:
         return self.barrier.next_deadline() if self._round.stage is Stage.FORMING else None
 
+    def fails_in_s(self, now: float) -> float | None:
+        """Return when the waiting nodes give up for lack of others, or None if they are enough."""
+        deadline = self.next_forming_deadline()
+        if deadline is None or self.barrier.last_call_ends_at is not None:
+            return None
+        return max(0.0, deadline - now)
+
     def _choose(self, now: float) -> list[Effect]:
         specs = [self._roster.nodes[node_id].spec for node_id in self.barrier.arrived]
         chosen = assign(specs, self.barrier.previous_ranks)

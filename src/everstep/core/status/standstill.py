@@ -10,6 +10,7 @@ from typing import Any
 from everstep.core.hangs.learning import WARM_UP
 from everstep.core.status.advice import Advice, advice, as_entries
 from everstep.core.status.chronicle import GroupRecord, GroupState
+from everstep.core.status.explanation import exact_span
 from everstep.core.status.overall_state import OverallState
 from everstep.core.types import STEPS_ENOUGH
 
@@ -112,6 +113,8 @@ def of_plain_job(job: Job) -> tuple[OverallState, str]:
     is_forming = rendezvous and rendezvous["stage"] == "forming" and not rendezvous["closed"]
     if agents.get("groups") and is_forming:
         why = f"the workers restart when enough nodes have joined ({rendezvous['here']} so far)"
+        if (fails_in_s := rendezvous.get("fails_in_s")) is not None:
+            why += f"; without them, the job fails in {exact_span(fails_in_s)}"
         return OverallState.WAITING, why
     return OverallState.RUNNING, ""
 

@@ -16,7 +16,6 @@ from urllib.parse import quote, urlsplit
 
 from everstep.core.types import joined
 from everstep.errors import ConfigError, LighthouseUnreachable
-from everstep.launcher.config.endpoints import Failover
 from everstep.launcher.config.option_table import LIGHTHOUSE_LIMITS
 from everstep.launcher.config.settings import JobSettings
 from everstep.lighthouse.app import Lighthouse
@@ -92,8 +91,9 @@ def lighthouse_of(settings: JobSettings) -> Iterator[tuple[str, Lighthouse | Non
             warn_of_unused_limits(settings, endpoints.lighthouse)
             yield endpoints.lighthouse, None
             return
-        stack.enter_context(announced(settings, lighthouse.url))
-        yield endpoints.lighthouse or lighthouse.url, lighthouse
+        url = endpoints.lighthouse or lighthouse.url
+        stack.enter_context(announced(settings, url))
+        yield url, lighthouse
         finish_hosting(lighthouse, target_of(settings, lighthouse.url))
 
 
@@ -138,26 +138,33 @@ def target_of(settings: JobSettings, url: str) -> LinkTarget:
 
 @contextlib.contextmanager
 def announced(settings: JobSettings, url: str, *, is_logged: bool = True) -> Iterator[None]:
-    """Register `url` for this user's other `everstep` commands, and log how to watch the job."""
-    endpoints = settings.endpoints
-    is_private = is_loopback(endpoints.lighthouse_bind)
-    # Under failover, `url` is this agent's proxy.
-    is_proxy = endpoints.failover is not Failover.OFF
-    with contextlib.ExitStack() as stack:
-        # Registering writes an entry into a folder that only this user can open. From that entry,
-        # other commands find the lighthouse and its token (link/discovery/local_lighthouses.py).
-        if settings.token is not None and (is_private or is_proxy):
-            local = LocalLighthouse(
-                url=url,
-                job_id=settings.job_id,
-                is_private=is_private,
-                endpoints=endpoints.given,
-                token_file=str(settings.token_file.absolute()) if settings.token_file else "",
-            )
-            local_lighthouses.announce(local)
-            stack.callback(local_lighthouses.forget, local)
+    """Register this agent's lighthouse or proxy at `url`, and log how to watch the job."""
+    with registered(settings, url, is_hosted_here=True):
         if is_logged:
             _log_how_to_watch(settings, url)
+        yield
+
+
+@contextlib.contextmanager
+def registered(settings: JobSettings, url: str, *, is_hosted_here: bool) -> Iterator[None]:
+    """Let this user's other `everstep` commands on this machine find the job, and its token."""
+    entry = LocalLighthouse(
+        url=url,
+        job_id=settings.job_id,
+        is_private=is_loopback(settings.endpoints.lighthouse_bind),
+        endpoints=settings.endpoints.given,
+        token_file=str(settings.token_file.absolute()) if settings.token_file else "",
+        is_hosted_here=is_hosted_here,
+    )
+    with contextlib.ExitStack() as stack:
+        try:
+            local_lighthouses.announce(entry)
+            stack.callback(local_lighthouses.forget, entry)
+        except ConfigError as error:
+            # The job's other processes find a private lighthouse's token through its entry.
+            if entry.is_private and is_hosted_here:
+                raise
+            log.warning("commands on this node need --lighthouse to find this job: %s", error)
         yield
 
 

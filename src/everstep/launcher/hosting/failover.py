@@ -76,6 +76,8 @@ class Access:
         self._news: ClusterNews | None = None
         # If this agent has found the cluster without joining it, this is the cluster's address.
         self._cluster_address = ""
+        # This holds the local entry for a lighthouse in another agent, until this one has a proxy.
+        self._remote_entry = stack.enter_context(contextlib.ExitStack())
 
     @property
     def endpoints(self) -> Endpoints:
@@ -114,6 +116,9 @@ class Access:
             self.is_at_endpoint = self.hosted is not None
         else:
             self._join(has_failover=failover is Failover.ON)
+        if self.hosted is None and self._settings.endpoints.is_lighthouse_in_an_agent:
+            entry = embedded.registered(self._settings, self.url, is_hosted_here=False)
+            self._remote_entry.enter_context(entry)
 
     def regroup(self) -> None:
         """Switch failover on, if the job allows it, when a plain world restarts as groups."""
@@ -176,6 +181,7 @@ class Access:
             self.is_at_endpoint = port.endpoint is not None
             self._news = news
             stack.enter_context(embedded.announced(settings, url, is_logged=self.is_at_endpoint))
+            self._remote_entry.close()
             if has_failover:
                 _log_how_new_machines_find_job(settings)
 

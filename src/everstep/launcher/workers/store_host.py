@@ -181,6 +181,9 @@ def serve() -> None:
     store for the group. A message without a socket closes the group's store. The agent has bound
     the socket, so the address is known from the start, and connections wait until torch has loaded.
     """
+    # A scheduler may signal every process of the job. The workers need their store while they save.
+    for number in (signal.SIGTERM, signal.SIGUSR1):
+        signal.signal(number, signal.SIG_IGN)
     # torch's type stubs do not export this name.
     from torch.distributed import TCPStore  # type: ignore[attr-defined]
 

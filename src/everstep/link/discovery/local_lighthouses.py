@@ -5,6 +5,7 @@ the machine could end the job. The job's other agents and `everstep status` read
 folder $TMPDIR/everstep-UID, which only this user can open. The folder also holds:
 
 - an *entry* for each lighthouse: a file named after its port, with its address and its job;
+- an entry for each agent whose lighthouse runs in another agent, named after the port and its pid;
 - the *reports* (saved web pages) of the last jobs that ended;
 - the files of known_nodes.py and of launcher/earlier_runs.py.
 """
@@ -33,16 +34,17 @@ class LocalLighthouse(msgspec.Struct, frozen=True, kw_only=True):
 
     url: str
     job_id: str
-    # The process in which the lighthouse runs.
+    # The agent that has written the entry.
     pid: int = msgspec.field(default_factory=os.getpid)
-    # True if the lighthouse listens on loopback only. Otherwise `url` is an agent's failover port
-    # (lighthouse/proxy.py), and the token is one that the user gave.
+    # True if the lighthouse listens on loopback only. Otherwise the user has given its token.
     is_private: bool = True
-    # The job's `--rdzv-endpoint` addresses under failover, where each agent has its own entry.
+    # The job's `--rdzv-endpoint` addresses. Each of its agents has its own entry.
     # Entries with the same job id and endpoints belong to one job.
     endpoints: tuple[str, ...] = ()
     # The absolute path of the job's token file, if the user gave one.
     token_file: str = ""
+    # False if `url` belongs to another agent, which usually runs on another machine.
+    is_hosted_here: bool = True
 
 
 def own_token() -> str:
@@ -71,11 +73,11 @@ def is_own(token: bytes) -> bool:
 
 def announce(entry: LocalLighthouse) -> None:
     """Write the entry of a lighthouse that is listening now. Raises ConfigError if that fails."""
-    write_file(_entry_path(entry.url), msgspec.json.encode(entry))
+    write_file(_path_of(entry), msgspec.json.encode(entry))
 
 
 def forget(entry: LocalLighthouse) -> None:
-    _entry_path(entry.url).unlink(missing_ok=True)
+    _path_of(entry).unlink(missing_ok=True)
 
 
 def find(url: str) -> LocalLighthouse | None:
@@ -103,7 +105,7 @@ def token_for(url: str) -> bytes | None:
 def running(job_id: str | None = None) -> list[LocalLighthouse]:
     """Return the lighthouses of this job that answer, or those of all jobs if `job_id` is None.
 
-    The entries of lighthouses that do not answer are removed.
+    The entries of agents that have ended are removed.
     """
     found: dict[object, LocalLighthouse] = {}
     # Entries are named after ports, so their names begin and end with a digit. The names of reports
@@ -112,12 +114,14 @@ def running(job_id: str | None = None) -> list[LocalLighthouse]:
         entry = _read_entry(path)
         if entry is None:
             continue
-        if _is_listening(entry.url):
-            # Each job is returned once. Under failover all its agents here have entries, which
+        if not entry.is_hosted_here and not Path(f"/proc/{entry.pid}").exists():
+            path.unlink(missing_ok=True)
+        elif _is_listening(entry.url):
+            # Each job is returned once. All its agents here have entries, which
             # share the endpoints. Without endpoints, the URL identifies the job's lighthouse.
             job = entry.job_id, entry.endpoints or entry.url
             found.setdefault(job, entry)
-        else:
+        elif entry.is_hosted_here:
             path.unlink(missing_ok=True)
     return [entry for entry in found.values() if job_id in (None, entry.job_id)]
 
@@ -207,6 +211,12 @@ def _is_listening(url: str) -> bool:
     except OSError:
         return False
     return True
+
+
+def _path_of(entry: LocalLighthouse) -> Path:
+    path = _entry_path(entry.url)
+    # The lighthouses of different machines may have the same port.
+    return path if entry.is_hosted_here else path.with_name(f"{path.name}-{entry.pid}")
 
 
 def _entry_path(url: str) -> Path:
